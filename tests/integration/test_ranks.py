@@ -12,7 +12,7 @@ from typing import Any
 
 import psutil
 import pytest
-from cluster import PATIENCE_S, Server, free_address, read_rounds, serving, wait_until
+from cluster import PATIENCE_S, Server, free_address, read_rounds, serving, summary_in, wait_until
 from forked_ranks import Outcome, init_process_group, run_ranks
 from safetensors.numpy import load_file
 
@@ -37,7 +37,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def server_for(count: int = 1, rounds: int = 2) -> Iterator[Server]:
+def server_for(count: int = 1, rounds: int = 2, **changes: Any) -> Iterator[Server]:
     tables = {
         "name": "ranks",
         "rounds": rounds,
@@ -51,13 +51,13 @@ def server_for(count: int = 1, rounds: int = 2) -> Iterator[Server]:
         "script": {"steps": 3},
         "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
     }
-    with serving(tables, Path.cwd()) as server:
+    with serving(tables | changes, Path.cwd()) as server:
         yield server
 
 
 def run_site(function: Callable[..., Any], *arguments: Any, **options: Any) -> list[Outcome]:
     """Run the ranks of the only site of a run."""
-    with server_for(rounds=options.pop("rounds", 2)) as server:
+    with server_for(rounds=options.pop("rounds", 2), **options.pop("tables", {})) as server:
         variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
         outcomes = run_ranks(function, *arguments, variables=variables, **options)
         if not any(outcome.error for outcome in outcomes):
@@ -165,6 +165,88 @@ def test_hybrid_shards_are_saved_and_trained_like_the_plain_model() -> None:
         assert_close(outcome.value, expected)
     assert [path.name for path in Path().glob("sharded-*")] == ["sharded-0.safetensors"]
     assert Path("sharded-0.safetensors").read_bytes() == Path("initial.safetensors").read_bytes()
+
+
+def _measure_on_rank_0(rank: int, wrapper: str) -> Any:
+    """Rank 0 alone evaluates a DDP model, or alone reports on a sharded model."""
+    init_process_group()
+    network = Network()
+    model = wrap(network, wrapper)
+    optimizer = new_optimizer(model)
+
+    def evaluate(model: Any) -> dict[str, float] | None:
+        return rank_script.evaluate(model) if rank == 0 else None
+
+    options = {"evaluate": evaluate} if wrapper == "ddp" else {}
+    with comlad.join(model, keep_local=KEEP_LOCAL, **options) as run:
+        for round in run:
+            if wrapper == "fsdp":
+                metrics = rank_script.evaluate(model.eval())  # leaves the root module gathered
+                if rank == 0:
+                    round.report(metrics)
+            train(model.train(), optimizer, run.device)
+            round.send(samples=24)
+    return {name: tensor.numpy() for name, tensor in rank_script.whole_tensors(network).items()}
+
+
+@pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
+def test_measuring_on_rank_0_alone_keeps_the_ranks_in_step(wrapper: str) -> None:
+    outcomes = run_site(_measure_on_rank_0, wrapper)
+
+    expected = rank_script.fedavg_by_hand(count=1, rounds=2)[0].state_dict()
+    for outcome in outcomes:
+        assert (outcome.error, outcome.log) == ("", [])
+        assert_close(outcome.value, expected)
+    assert all("mse" in line["sites"] for line in read_rounds(Path("out")))
+
+
+def _load_best(rank: int, loading_ranks: list[int]) -> Any:
+    init_process_group()
+    network = Network()
+    network.head.requires_grad_(False)  # so that a saved model determines its score
+    model = wrap(network, "fsdp")
+    optimizer = new_optimizer(model)
+    features, labels = rank_script.data_of(0)
+
+    def evaluate(model: Any) -> dict[str, Any]:
+        error = (model(features) - labels).square().mean()  # with gradients
+        return {"mse": error + 1000 * (model.steps != 6)}  # the second round gives the best model
+
+    state = {"rounds": 0} if rank == 0 else None
+    with comlad.join(model, evaluate=evaluate, state=state) as run:
+        for round in run:
+            train(model, optimizer, run.device)
+            round.send(samples=24)
+        if rank in loading_ranks:
+            return run.load_best(), rank_script.evaluate(model.eval())["mse"]
+    return None
+
+
+def run_with_best(loading_ranks: list[int]) -> list[Outcome]:
+    network = Network()
+    network.head.requires_grad_(False)
+    comlad.save_initial(network, "initial.safetensors")
+    preset = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits": 4}
+    tables = {"preset": preset, "evaluation": {"minimize": "site_mse"}}
+    return run_site(_load_best, loading_ranks, rounds=3, tables=tables)
+
+
+def test_all_ranks_score_and_load_the_best_model_despite_error_feedback() -> None:
+    outcomes = run_with_best(loading_ranks=[0, 1])
+
+    assert errors_of(outcomes) == ["", ""]
+    network = Network()
+    saved = load_file("out/best/model.safetensors")
+    network.load_state_dict({name: torch.tensor(saved[name]) for name in saved}, strict=False)
+    score = pytest.approx(rank_script.evaluate(network.eval())["mse"], rel=1e-6)
+    assert summary_in(Path("out"))["best"]["value"] == score
+    assert [outcome.value for outcome in outcomes] == [(2, score)] * 2
+
+
+def test_says_that_every_rank_must_load_the_best_model() -> None:
+    leader, _ = run_with_best(loading_ranks=[0])
+
+    assert "call run.load_best() on every rank" in leader.error
 
 
 def _count_rounds(rank: int, last_round: int) -> list[tuple[int, int]]:

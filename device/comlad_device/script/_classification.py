@@ -109,7 +109,6 @@ def _wrapped_module_paths(model: Any) -> list[str]:
     Raises:
         ConfigError: The model uses the first version of FSDP, whose `state_dict` returns copies.
     """
-    ddp_type = getattr(sys.modules.get("torch.nn.parallel"), "DistributedDataParallel", ())
     fsdp_type = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
 
     paths = []
@@ -117,9 +116,15 @@ def _wrapped_module_paths(model: Any) -> list[str]:
         if isinstance(module, fsdp_type):
             message = "FullyShardedDataParallel (FSDP1) is not supported; use fully_shard (FSDP2)"
             raise ConfigError(message, key="model", code="wrong-type")
-        if isinstance(module, ddp_type):
+        if is_ddp(module):
             paths.append(f"{path}." if path else "")
     return paths
+
+
+def is_ddp(module: Any) -> bool:
+    """Return True for a DistributedDataParallel wrapper."""
+    ddp_type = getattr(sys.modules.get("torch.nn.parallel"), "DistributedDataParallel", ())
+    return isinstance(module, ddp_type)
 
 
 def _tensors_by_name(entries: Iterable[tuple[str, Any]], wrapped: list[str]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from comlad.errors import ConfigError
 from comlad.runs import LOCAL_PREFIX
 from comlad.tensors import is_torch, named_numbers, to_numpy
 from comlad.wire import check_metrics
-from comlad_device.script._sharded import local_shard
+from comlad_device.script._sharded import is_sharded, local_shard
 from comlad_device.script._side_effects import without_side_effects
 from comlad_device.script._tensors import ModelTensors
 
@@ -52,6 +52,7 @@ class Scores:
         self._metrics: dict[str, float] = {}
         # The checksums of the global model as it was loaded; None if reports cannot be scores.
         self._global_checksums: dict[str, int] | None = None
+        self._sharded_tensors: ModelTensors | None = None  # as they were loaded
         self._has_warned = False
 
     @property
@@ -75,7 +76,10 @@ class Scores:
         """Record that comlad has loaded weights, and now hands the model to the script."""
         self._global_checksums = None
         if is_global and not self.has_function:
-            self._global_checksums = self._checksums()
+            tensors = ModelTensors(self._model, self._keep_local)
+            has_shards = any(is_sharded(tensor) for tensor in tensors.by_name.values())
+            self._sharded_tensors = tensors if has_shards else None
+            self._global_checksums = _checksums(tensors)
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Add numbers that the script has measured by itself."""
@@ -109,18 +113,12 @@ class Scores:
         if self._global_checksums is None:
             return False
         try:
-            return self._checksums() == self._global_checksums
+            # A new lookup would make FSDP2 drop its gathered parameters on this rank alone, which
+            # would then be the only one to gather them again.
+            tensors = self._sharded_tensors or ModelTensors(self._model, self._keep_local)
         except ConfigError:  # the script has removed the local tensors, for example
             return False
-
-    def _checksums(self) -> dict[str, int]:
-        """The CRC-32 of each tensor that is not frozen, including buffers and local tensors."""
-        tensors = ModelTensors(self._model, self._keep_local)
-        return {
-            name: _checksum(tensor)
-            for name, tensor in tensors.by_name.items()
-            if name not in tensors.frozen
-        }
+        return _checksums(tensors) == self._global_checksums
 
     def _warn_of_local(self, name: str) -> None:
         self._has_warned = True
@@ -139,6 +137,15 @@ class Scores:
 
 def _local_name(name: str) -> str:
     return LOCAL_PREFIX + name.removeprefix(LOCAL_PREFIX)
+
+
+def _checksums(tensors: ModelTensors) -> dict[str, int]:
+    """The CRC-32 of each tensor that is not frozen, including buffers and local tensors."""
+    return {
+        name: _checksum(tensor)
+        for name, tensor in tensors.by_name.items()
+        if name not in tensors.frozen
+    }
 
 
 def _checksum(tensor: Any) -> int:

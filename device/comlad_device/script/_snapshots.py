@@ -33,18 +33,20 @@ class SnapshotSender:
     def __init__(self, site: Site, state: ScriptState) -> None:
         self._site = site
         self._state = state
+        self._has_state = False  # on any rank; known after `signature`
         self.is_due = False
 
     def signature(self) -> str:
         """The signature of the state of all ranks; empty if the script has no state."""
         signatures = self._site.exchange(self._state.signature)
-        if not any(signatures):
+        self._has_state = any(signatures)
+        if not self._has_state:
             return ""
         return sha256(repr(signatures).encode()).hexdigest()[:16]
 
     def send_if_due(self) -> None:
         """Send the snapshot that belongs to the latest update."""
-        if self.is_due and self._state.signature:
+        if self.is_due and self._has_state:
             snapshots = self._site.gather(self._state.capture())
             vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
             self._site.send("snapshot", *vectors)

@@ -34,12 +34,14 @@ class Agreement:
         """Compare the message that each rank would send; all ranks must call this.
 
         Raises:
-            ConfigError: The ranks pass different sample counts, or different options to `join`.
+            ConfigError: The ranks pass different sample counts or different options to `join`, or
+                only some of them call `load_best`.
         """
         messages = self._group.exchange(f"send {event!r}", dict(fields))
         if event == "ready":
             _check_options(messages)
         elif event == "reply":
+            _check_load_best([message.get("wants_best", False) for message in messages])
             _check_samples([message.get("samples") for message in messages])
             self._check_metrics([message["metrics"] for message in messages])
 
@@ -91,8 +93,14 @@ def _check_options(messages: Sequence[Mapping[str, Any]]) -> None:
     for rank, message in enumerate(messages):
         if message != messages[0]:
             problem = f"ranks 0 and {rank} pass different arguments to comlad.join"
-            fix = "pass evaluate=, state= and keep_local= on every rank or on none"
+            fix = "pass evaluate= and keep_local= on every rank or on none"
             raise ConfigError(f"{problem}; {fix}", code="mismatch")
+
+
+def _check_load_best(calls: Sequence[bool]) -> None:
+    if any(calls) and not all(calls):
+        problem = f"rank {calls.index(False)} does not load the best model"
+        raise ConfigError(f"{problem}; call run.load_best() on every rank", code="mismatch")
 
 
 def _check_samples(counts: Sequence[int | None]) -> None:

@@ -13,6 +13,7 @@ import numpy as np
 from comlad.errors import ComladError, ConfigError
 from comlad.tensors import Array, Shapes, views
 from comlad_device.script._channel import INVITATION, Message
+from comlad_device.script._failures import is_clean_exit
 from comlad_device.script._sharded import full_value
 from comlad_device.script._site import Site
 from comlad_device.script._tensors import ModelTensors
@@ -67,7 +68,7 @@ class RankSite(Site):
 
     def leave(self, error: BaseException | None, event: str, /, **fields: Any) -> None:
         try:
-            if error is None and event == "reply":
+            if is_clean_exit(error) and event == "reply":
                 self._finish(fields)
             else:
                 self._fail(error, event, fields)
