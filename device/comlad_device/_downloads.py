@@ -189,15 +189,18 @@ def _evict(directory: Path, keep: Path) -> None:
 
 
 def _new_run_directory(parent: Path, welcome: Welcome) -> Path:
-    """Create the directory NAME-ID for a run's model, with a number appended if it exists."""
+    """Create the directory NAME-ID for a run's model, with a number appended if it exists.
+
+    A directory that still awaits the run's best model is used again.
+    """
     safe_name = re.sub(r"[^A-Za-z0-9]+", "-", welcome.run_name[:60]).strip("-") or "run"
     stem = f"{safe_name}-{welcome.run_id[:8]}"
     directory = parent / stem
     number = 1
-    while directory.exists():
+    while directory.exists() and pending_run(directory) != welcome.run_id:
         number += 1
         directory = parent / f"{stem}-{number}"
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=True, exist_ok=True)
     return directory
 
 

@@ -234,3 +234,24 @@ def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
 
     assert summary["best"]["rounds"] < summary["rounds"]
     assert_same_best("saved")
+
+
+def test_a_site_that_keeps_running_completes_the_directory_of_its_killed_predecessor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = reporting(built_in(preset="fedavg"))
+
+    def take_part(**options: Any) -> None:
+        with loopback_server(prepared, tmp_path, **options) as server:
+            client = site(server.address, SITES, None)
+            client.final = FinalModelRequest(Path("saved"), is_per_run=True)
+            server.run(client).result(PATIENCE_S)
+            server.finish()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(FinalModelRequest, "conclude", lambda *_: None)  # as if it were killed
+        take_part()
+    take_part(resume=True, stay_s=PATIENCE_S)
+
+    [directory] = Path("saved").iterdir()
+    assert_same_best(str(directory))
