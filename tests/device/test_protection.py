@@ -254,6 +254,7 @@ def test_does_not_tell_whether_a_value_occurs(
         "arithmetic_sha256",
         "build",
         "adds_noise",
+        "wants_unused",
     }
     assert server.vectors[0][0] == pytest.approx([0, 0, 0, 0, -0.05, 0.05])  # one of ten records
     assert not server.vectors[1].any()

@@ -147,7 +147,7 @@ def test_a_device_that_reconnects_keeps_its_fingerprint(tmp_path: Path) -> None:
     ):
         wait_until(lambda: first.count("ready") == 1, "the device")
         first.stop()
-        with loopback_server(SMALL, tmp_path / "second", listen=first.address) as second:
+        with loopback_server(SMALL, tmp_path, listen=first.address, resume=True) as second:
             wait_until(lambda: second.count("ready") == 1, "its return")
             second.stop()
 

@@ -166,8 +166,8 @@ def test_a_device_refuses_to_train_on_data_that_does_not_fit(
         closed = len(server.rounds())
 
     assert process.returncode == 1
-    assert re.match(f"comlad-device: .*{message}", error)
-    assert error.count("\n") == 1
+    _run_identity, problem = error.splitlines()
+    assert re.match(f"comlad-device: .*{message}", problem)
     assert closed == 0
 
 
@@ -190,7 +190,7 @@ def test_an_omniscient_attacker_needs_the_data_of_all_devices(
         with devices(server.address, 1, options=options, program=program) as (process,):
             _, error = process.communicate(timeout=PATIENCE_S)
 
-    assert error.startswith("comlad-byzantine: ")
+    assert error.splitlines()[-1].startswith("comlad-byzantine: ")
     assert all(fact in error for fact in ("omniscient", message))
 
 
@@ -204,7 +204,7 @@ def test_a_device_refuses_data_that_the_experiment_does_not_use(files: Path) -> 
         _, error = process.communicate(timeout=PATIENCE_S)
 
     assert process.returncode == 1
-    assert error.startswith("comlad-device: --data ")
+    assert error.splitlines()[-1].startswith("comlad-device: --data ")
 
 
 @pytest.mark.long

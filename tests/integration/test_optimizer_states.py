@@ -112,16 +112,14 @@ def test_a_finished_run_drops_large_states(engine: Any, tmp_path: Path, monkeypa
 
 
 @pytest.mark.long
-def test_the_states_of_a_run_with_another_step_count_as_lost(tmp_path: Path) -> None:
-    # A state is known by its reply; one of three values in two bits can be the same in both runs.
-    file = write_experiment_file(
-        tmp_path, exchanging("preset.bits=32", "preset.bits_per_parameter=4")
-    )
+def test_the_states_of_a_different_run_count_as_lost(tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, exchanging())
     out = tmp_path / "a"
     other = tmp_path / "b"
     run_summary(file, out, "--per-process", 5)
-    run_summary(file, other, "--per-process", 5, "--set", "step.learning_rate=0.123")
-    shutil.copytree(other / "checkpoints/devices", out / "checkpoints/devices", dirs_exist_ok=True)
+    run_summary(file, other, "--per-process", 5)
+    shutil.rmtree(out / "checkpoints/devices")
+    shutil.copytree(other / "checkpoints/devices", out / "checkpoints/devices")
 
     run_comlad("run", file, "--out", out, "--per-process", 5, "--resume", "--set", "rounds=12")
 

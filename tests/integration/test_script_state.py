@@ -120,7 +120,7 @@ def test_kills_on_both_sides_and_an_extension_change_nothing(
     expected = take_final_models()
     address = free_address()
     options = "--resume", "--checkpoint-every", checkpoint_every
-    tables = experiment(rounds=6, preset=preset, quorum=2)
+    tables = experiment(rounds=6, preset=preset, quorum=2, too_few="wait")
 
     with sites(address, "kill:1:1", "wait:0:3", "kill:0:final") as running:
         with serving(tables, tmp_path, *options, listen=address):

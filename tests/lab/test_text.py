@@ -8,7 +8,7 @@ from comlad.runs._totals import FAULTS
 from comlad_lab.text import describe_faults, describe_summary
 
 SUMMARY: dict[str, Any] = {
-    "experiment": {"name": "small", "evaluation": {"samples": "all"}},
+    "experiment": {"name": "small", "rounds": 3, "evaluation": {"samples": "all"}},
     "rounds": 3,
     "wall_seconds": 1.0,
     "engine": "processes",

@@ -367,7 +367,7 @@ class _Script(ScriptProcess):
         if site.keeps_state:
             self.state = state_after(self.state, round, model)
         if round in site.skips:
-            self._answers.append(Message("reply", {"metrics": {}}))
+            self._answers.append(Message("reply", {"metrics": {}, "failure": ["skipped", ""]}))
             return
 
         if reason := self._reader.outdated_reason():

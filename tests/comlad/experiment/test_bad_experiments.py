@@ -25,7 +25,7 @@ BAD: dict[str, tuple[dict[str, Any], ErrorCode, str]] = {
         "devices.byzantin",
     ),
     "unknown value of too_few": (
-        {"devices": {"count": 5, "too_few": "wait"}},
+        {"devices": {"count": 5, "too_few": "ignore"}},
         "wrong-type",
         "devices.too_few",
     ),

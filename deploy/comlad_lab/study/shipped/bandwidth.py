@@ -67,7 +67,10 @@ def bandwidth_study(
         message = "--loopback only compares bytes; it cannot be combined with links or a target"
         raise ConfigError(message, key="--loopback", code="conflict")
 
-    assignments = [] if rounds is None else [f"rounds={rounds}"]
+    assignments = []
+    if rounds is not None:
+        require(rounds >= 1, "--rounds", rounds, "must be at least 1")
+        assignments.append(f"rounds={rounds}")
     changes = Changes(assignments, seed=seed)
     study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
 
