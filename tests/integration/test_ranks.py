@@ -177,8 +177,8 @@ def _measure_on_rank_0(rank: int, wrapper: str) -> Any:
     def evaluate(model: Any) -> dict[str, float] | None:
         return rank_script.evaluate(model) if rank == 0 else None
 
-    options = {"evaluate": evaluate} if wrapper == "ddp" else {}
-    with comlad.join(model, keep_local=KEEP_LOCAL, **options) as run:
+    function = evaluate if wrapper == "ddp" else None
+    with comlad.join(model, keep_local=KEEP_LOCAL, evaluate=function) as run:
         for round in run:
             if wrapper == "fsdp":
                 metrics = rank_script.evaluate(model.eval())  # leaves the root module gathered
@@ -412,7 +412,7 @@ def _join(rank: int, options: list[dict[str, Any] | None]) -> None:
 
 
 def test_all_ranks_raise_the_reason_why_rank_0_cannot_connect() -> None:
-    options = {"server": free_address(), "device": 0, "connect_timeout": 0.1}
+    options: dict[str, Any] = {"server": free_address(), "device": 0, "connect_timeout": 0.1}
 
     leader, other = run_ranks(_join, [options, options])
 
@@ -422,7 +422,7 @@ def test_all_ranks_raise_the_reason_why_rank_0_cannot_connect() -> None:
 
 @pytest.mark.parametrize("absent", [0, 1])
 def test_names_the_rank_that_does_not_join(absent: int) -> None:
-    options = [None if rank == absent else {} for rank in (0, 1)]
+    options: list[Any] = [None if rank == absent else {} for rank in (0, 1)]
 
     present = run_ranks(_join, options)[1 - absent]
 

@@ -25,7 +25,7 @@ from comlad_device.script._tensors import ModelTensors
 
 logger = logging.getLogger("comlad")
 
-Evaluate = Callable[[Any], Mapping[str, Any]]
+Evaluate = Callable[[Any], Mapping[str, Any] | None]  # only ranks other than 0 may return None
 
 
 class Scores:
@@ -68,7 +68,7 @@ class Scores:
         """
         assert self._evaluate is not None
         with without_side_effects(self._model, self._keep_local):
-            metrics = self._evaluate(self._model)
+            metrics: Any = self._evaluate(self._model)
         if is_leader or metrics is not None:
             self._add(named_numbers(metrics))
 
