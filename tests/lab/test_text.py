@@ -41,7 +41,7 @@ def test_says_on_how_many_samples_the_model_was_evaluated() -> None:
     line = "  evaluated on at most 5,000 training and 5,000 held-out samples"
 
     assert line not in described()
-    assert line in described(experiment={"name": "small", "evaluation": {"samples": 5000}})
+    assert line in described(experiment=SUMMARY["experiment"] | {"evaluation": {"samples": 5000}})
 
 
 def test_explains_the_bytes_between_two_layers() -> None:
