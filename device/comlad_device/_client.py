@@ -103,8 +103,8 @@ class _Joined(NamedTuple):
     welcome: Welcome
 
 
-class _NewVersionError(Exception):
-    """A fresh script has a different version, which only a new stream can announce."""
+class _ChangedScriptError(Exception):
+    """A fresh script has a different version or state, so the device must join again."""
 
 
 class _UnknownStateError(Exception):
@@ -180,6 +180,7 @@ class Client:
     # With a ledger, the group is kept. It caches its last reply, so resending costs no privacy.
     _protected_group: DeviceGroup | None = None
     _history: StateHistory = field(default_factory=StateHistory)
+    _history_signature = ""  # that of the script whose states are in `_history`
     _files: StateFiles | None = None
     _has_loaded_states: bool = False  # true after the first attempt to load this run's state files
     _committed: CommittedStates | None = None  # only if audits need the devices' states
@@ -234,6 +235,10 @@ class Client:
     def _script_version(self) -> str:
         return "" if self.script is None else self.script.version
 
+    @property
+    def _script_signature(self) -> str:
+        return "" if self.script is None else self.script.snapshots.signature
+
     async def deliver_last_reply(self) -> None:
         """Let the server receive the reply that the script sent just before it left the run."""
         script = self.script
@@ -269,7 +274,7 @@ class Client:
                     return await self._train(channel, connector)
                 except grpc.aio.AioRpcError as error:
                     self._handle_rpc_error(error, connector)
-                except (_NewVersionError, _UnknownStateError, ModelMismatchError) as error:
+                except (_ChangedScriptError, _UnknownStateError, ModelMismatchError) as error:
                     connector.failed(str(error), kind=type(error))
                 except MessageError as error:
                     raise ServerRefusedError(f"invalid message: {error}") from error
@@ -317,11 +322,13 @@ class Client:
                 raise MessageError(reason, key="event", code="unexpected")
 
             stream.token = response.welcome.token
-            if self._joined is not None and response.welcome.HasField("resume"):
-                await self._resume(stream, connector, self._joined, response.welcome.resume)
+            joined = self._joined
+            if joined is not None and response.welcome.HasField("resume"):
+                await self._resume(stream, connector, joined, response.welcome.resume)
             else:
-                self._joined = await self._join(stream, connector, response.welcome)
-            return await self._reply_to_rounds(stream, self._joined)
+                joined = await self._join(stream, connector, response.welcome)
+                self._joined = joined
+            return await self._reply_to_rounds(stream, joined)
 
     async def _reply_to_rounds(self, stream: TrainStream, joined: _Joined) -> int:
         decoder = joined.decoder
@@ -496,6 +503,7 @@ class Client:
             arrays = own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
 
+        self._discard_unfit_states()
         if not self._has_loaded_states:
             self._load_states(welcome)
             directory = None if self._files is None else self._files.directory
@@ -607,11 +615,12 @@ class Client:
         assert self._joined is not None
         stage = self._joined.group.method.local
         assert isinstance(stage, ScriptUpdate)
-        previous_version = self._script_version
+        previous = (self._script_version, self._script_signature)
         self.script = None
         self._welcome_script(self._joined.welcome, stage)
-        if self._script_version != previous_version:
-            raise _NewVersionError("the fresh script has a different version")
+        if (self._script_version, self._script_signature) != previous:
+            self._joined = None
+            raise _ChangedScriptError("the fresh script differs from the previous one")
 
     def _begin_run(self, run: Welcome) -> None:
         """Discard everything that belongs to an earlier run."""
@@ -634,11 +643,17 @@ class Client:
         self._model = None
         self._protected_group = None
 
+    def _discard_unfit_states(self) -> None:
+        """Forget the states if they do not fit the current script; they then count as lost."""
+        if self._script_signature != self._history_signature:
+            self._close_files()
+            self._history = StateHistory()
+            self._history_signature = self._script_signature
+
     def _load_states(self, run: Welcome) -> None:
         """Continue from the states that an earlier process has saved, if any."""
         self._has_loaded_states = True
-        signature = "" if self.script is None else self.script.snapshots.signature
-        self._files = open_state_files(self.state, run, signature)
+        self._files = open_state_files(self.state, run, self._script_signature)
         if self._files is not None:
             self._history = self._files.load()
 

@@ -17,8 +17,10 @@ from expected_errors import raises
 from loopback import loopback_server
 
 import comlad
+from comlad.errors import ComladError
 from comlad.runs import RunReader
 from comlad_lab.replay import replay_run
+from comlad_lab.study._run_result import read_run
 from comlad_lab.text import describe_summary
 
 pytestmark = pytest.mark.integration
@@ -30,6 +32,7 @@ DEVICE = [sys.executable, "-m", "comlad_device"]
 @pytest.fixture(autouse=True)
 def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     comlad.save_initial({"w": np.zeros(1)}, "initial.safetensors")
 
 
@@ -92,7 +95,6 @@ class TestChangedSettings:
 
         assert weight == 2 * 1 + 3 * 10
         assert started_scripts() == [f"{summary['run_id']} first"]
-        assert "anything that it built from the old value before the loop" in site_log()
         assert summary["script_history"] == [
             {"from_round": 0, "rounds": 4, "device_count": 1, "config": {"step": 1}},
             {"from_round": 2, "rounds": 5, "device_count": 1, "config": {"step": 10}},
@@ -109,6 +111,17 @@ class TestChangedSettings:
         assert len(started_scripts()) == 2
         assert summary["faults"]["missing"] == 0
 
+    def test_a_fresh_script_that_cannot_use_the_state_reports_its_loss(self) -> None:
+        address = free_address()
+        with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
+            stop_in_round_2(experiment(step=1), address)
+            Path("edited").touch()
+            _, summary = finish(experiment(step=10), address)
+            assert device.wait(PATIENCE_S) == 0, site_log()
+
+        assert summary["lost_states"]
+        assert "has lost its state after round 1" in site_log()
+
     def test_a_directly_started_script_that_keeps_the_old_value_fails(self) -> None:
         address = free_address()
         with site(address, *SCRIPT, "early") as script:
@@ -120,7 +133,19 @@ class TestChangedSettings:
                 summary = server.stop()
 
         assert summary["rounds"] == 2
-        assert "run.config['step'] has changed from 1 to 10, but the script has not" in site_log()
+        assert "run.config['step'] has changed from 1 to 10, but the script read" in site_log()
+
+    def test_a_script_whose_state_has_decayed_the_old_value_fails(self) -> None:
+        tables = experiment(rounds=2, step=1)
+        tables["devices"]["command"] = [*SCRIPT, "early", "decay"]
+        comlad.run(tables, out="out", progress=False)
+
+        changes = {"rounds": 3, "script.step": 10}
+        with pytest.raises(ComladError, match="was computed from the old value"):
+            comlad.run(tables, changes, out="out", resume=True, progress=False)
+
+        resumed = comlad.run(tables, {"rounds": 3}, out="out", resume=True, progress=False)
+        assert resumed.model.item() == 1 + 0.5 + 0.25
 
     @pytest.mark.parametrize("mode", ["loop", "early"])
     def test_a_replay_follows_the_recorded_values_or_refuses(self, mode: str) -> None:
@@ -142,21 +167,43 @@ class TestChangedSettings:
                 replay_run(reader, None)
 
 
+def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_result() -> None:
+    script = """if True:
+        import numpy as np, comlad
+        model = {"w": np.zeros(1)}
+        with comlad.join(model, evaluate=lambda m: {"loss": np.exp(m["w"][0])}, version="1") as run:
+            for round in run:
+                model["w"] += 400
+                round.send(samples=1)
+    """
+    tables = experiment()
+    tables["evaluation"] = {"every": 1}
+    tables["devices"]["command"] = [sys.executable, "-c", script]
+    comlad.run(tables, out="out", progress=False)
+
+    _, result = read_run(Path("out"))
+
+    assert "the site metrics end after 1 of 4 rounds" in str(result.failure)
+    assert result.script_versions == ["1"]
+
+
 @pytest.mark.long
 def test_a_site_takes_part_in_one_run_after_another() -> None:
     address = free_address()
     with site(address, *DEVICE, "--keep-running", "--save=models", "--", *SCRIPT) as device:
-        first_weight, first = finish(experiment(step=1), address, "first")
+        selecting = experiment(step=1) | {"evaluation": {"maximize": "site_weight"}}
+        first_weight, first = finish(selecting, address, "first")
+        assert first["best"]["rounds"] == 4
 
         # The finished run is served again. The device asks, but does not join.
         with loopback_server(
-            experiment(step=1), Path("first"), listen=address, resume=True, stay_s=PATIENCE_S
+            selecting, Path("first"), listen=address, resume=True, stay_s=PATIENCE_S
         ) as server:
             server.finish()
         assert server.count("told") == 1
         assert len(started_scripts()) == 1
 
-        extended_weight, _ = finish(experiment(step=1, rounds=6), address, "first")
+        extended_weight, _ = finish(selecting | {"rounds": 6}, address, "first")
 
         # The script fails in this run, because its setting is missing.
         with loopback_server(experiment("broken"), Path("broken"), listen=address) as server:

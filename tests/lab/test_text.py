@@ -8,7 +8,7 @@ from comlad.runs._totals import FAULTS
 from comlad_lab.text import describe_faults, describe_summary
 
 SUMMARY: dict[str, Any] = {
-    "experiment": {"name": "small", "evaluation": {"samples": "all"}},
+    "experiment": {"name": "small", "rounds": 3, "evaluation": {"samples": "all"}},
     "rounds": 3,
     "wall_seconds": 1.0,
     "engine": "processes",
@@ -41,7 +41,7 @@ def test_says_on_how_many_samples_the_model_was_evaluated() -> None:
     line = "  evaluated on at most 5,000 training and 5,000 held-out samples"
 
     assert line not in described()
-    assert line in described(experiment={"name": "small", "evaluation": {"samples": 5000}})
+    assert line in described(experiment=SUMMARY["experiment"] | {"evaluation": {"samples": 5000}})
 
 
 def test_explains_the_bytes_between_two_layers() -> None:

@@ -360,7 +360,8 @@ class _Script(ScriptProcess):
         site = self._site
         if event == "welcome":
             self._reader = FactReader(RunFacts(**fields["facts"]))
-            self.known_facts = Facts(self._reader.facts.id, RunConfig(self._reader)["shift"])
+            shift = RunConfig(self._reader)["shift"] if site.reads_early else 0
+            self.known_facts = Facts(self._reader.facts.id, shift)
             signature = "digest" if site.keeps_state else ""
             ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}
             self._answers.append(Message("ready", ready, [self.trained_from]))
@@ -383,7 +384,7 @@ class _Script(ScriptProcess):
         if site.keeps_state:
             self.state = state_after(self.state, round, model)
         if round in site.skips:
-            self._answers.append(Message("reply", {"metrics": {}}))
+            self._answers.append(Message("reply", {"metrics": {}, "failure": ["skipped", ""]}))
             return
 
         if reason := self._reader.outdated_reason():
