@@ -121,8 +121,8 @@ def _run(workload: Workload, checkout: Path) -> dict[str, Any]:
     """Run a server and its sites, and return the measurements of the first site's script."""
     with TemporaryDirectory() as name, ExitStack() as stack:
         directory = Path(name)
-        _write_inputs(directory, workload)
-        address = _free_address()
+        write_inputs(directory, workload)
+        address = free_address()
         search_path = os.pathsep.join(str(checkout / part) for part in _PACKAGE_DIRECTORIES)
 
         def start(arguments: list[str], **variables: str) -> Popen[bytes]:
@@ -133,7 +133,7 @@ def _run(workload: Workload, checkout: Path) -> dict[str, Any]:
             stack.callback(process.kill)
             return process
 
-        server = start(_server_arguments(workload, address))
+        server = start(server_arguments(workload, address))
         scripts = [
             start(
                 [large_script.__file__, json.dumps({**vars(workload), "server": server.pid})],
@@ -158,7 +158,7 @@ def _run(workload: Workload, checkout: Path) -> dict[str, Any]:
         return run
 
 
-def _server_arguments(workload: Workload, address: str) -> list[str]:
+def server_arguments(workload: Workload, address: str) -> list[str]:
     return [
         "-m",
         "comlad_server",
@@ -172,7 +172,7 @@ def _server_arguments(workload: Workload, address: str) -> list[str]:
     ]
 
 
-def _write_inputs(directory: Path, workload: Workload) -> None:
+def write_inputs(directory: Path, workload: Workload) -> None:
     """Write the experiment file, and the initial model one tensor at a time."""
     (directory / "experiment.toml").write_text(
         f'rounds = {workload.rounds}\npreset = "{workload.preset}"\n'
@@ -193,7 +193,7 @@ def _write_inputs(directory: Path, workload: Workload) -> None:
             file.write(tensor.data)
 
 
-def _free_address() -> str:
+def free_address() -> str:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return f"127.0.0.1:{probe.getsockname()[1]}"

@@ -59,7 +59,9 @@ def main() -> None:
     from bench.harness import describe_machine, markdown
 
     checkouts = [_CHECKOUT] if options.baseline is None else [options.baseline.resolve(), _CHECKOUT]
-    columns = ["this checkout"] if options.baseline is None else ["baseline", "this checkout", "ratio"]
+    columns = (
+        ["this checkout"] if options.baseline is None else ["baseline", "this checkout", "ratio"]
+    )
     rows: list[list[Any]] = [["CPU ms per round", *columns]]
     for workload in options.only:
         runs = [[_in_checkout(workload, path) for path in checkouts] for _ in range(options.repeat)]
