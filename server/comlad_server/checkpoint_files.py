@@ -18,7 +18,7 @@ from contextlib import suppress
 from hashlib import sha256
 from math import prod
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import IO, Any, BinaryIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from comlad.blocks import blocks
 from comlad.errors import ConfigError
 from comlad.files import replacing
-from comlad.process.memory import pooled, recycled
+from comlad.process.memory import is_large, pooled, recycled
 from comlad.rounds import LastAccepted
 
 _FORMAT_VERSION = 6
@@ -211,8 +211,21 @@ def _read_header(file: BinaryIO) -> tuple[tuple[int, ...], np.dtype[Any]]:
 
 def _write_arrays(path: Path, arrays: Mapping[str, Any]) -> None:
     with replacing(path) as file:
-        np.savez(file, **arrays)
+        with zipfile.ZipFile(file, "w") as archive:
+            for name, array in arrays.items():
+                with archive.open(f"{name}.npy", "w", force_zip64=True) as member:
+                    _write_member(member, np.asarray(array))
         file.write(_digest(file))
+
+
+def _write_member(member: IO[bytes], array: NDArray[Any]) -> None:
+    """Write an array as `np.savez` does, which would copy 16 MiB of a long vector at a time."""
+    if array.ndim != 1 or not is_large(len(array), array.dtype):
+        np.lib.format.write_array(member, array, allow_pickle=False)
+        return
+    np.lib.format.write_array_header_1_0(member, np.lib.format.header_data_from_array_1_0(array))
+    for block in blocks(len(array)):
+        member.write(array[block].tobytes())
 
 
 def _digest(file: BinaryIO, omitted: int = 0) -> bytes:

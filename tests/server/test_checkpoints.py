@@ -15,6 +15,7 @@ from comlad.experiment import PreparedRun
 from comlad.problems import Data
 from comlad.session import Session
 from comlad_lab.run import RunSettings, run_inprocess
+from comlad_server.checkpoint_files import read_checkpoint, write_checkpoint
 from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
 from comlad_server.result_files import Results
 
@@ -308,3 +309,16 @@ class TestALargeModel:
         newer.with_suffix(".npy").unlink()
         assert str(newer.with_suffix(".npy")) in error_of(tmp_path)
         assert error_of(tmp_path).endswith(f"--resume-from {older}")
+
+
+def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad_server.checkpoint_files._SEPARATE_MODEL_BYTES", 8000)
+    model = np.arange(70_001, dtype=np.float32)
+    path = tmp_path / "round-0000000001.npz"
+
+    write_checkpoint(path, {"experiment": {}}, {"model": model, "downlink/model": -model})
+    _, arrays = read_checkpoint(path)
+
+    assert np.array_equal(arrays["model"], model)
+    assert np.array_equal(arrays["downlink/model"], -model)
