@@ -130,7 +130,8 @@ class SentModel:
 
     # w, with the type of x and shape (Q,).
     model: BuiltOnRead = BuiltOnRead()  # noqa: RUF009 (a descriptor, not a default)
-    id: int  # 64 bits of a SHA-256 chain over x_0 and all updates
+    # 64 bits of a SHA-256 chain over x_0 and all updates.
+    id: int  # type: ignore[misc]  # mypy takes the descriptor for a default
     updates: tuple[ModelUpdate, ...] = ()  # the most recent updates, oldest first
 
     @classmethod

@@ -3,6 +3,7 @@
 import numpy as np
 
 from comlad.method import Skipped, StreamingOptimizer
+from comlad.process.patches import built
 from comlad.steps import StepState, StreamingSgd
 
 
@@ -17,7 +18,8 @@ def test_the_other_fragments_keep_their_values_and_their_momentum() -> None:
             model, np.array([gradient]), columns, round=round, state=state, may_overwrite=False
         )
         assert not isinstance(stepped, Skipped)
-        model, state = stepped.model, stepped.state
+        model = built(stepped.model)
+        state = stepped.state
         models.append(model.tolist())
 
     assert models == [[-4, 0], [-4, -8], [-7, -8]]

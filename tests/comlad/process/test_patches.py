@@ -9,6 +9,7 @@ from comlad.process.patches import Patch
 
 INDEX = np.array([1])
 VALUE = np.array([7.0])
+READERS: list[Any] = [np.asarray, memoryview, lambda vector: vector[1:][:1]]
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +31,7 @@ def test_takes_over_a_vector_that_nothing_else_uses() -> None:
     assert patch.build() is vector
 
 
-@pytest.mark.parametrize("reader", [np.asarray, memoryview, lambda vector: vector[1:][:1]])
+@pytest.mark.parametrize("reader", READERS)
 def test_never_changes_a_vector_that_is_still_read(reader: Callable[[Any], Any]) -> None:
     base = pooled(np.zeros(3))
     patch = Patch(base, INDEX, VALUE)

@@ -1,6 +1,7 @@
 """Rounds with models that are too large for one message."""
 
 import tracemalloc
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -238,3 +239,19 @@ def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.Mo
         return received.model.ctypes.data
 
     assert address(plan_of(7)) == address(plan_of(8))
+
+
+def test_builds_no_delta_if_nearly_all_coordinates_have_changed() -> None:
+    previous = plan_of(number=1, dimension=2**20)
+    plan = replace(previous, plan_id=2, model=previous.model + 1)
+    plan.model[:1000] = previous.model[:1000]
+
+    tracemalloc.start()
+    try:
+        broadcast = Broadcast(plan, Downlink(delta=True), previous)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < plan.model.nbytes / 10
+    assert broadcast.size((0,), previous.plan_id) == broadcast.size((0,), None)
