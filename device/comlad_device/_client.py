@@ -204,6 +204,7 @@ class Client:
                 stack.callback(self.ledger.settle)
             try:
                 rounds = await self._train_until_over()
+                await self._ahead.take()  # the run may have stopped early
             except NoServerError:
                 if self.final is None or self.final.rounds is None:
                     raise

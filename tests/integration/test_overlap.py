@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ from overlap_script import change_of
 from parity import compare_engines
 
 import comlad
+from comlad.config import with_assignments
 from comlad.experiment import prepare, read_experiment
 from comlad_device import _client, _pending_reply
 
@@ -85,28 +87,28 @@ def test_devices_train_while_their_reply_is_in_transit(
     assert used_results == [False, True, True, True, True]
 
 
-def run_scripts(engine: str, *arguments: str, **devices: Any) -> list[dict[str, Any]]:
+def run_scripts(engine: str, *arguments: str, settings: Sequence[str] = ()) -> list[dict[str, Any]]:
     """Run two scripts into the directory `engine`, and return their logs."""
     command = ["python", overlap_script.__file__, *arguments]
     tables = {
         "name": "overlap",
         "rounds": ROUNDS,
         "preset": "fedavg",
-        "devices": {"count": 2, "command": command, "overlap": True, **devices},
+        "devices": {"count": 2, "command": command, "overlap": True, "quorum": 1},
         "problem": {"kind": "external", "initial": "initial.safetensors"},
         "evaluation": {"every": 1, "maximize": "site_weight"},
     }
-    file = write_experiment_file(Path.cwd(), tables)
+    file = write_experiment_file(Path.cwd(), with_assignments(tables, settings))
     done = run_comlad("run", file, "--engine", engine, "--out", engine)
-    assert Path(engine, "summary.json").exists(), done.stderr
+    assert done.returncode == 0 or "leave" in arguments, done.stderr
     return [json.loads(Path(f"site-{device}.json").read_text()) for device in range(2)]
 
 
 @pytest.mark.long
 def test_scripts_start_from_their_own_update_and_score_the_global_model() -> None:
-    logs = run_scripts("processes", "skip", quorum=1)
+    logs = run_scripts("processes", "skip")
 
-    assert run_scripts("inprocess", "skip", quorum=1) == logs
+    assert run_scripts("inprocess", "skip") == logs
     networked, simulated = summary_in(Path("processes")), summary_in(Path("inprocess"))
     assert networked["model_sha256"] == simulated["model_sha256"]
     assert networked["bytes"]["up"]["message"] == simulated["bytes"]["up"]["message"]
@@ -124,6 +126,18 @@ def test_scripts_start_from_their_own_update_and_score_the_global_model() -> Non
     assert [metrics["weight"] for metrics in sites] == models[:-1]
     assert all(metrics.keys() == {"weight", "local/start"} for metrics in sites)
     assert networked["best"]["value"] == models[-1]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("final_model", ["true", "false"])
+def test_an_early_stop_undoes_the_round_that_was_trained_ahead(final_model: str) -> None:
+    settings = ['evaluation={every=1,minimize="site_weight",patience=1}']
+    settings.append(f"devices.final_model={final_model}")
+    logs = run_scripts("processes", settings=settings)
+
+    assert run_scripts("inprocess", settings=settings) == logs
+    assert [list(log["starts"]) for log in logs] == [["0", "1", "2"]] * 2
+    assert [log["rounds"] for log in logs] == [[0, 1]] * 2
 
 
 @pytest.mark.long

@@ -10,6 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import psutil
 import pytest
 from cluster import PATIENCE_S, Server, free_address, read_rounds, serving, summary_in, wait_until
@@ -24,6 +25,8 @@ with suppress(ImportError):  # the tests are then skipped
     import torch
     import torch.distributed as dist
     from rank_script import KEEP_LOCAL, Network, new_optimizer, train, wrap
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
@@ -275,6 +278,37 @@ def test_each_rank_gets_its_own_state_back_unless_the_number_of_ranks_changes() 
     assert [outcome.value for outcome in same] == [[(1, 1), (2, 2)], [(1, 101), (2, 102)]]
     assert [outcome.value for outcome in grown] == [[(2, 0)], [(2, 100)], [(2, 200)]]
     assert summary["lost_states"]
+
+
+def _add_one_in_shards(rank: int) -> tuple[list[float], int]:
+    init_process_group()
+    mesh = init_device_mesh("cpu", (2,))
+    model = fully_shard(torch.nn.Linear(1, 2, bias=False), mesh=mesh)
+    state = {"count": 100 * rank}
+
+    def evaluate(model: Any) -> dict[str, float]:
+        return {"sum": model.weight.full_tensor().sum().item()}
+
+    starts = []
+    with comlad.join(model, evaluate=evaluate, state=state) as run:
+        for round in run:
+            starts.append(evaluate(model)["sum"])
+            with torch.no_grad():
+                model.weight += 1
+            state["count"] += 1
+            round.send(samples=1)
+    return starts, state["count"]
+
+
+def test_shards_overlap_and_score_the_global_model() -> None:
+    comlad.save_initial({"weight": np.zeros((2, 1), np.float32)}, "initial.safetensors")
+    with server_for(rounds=3, devices={"count": 1, "overlap": True}) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        outcomes = run_ranks(_add_one_in_shards, variables=variables)
+        server.finish()
+
+    assert [outcome.value for outcome in outcomes] == [([0, 2, 4], 3), ([0, 2, 4], 103)]
+    assert [line["sites"]["sum"] for line in read_rounds(Path("out"))] == [0, 2, 4]
 
 
 def _end_rounds_differently(rank: int) -> list[int]:
