@@ -22,7 +22,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks privacy reproduction robustness stragglers tables clean \
-  constraints coverage dist hooks proto-baseline reference simulate
+  constraints coverage dist hooks overlap proto-baseline reference simulate
 .PHONY: install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
@@ -216,6 +216,11 @@ fine-tuning: $(VENV)/.torch
 	cd docs/results/fine-tuning && for study in text-rates images-rates scratch-rates text images \
 	  text-ten text-long scratch; do \
 	  "$(abspath $(BIN))/comlad" study $$study.toml --out $$study || exit 1; done
+
+overlap: $(VENV)/.torch
+	$(BIN)/python -m bench.overlap
+	$(BIN)/comlad study docs/results/overlap/momentum.toml --out docs/results/overlap/out/momentum
+	$(BIN)/python docs/results/overlap/distilgpt2.py
 
 networks: $(VENV)/.torch
 	$(BIN)/comlad study $(patsubst %,docs/results/networks/%.toml,networks networks-attacks \

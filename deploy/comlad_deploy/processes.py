@@ -425,7 +425,7 @@ def _device_commands(
     options = _security_options(keys)
     options += [f"--code={path}" for path in code_directories(experiment)]
     audits_need_states = prepared.committed_states() is not None
-    if experiment.local.optimizer is not None or audits_need_states or experiment.uses_scripts:
+    if experiment.device_state.has_training_state or audits_need_states:
         options += ["--state", str(state or "none")]
     prepared.check_device_data()
     if prepared.device_source:

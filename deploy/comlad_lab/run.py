@@ -356,12 +356,14 @@ def _publish_round(
 
 
 def _has_large_states(prepared: PreparedRun) -> bool:
-    """Return True if the devices' optimizer states are too large to keep after a run finishes."""
+    """Return True if the devices' training states are too large to keep after a run finishes."""
     method = prepared.method
     total_bytes = (
         method.device_count * method.state.vector_count * method.width * method.dtype.itemsize
     )
-    return method.state.has_optimizer and total_bytes > _LARGE_STATES_BYTES
+    state = method.state
+    keeps_models = state.has_optimizer or state.overlaps
+    return keeps_models and not state.has_script and total_bytes > _LARGE_STATES_BYTES
 
 
 def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
@@ -384,6 +386,8 @@ def _warn_of_lost_states(prepared: PreparedRun, round: int) -> None:
     lost = []
     if state.has_optimizer:
         lost.append("[local] optimizer")
+    elif state.overlaps and not state.has_script:
+        lost.append("[devices] overlap")
     elif not (state.is_recoverable or state.has_script):  # a script's loss is reported later
         lost.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
     if experiment.devices.byzantine_count and attackers_have_state(experiment):

@@ -226,7 +226,8 @@ def _add_file_options(parser: ArgumentParser) -> None:
         "--state",
         metavar="DIR",
         help="directory for saving device state across restarts, or 'none'; by default, runs "
-        "with a script's state, a [local] optimizer or audited state use ~/.local/state/comlad",
+        "with a script's state, a [local] optimizer, overlap or audited state use "
+        "~/.local/state/comlad",
     )
     parser.add_argument(
         "--cache",

@@ -24,6 +24,7 @@ from comlad.compression import Payload
 from comlad.estimators import Estimator, ServerContext, StateVectors, Vector
 from comlad.method._local_update import LocalUpdate
 from comlad.method._tasks import Start, TaskBatch
+from comlad.problems import NO_BUFFERS
 
 # The names of the vectors in a device's state.
 _ROUND = "start_round"  # t, shape (1,)
@@ -67,7 +68,7 @@ class OverlappedStart(GlobalStart):
         starts = []
         for state in states:
             if _ROUND in state and state[_ROUND][0] == batch.round:
-                starts.append(Start(state[_MODEL], state[_BUFFERS]))
+                starts.append(Start(state[_MODEL], state.get(_BUFFERS, NO_BUFFERS)))
             else:
                 starts.append(Start(batch.model, batch.buffers))
         return replace(batch, starts=starts)
@@ -77,11 +78,13 @@ class OverlappedStart(GlobalStart):
     ) -> StateVectors:
         change = self._decode(payload, state, like=batch.model)
         change *= local.model_change_factor(batch.subsets[row])
-        return {
+        next_start = {
             _ROUND: np.array([batch.round + 1]),
             _MODEL: np.subtract(batch.model, change, out=change),
-            _BUFFERS: batch.buffers,
         }
+        if len(batch.buffers):
+            next_start[_BUFFERS] = batch.buffers
+        return next_start
 
     def _decode(self, payload: Payload, state: StateVectors, like: Vector) -> Vector:
         """The vector that the server aggregates for this message, in a new array."""

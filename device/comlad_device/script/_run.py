@@ -35,7 +35,7 @@ _NO_BEST_MODEL = (
 )
 _NO_FINAL_MODEL = (
     "the server sends no final model, because its devices.final_model is false; the model keeps "
-    "this site's own weights from its last round"
+    "the weights from this site's last round"
 )
 
 

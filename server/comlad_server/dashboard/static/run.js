@@ -24,6 +24,7 @@ function describe(experiment) {
     coding.load > 1 && `load ${coding.load}`,
     kinds(experiment.estimator).filter((kind) => kind !== 'plain').join(),
     compressors(experiment).join(' + '),
+    experiment.devices?.overlap && 'overlap',
     attack?.kind && `attack: ${attack.kind}`,
   ].filter(Boolean).join(' · ');
 }
@@ -114,7 +115,7 @@ function renderTotals(status) {
   const texts = {
     'Training time': duration(status.seconds),
     Speed: speed && Number.isFinite(speed) ? `${number(speed, 3)} rounds/s` : '–',
-    'Time computing': hasValue(status.utilization) ? percent(status.utilization, 0) : '–',
+    'Time computing': hasValue(status.utilization) ? percent(status.utilization, 0) : '',
     Devices: isOver(state) || devices[0].connected === null
       ? count(devices.length) : `${count(connected)} of ${count(devices.length)} connected`,
     'Sent by devices': bytes(status.bytes.up.message),
@@ -128,7 +129,10 @@ function renderTotals(status) {
     list.append(...Object.keys(texts).map((name) =>
       element('div', {}, element('dt', { textContent: name }), element('dd'))));
   }
-  Object.values(texts).forEach((text, i) => write(list.children[i].lastChild, text));
+  Object.values(texts).forEach((text, i) => {
+    write(list.children[i].lastChild, text);
+    list.children[i].hidden = !text;
+  });
 }
 
 /** A top-level key of experiment.toml; nested tables are written inline. */
