@@ -11,7 +11,7 @@ import overlap_script
 import pytest
 from cluster import PATIENCE_S, run_comlad, summary_in, write_experiment_file
 from overlap_script import change_of
-from parity import compare_engines
+from parity import compare_engines, run_simulated
 
 import comlad
 from comlad.config import with_assignments
@@ -30,6 +30,8 @@ _BUILT_IN = {
     "preset": "fedavg",
     "local": {"steps": 3, "learning_rate": 0.1},
 }
+_NETS = Path(__file__).parents[1] / "torch_nets.py"
+_BATCH_NORM = {"kind": "torch", "model": f"{_NETS}:deep_batch_norm", "data": "digits"}
 _TOP_K = {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 0.1}}
 
 
@@ -45,6 +47,9 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         {"attack": {"kind": "label-flip"}},
         {"attack": {"kind": "alie"}, **_TOP_K},
+        pytest.param(
+            {"problem": _BATCH_NORM, "sampling": {"batch_size": 8}}, marks=pytest.mark.torch
+        ),
         pytest.param(
             {"preset": "streaming-diloco", "local": _ADAMW, "attack": {"kind": "ipm"}},
             marks=pytest.mark.torch,
@@ -85,6 +90,18 @@ def test_devices_train_while_their_reply_is_in_transit(
     compare_engines(prepare(read_experiment(tables)), tmp_path, per_process=2)
 
     assert used_results == [False, True, True, True, True]
+
+
+@pytest.mark.long
+def test_device_processes_resume_to_the_same_model() -> None:
+    tables = _BUILT_IN | {"name": "overlap", "devices": {"count": 2, "overlap": True}}
+    file = write_experiment_file(Path.cwd(), tables)
+    for options in (["--set=rounds=2"], ["--resume"]):
+        done = run_comlad("run", file, "--per-process=2", "--out=resumed", *options)
+        assert done.returncode == 0, done.stderr
+
+    uninterrupted = run_simulated(prepare(read_experiment(tables)), Path("whole"))
+    assert summary_in(Path("resumed"))["model_sha256"] == uninterrupted["model_sha256"]
 
 
 def run_scripts(engine: str, *arguments: str, settings: Sequence[str] = ()) -> list[dict[str, Any]]:
