@@ -62,7 +62,8 @@ class Datasets:
         self._label = label
         self._name = ""  # the file name of the latest dataset
         self._file: Path | None = None
-        self._received = bytearray()
+        self._buffer = memoryview(b"")  # has room for the whole dataset during a download
+        self._received = self._buffer  # the beginning of `_buffer`
         self._hash = hashlib.sha256()  # of `_received`
         self._arrays: Arrays | None = None
 
@@ -91,6 +92,7 @@ class Datasets:
 
         while self._arrays is None:
             if announced.size and not self._received:
+                self._buffer = _allocate(announced.size)
                 self._open(announced.size)
             offset = len(self._received)
             if offset < announced.size:
@@ -117,13 +119,16 @@ class Datasets:
             self._save()
 
     def _add(self, data: bytes) -> None:
-        self._received += data
+        start = len(self._received)
+        self._received = self._buffer[: start + len(data)]
+        self._received[start:] = data
         self._hash.update(data)
 
     def _take_received(self) -> tuple[memoryview, bytes]:
         """Return the received bytes without a copy, and their SHA-256. Then start afresh."""
-        taken = memoryview(self._received), self._hash.digest()
-        self._received = bytearray()
+        taken = self._received, self._hash.digest()
+        self._buffer = memoryview(b"")
+        self._received = self._buffer
         self._hash = hashlib.sha256()
         return taken
 
@@ -179,6 +184,15 @@ class Datasets:
         self._file = None
         message = f"cannot cache the dataset ({error}), so a restart would download it again"
         logger.warning("%s; pass a writable directory with --cache, or --cache none", message)
+
+
+def _allocate(size: int) -> memoryview:
+    """Reserve room for a download. A growing buffer would be copied, which doubles its memory."""
+    try:
+        return np.empty(size, np.uint8).data  # its pages are occupied only as they are written
+    except (MemoryError, ValueError) as error:
+        message = f"the download has {size} bytes, which do not fit into this host's memory"
+        raise MessageError(message, key="size", code="wrong-size") from error
 
 
 class _CachedFile(NamedTuple):
