@@ -16,6 +16,7 @@ from parity import compare_engines, run_simulated
 import comlad
 from comlad.config import with_assignments
 from comlad.experiment import prepare, read_experiment
+from comlad.rounds import device_messages, train_ahead
 from comlad_device import _client, _pending_reply
 
 pytestmark = pytest.mark.integration
@@ -66,8 +67,6 @@ def test_devices_train_while_their_reply_is_in_transit(
     """No reply leaves before its process has begun the next round, and no round trains twice."""
     has_begun = {round: threading.Event() for round in range(1, ROUNDS)}
     used_results = []
-    train_ahead = _client.train_ahead
-    device_messages = _client.device_messages
     send = _pending_reply.PendingReply._send
 
     def announce(group: Any, assignment: Any, states: Any) -> Any:
