@@ -204,7 +204,7 @@ def _train(tensors: int, *, is_first: bool) -> None:
 
     digest = hashlib.sha256()
     for tensor in model.values():
-        digest.update(tensor)
+        digest.update(tensor.data)
     Path("script.json").write_text(json.dumps({"rounds": rounds, "sha256": digest.hexdigest()}))
 
 

@@ -109,7 +109,7 @@ def _with_processes(tables: dict[str, Any]) -> float:
     options = ("--checkpoint-every", "0")
     with TemporaryDirectory() as directory:
         asyncio.run(run_processes(prepared, Path(directory), 1, observe, server_options=options))
-    return float(totals[last] - totals[first]) / (last - first)
+    return float((totals[last] - totals[first]) / (last - first))
 
 
 if __name__ == "__main__":

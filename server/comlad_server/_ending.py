@@ -104,7 +104,10 @@ class FinalModelSender:
             return
         stream.drop_round()
         offers = [download.offer for download in self._encode()]
-        announcement = encode_final_offer(*offers or [pb.FinalModel(rounds=self._rounds)])
+        if not offers:  # the download is turned off
+            assert self._rounds is not None
+            offers = [pb.FinalModel(rounds=self._rounds)]
+        announcement = encode_final_offer(*offers)
         if self._last_accepted is not None:
             replies = [self._last_accepted.get(device, LastAccepted()) for device in stream.devices]
             announcement = with_last_accepted(announcement, replies)

@@ -4,8 +4,15 @@ import numpy as np
 import pytest
 from samples import draws
 
-from comlad.compression import RandomSparsification, RoundRobin, decode_indices, encode_indices
+from comlad.compression import (
+    Payload,
+    RandomSparsification,
+    RoundRobin,
+    decode_indices,
+    encode_indices,
+)
 from comlad.compression._protocol import scaled_floor
+from comlad.method._collectors import Payloads
 from comlad.rng import keyed_numbers
 
 KEY = bytes(range(16))
@@ -19,6 +26,15 @@ def test_rice_codes_keep_all_bits(dimension: int) -> None:
     decoded = decode_indices(encode_indices(indices, dimension), len(indices), dimension)
 
     assert decoded.tolist() == indices.tolist()
+
+
+def test_the_server_keeps_all_bits_of_a_reply(dimension: int) -> None:
+    indices = np.array([0, dimension - 1])
+    collector = Payloads(shares_indices=False)
+
+    collector.add([0], [Payload(np.ones(2, np.float32), b"", indices)])
+
+    assert collector.take([0])[0].indices.tolist() == indices.tolist()
 
 
 def test_a_random_mask_follows_the_protocol(dimension: int) -> None:

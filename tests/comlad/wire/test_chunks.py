@@ -75,7 +75,8 @@ def test_message_and_byte_count_do_not_depend_on_chunk_sizes(sizes: list[int]) -
 
     sent = [b"".join(each) for each in split]
     assert sum(map(counted_size, sent)) == len(data)
-    assert sent == [data] or joined([pb.TrainRequest.FromString(x).chunk for x in sent]) == data
+    if sent != [data]:
+        assert joined([pb.TrainRequest.FromString(each).chunk for each in sent]) == memoryview(data)
 
 
 def test_splits_without_copying_the_message() -> None:

@@ -10,6 +10,7 @@ from samples import first_plan, small
 
 from comlad.compression import Buffer, Payload
 from comlad.errors import MessageError
+from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
@@ -111,7 +112,7 @@ def test_reads_a_huge_array_without_copying_it(vector: memoryview, join: Join) -
 
 
 def test_a_small_array_does_not_keep_a_large_message_in_memory() -> None:
-    arrays = {"a": np.zeros(MIN_VIEWED_BYTES), "b": np.zeros(8, np.uint8)}
+    arrays: Arrays = {"a": np.zeros(MIN_VIEWED_BYTES), "b": np.zeros(8, np.uint8)}
     data = b"".join(encode_dataset(arrays).pieces)
 
     assert not np.may_share_memory(_decode(data)["b"], np.frombuffer(data, np.uint8))
