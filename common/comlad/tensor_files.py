@@ -88,8 +88,7 @@ class TensorFiles(Mapping[str, NDArray[Any]]):
     """
 
     def __init__(self, path: Path) -> None:
-        if path.is_dir():
-            path = _model_file_in(path)
+        path = _model_file(path)
         file_by_name = _read_index(path) if path.suffix == ".json" else None
         files = [path] if file_by_name is None else sorted(set(file_by_name.values()))
         headers = {file: _read_header(file) for file in files}
@@ -112,6 +111,13 @@ class TensorFiles(Mapping[str, NDArray[Any]]):
 
     def __len__(self) -> int:
         return len(self.stored)
+
+
+def files_of_model(path: Path) -> list[Path]:
+    """List the files that `TensorFiles` reads; raises ConfigError if it has no valid index."""
+    path = _model_file(path)
+    shards = set(_read_index(path).values()) if path.suffix == ".json" else set()
+    return [path, *sorted(shards)]
 
 
 def write_tensors(
@@ -172,21 +178,28 @@ def _read_index(path: Path) -> dict[str, Path]:
     """The file of each tensor, from the index of a sharded model."""
     content = read_file(path)
     try:
-        return {
-            name: path.parent / file for name, file in json.loads(content)["weight_map"].items()
-        }
+        files = {name: Path(file) for name, file in json.loads(content)["weight_map"].items()}
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         problem = f'{path} is not an index of safetensors files with a "weight_map"'
-        raise ConfigError(
-            f"{problem}; name a .safetensors file instead", code="unreadable"
-        ) from error
+        message = f"{problem}; name a .safetensors file instead"
+        raise ConfigError(message, code="unreadable") from error
+
+    # A downloaded index must not make the server send any other model on its disk to the devices.
+    for file in files.values():
+        if file.anchor or ".." in file.parts:
+            problem = f"{path} names the file {str(file)!r}, which is outside its directory"
+            raise ConfigError(f"{problem}; save or download the model again", code="unreadable")
+    return {name: path.parent / file for name, file in files.items()}
 
 
-def _model_file_in(directory: Path) -> Path:
+def _model_file(path: Path) -> Path:
+    """The safetensors file or the index that `path` names, directly or as its directory."""
+    if not path.is_dir():
+        return path
     for name in _DIRECTORY_FILES:
-        if (directory / name).exists():
-            return directory / name
-    problem = f"{directory} contains neither {' nor '.join(_DIRECTORY_FILES)}"
+        if (path / name).exists():
+            return path / name
+    problem = f"{path} contains neither {' nor '.join(_DIRECTORY_FILES)}"
     raise ConfigError(f"{problem}; name the model's file or its index", code="missing")
 
 

@@ -69,6 +69,8 @@ def test_reading_needs_little_more_memory_than_the_model(tmp_path: Path) -> None
         ("[]", "not an index"),
         ('{"weight_map": {"w": "gone.safetensors"}}', "gone.safetensors"),
         ('{"weight_map": {"w": "part-0.safetensors"}}', "lists the tensor 'w'"),
+        ('{"weight_map": {"w": "../other.safetensors"}}', "outside its directory"),
+        ('{"weight_map": {"w": "/models/other.safetensors"}}', "outside its directory"),
     ],
 )
 def test_names_the_fault_of_a_sharded_model(

@@ -42,6 +42,7 @@ from comlad.runs import (
     site_metrics,
     translate_read_errors,
 )
+from comlad.tensor_files import files_of_model
 from comlad_lab.text import devices_in_a_round
 
 # Increase this whenever the same experiment gives different results than before.
@@ -367,6 +368,7 @@ def result_key(
     if data is not None:
         content["data"] = data
     data_files = _data_files(tables["problem"], data, experiment.devices.members)
+    data_files += _initial_files(tables["problem"])
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]
 
@@ -389,7 +391,7 @@ def _script_files(devices: Devices) -> list[Path]:
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: Sequence[int]) -> list[Path]:
     """The data files that a run reads, on the server and on all devices."""
     sources = []
-    for key in ("data", "test", "arrays", "initial"):
+    for key in ("data", "test", "arrays"):
         source = problem.get(key)
         if isinstance(source, str) and source != "devices" and not is_reference(source):
             sources.append(source)
@@ -404,6 +406,16 @@ def _data_files(problem: Mapping[str, Any], data: str | None, devices: Sequence[
         else:
             files += source_files(source)
     return files
+
+
+def _initial_files(problem: Mapping[str, Any]) -> list[Path]:
+    """The files with the initial model of a run with scripts, including all of its shards."""
+    if not problem.get("initial"):
+        return []
+    try:
+        return [file for file in files_of_model(Path(problem["initial"])) if isfile(file)]
+    except ConfigError:  # the run reports this
+        return []
 
 
 class Evaluations:

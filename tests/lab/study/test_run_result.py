@@ -48,6 +48,22 @@ def test_has_a_different_key_after_an_edit_of_the_data(
     assert (keys[0] != keys[1]) == counts
 
 
+@pytest.mark.parametrize("initial", ["model.safetensors.index.json", ".", "part.safetensors"])
+def test_has_a_different_key_after_an_edit_of_a_shard(initial: str, tmp_path: Path) -> None:
+    index = '{"weight_map": {"w": "part.safetensors"}}'
+    (tmp_path / "model.safetensors.index.json").write_text(index)
+    problem = {"kind": "external", "initial": initial}
+    settings = {"rounds": 1, "preset": "fedavg", "devices": {"count": 2}, "problem": problem}
+    experiment = read_experiment(settings, tmp_path)
+    keys = []
+
+    for text in "aba":
+        (tmp_path / "part.safetensors").write_text(text)
+        keys.append(result_key(experiment, "inprocess"))
+
+    assert keys[0] == keys[2] != keys[1]
+
+
 def test_has_a_different_key_after_an_edit_of_a_trace(tmp_path: Path) -> None:
     network = {"groups": {"car": {"devices": 0, "uplink": {"trace": "up"}}}}
     experiment = read_experiment(tables(network=network), tmp_path)
