@@ -8,6 +8,7 @@ it once both processes have exited. Only Linux has such files.
 import ctypes
 import mmap
 import os
+import sys
 from multiprocessing import reduction
 from multiprocessing.connection import Connection
 
@@ -20,6 +21,8 @@ _MFD_CLOEXEC = 1  # from linux/memfd.h
 
 def create_file(size: int) -> int | None:
     """Return the descriptor of `size` zero bytes in memory; None if the system cannot do that."""
+    if not 0 < size <= sys.maxsize:  # the size comes from the server, and is not checked yet
+        return None
     try:
         # Many builds of Python, such as conda's, lack `os.memfd_create`.
         descriptor: int = ctypes.CDLL(None).memfd_create(b"comlad", _MFD_CLOEXEC)

@@ -57,6 +57,15 @@ def test_stays_blocking_if_the_script_sets_a_default_timeout(ends: Ends) -> None
     assert os.get_blocking(script._connection.fileno())
 
 
+@pytest.mark.parametrize("length", [0, 2**64 - 1])
+def test_shares_nothing_if_the_server_announces_an_impossible_size(ends: Ends, length: int) -> None:
+    device, _ = ends
+
+    device.share(length, "float32")
+
+    assert device.shared is None
+
+
 def test_copies_vectors_if_the_system_cannot_share_memory(ends: Ends, monkeypatch: Any) -> None:
     monkeypatch.setattr(_channel, "create_file", lambda _: None)
     device, script = ends
