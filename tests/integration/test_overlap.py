@@ -5,18 +5,21 @@ import json
 import threading
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import overlap_script
 import pytest
 from cluster import PATIENCE_S, run_comlad, summary_in, write_experiment_file
 from overlap_script import change_of
 from parity import compare_engines, run_simulated
+from samples import first_plan
 
 import comlad
 from comlad.config import with_assignments
 from comlad.experiment import prepare, read_experiment
+from comlad.method import ScriptUpdate
 from comlad.rounds import device_messages, train_ahead
+from comlad_deploy.scripts import running_scripts
 from comlad_device import _client, _pending_reply
 
 pytestmark = pytest.mark.integration
@@ -154,6 +157,24 @@ def test_an_early_stop_undoes_the_round_that_was_trained_ahead(final_model: str)
     assert run_scripts("inprocess", settings=settings) == logs
     assert [list(log["starts"]) for log in logs] == [["0", "1", "2"]] * 2
     assert [log["rounds"] for log in logs] == [[0, 1]] * 2
+
+
+def test_a_repeated_round_leaves_the_state_of_one_evaluation() -> None:
+    devices = {"count": 1, "command": ["python", overlap_script.__file__], "overlap": True}
+    problem = {"kind": "external", "initial": "initial.safetensors"}
+    tables = {"rounds": 1, "preset": "fedavg", "devices": devices, "problem": problem}
+    prepared = prepare(read_experiment(tables, Path.cwd()))
+
+    with running_scripts(prepared):
+        for _ in range(2):  # as after a restart of the server
+            plan = first_plan(prepared)
+            _, states = device_messages(prepared.device_group(), plan.assignment_for([0]), {})
+        script = cast("ScriptUpdate", prepared.method.local).scripts[0]
+        script.continue_from(states[0].estimator)
+        script.finish(plan.model, plan.buffers)
+
+    log = json.loads(Path("site-0.json").read_text())
+    assert (log["rounds"], log["evaluations"]) == ([0], 2)  # the round's model, and the final one
 
 
 @pytest.mark.long

@@ -218,6 +218,7 @@ class ScriptProcess:
         self._result = result._replace(metrics=reply.fields["metrics"])
         if needs_snapshot and (snapshot := self._receive()) is not None:
             self._result = self._result._replace(state=self.snapshots.received(snapshot.vectors))
+            self._task = None  # a repeated round must start over, or it would evaluate twice
 
     def _is_evaluation_due(self, round: int) -> bool:
         return self._evaluates and round % self.evaluation_every == 0
