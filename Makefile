@@ -220,6 +220,7 @@ fine-tuning: $(VENV)/.torch
 overlap: $(VENV)/.torch
 	$(BIN)/python -m bench.overlap
 	$(BIN)/comlad study docs/results/overlap/momentum.toml --out docs/results/overlap/out/momentum
+	$(BIN)/comlad study docs/results/overlap/cnn.toml --out docs/results/overlap/out/cnn
 	$(BIN)/python docs/results/overlap/distilgpt2.py
 
 networks: $(VENV)/.torch
