@@ -291,18 +291,15 @@ class _Cluster:
             ProcessError: The server has cut off a script that was receiving the final model.
         """
         final = _read_summary(self._directory).get("final_model", {})
-        received = final.get("received", ())
         cut_off: list[int] = []
         for device, process_exit in self._exits.items():
-            if device.script and device.ids[0] in received:
+            if not device.script or process_exit.done():
+                continue
+            if device.ids[0] in final.get("received", ()):
                 await asyncio.wait([process_exit])
-            elif (
-                device.script
-                and device.ids[0] in final.get("cut_off", ())
-                and not process_exit.done()
-            ):
+            elif device.ids[0] in final.get("cut_off", ()):
                 cut_off += device.ids
-            elif device.script and not process_exit.done():
+            else:
                 fix = "if its script needs more time, see devices.always_await and final_wait_s"
                 logger.warning(
                     "stopping %s, which has not finished; %s", _describe_devices(device.ids), fix
