@@ -19,6 +19,7 @@ from comlad.session import Simulation
 from comlad_deploy.processes import Watch, run_processes
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
+from comlad_lab.needs import resource_warnings
 from comlad_lab.replay import attackers_have_state, with_recorded_data
 from comlad_server.audit_files import write_audits
 from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
@@ -212,6 +213,9 @@ def _run_simulated(
             logger.warning("%s", warning)
     if resumed is not None and not resumed.snapshot.device_states():
         _warn_of_lost_states(prepared, resumed.snapshot.round)
+    saves_checkpoints = settings.checkpoint_every != 0
+    for warning in resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints):
+        logger.warning("%s", warning)
 
     resume = settings.resume
     overwrite = settings.overwrite
@@ -358,10 +362,8 @@ def _publish_round(
 def _has_large_states(prepared: PreparedRun) -> bool:
     """Return True if the devices' training states are too large to keep after a run finishes."""
     method = prepared.method
-    total_bytes = (
-        method.device_count * method.state.vector_count * method.width * method.dtype.itemsize
-    )
     state = method.state
+    total_bytes = method.device_count * state.vector_count * method.width * method.dtype.itemsize
     keeps_models = state.has_optimizer or state.overlaps
     return keeps_models and not state.has_script and total_bytes > _LARGE_STATES_BYTES
 

@@ -23,8 +23,8 @@ from comlad.process.allocator import (
 from comlad.process.grpc_settings import configure_grpc
 from comlad.process.logs import report_error, start_logging
 from comlad.process.memory import spool_to
-from comlad_server._needs import resource_warnings
 from comlad_server._options import ServerOptions, option_parser
+from comlad_server.needs import resource_warnings
 
 try:
     from uvloop import new_event_loop

@@ -6,7 +6,7 @@ from samples import small
 
 from comlad.experiment import PreparedRun
 from comlad_device import _needs as device_needs
-from comlad_server._needs import estimate_needs, resource_warnings
+from comlad_server.needs import estimate_needs, resource_warnings
 from comlad_server._options import ServerOptions
 
 DIMENSION = 2000

@@ -26,6 +26,12 @@ class ServerNeeds(NamedTuple):
     checkpoint: int  # the size of one
     results: int
 
+    def disk(self, *, saves_checkpoints: bool) -> int:
+        """The peak size of the result directory."""
+        if not saves_checkpoints:
+            return self.results
+        return max(_CHECKPOINTS_ON_DISK * self.checkpoint, self.checkpoint + self.results)
+
 
 def resource_warnings(prepared: PreparedRun, options: ServerOptions, *, spools: bool) -> list[str]:
     """Warn if the run may not fit. With `spools`, replies are not kept in memory."""
@@ -35,9 +41,7 @@ def resource_warnings(prepared: PreparedRun, options: ServerOptions, *, spools: 
     if not spools and needs.replies > needs.memory:
         memory_fix = "compress the updates, or keep them on disk with --spool DIR"
 
-    disk = needs.results
-    if options.checkpoint_every != 0:
-        disk = max(_CHECKPOINTS_ON_DISK * needs.checkpoint, needs.checkpoint + needs.results)
+    disk = needs.disk(saves_checkpoints=options.checkpoint_every != 0)
     disk_fix = "free some space, or choose a different --out"
     return [
         *memory_warnings("the server", memory, fix=memory_fix),
