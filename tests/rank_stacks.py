@@ -59,7 +59,7 @@ def with_lightning() -> tuple[Any, Train]:
     """Lightning initializes the process group in its first `fit`, after comlad.join."""
     import lightning
 
-    class Module(Regression, lightning.LightningModule):
+    class Module(Regression, lightning.LightningModule):  # type: ignore[misc]
         def training_step(self, batch: Any) -> Any:
             return self(**batch)["loss"]
 

@@ -173,6 +173,8 @@ def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
     command += ["--experiment=experiment.toml", "--set=rounds=2"]
     if name == "resnet":
         command += ["--", "python", "train.py", "--samples=500"]
+    if name == "federation":  # its experiment names no command, because the sites start it
+        command += ["--", "python", "train.py"]
 
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 

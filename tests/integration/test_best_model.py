@@ -29,6 +29,7 @@ LOW_BANDWIDTH = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits"
 SETTINGS: dict[str, dict[str, Any]] = {
     "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},
+    "streaming-diloco": {"preset": "streaming-diloco"},
     "sparseloco": {"preset": {"kind": "sparseloco", "bits_per_parameter": 3, "bits": 4}},
     "robust-low-bandwidth": {"preset": LOW_BANDWIDTH},
 }

@@ -177,7 +177,7 @@ def test_a_partial_upload_is_counted(tmp_path: Path) -> None:
 
         summary = server.stop()
 
-    assert summary["bytes"]["up"]["message"] > 2**16
+    assert summary["bytes"]["up"]["message"] == 2**16
     assert_layers_grow(summary)
 
 

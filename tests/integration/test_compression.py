@@ -9,7 +9,7 @@ from parity import compare_engines, run_simulated
 from samples import small
 
 from comlad.experiment import PreparedRun
-from comlad.method import add_change
+from comlad.wire._round_decoder import _add_in_place
 from comlad_device._client import Client
 
 pytestmark = pytest.mark.integration
@@ -60,10 +60,12 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors = iter([1e-9])
-    monkeypatch.setattr(
-        "comlad.wire._round_decoder.add_change",
-        lambda *given, **options: add_change(*given, **options) + next(errors, 0),
-    )
+
+    def add_wrongly(model: Any, change: Any) -> None:
+        _add_in_place(model, change)
+        model += next(errors, 0)
+
+    monkeypatch.setattr("comlad.wire._round_decoder._add_in_place", add_wrongly)
 
     summary = run_on_loopback(with_updates(4), tmp_path / "wrong", per_process=5)
 

@@ -102,11 +102,11 @@ class Computations:
         self.rounds: list[int] = []
         self.release = Event()
 
-    def __call__(self, group: Any, assignment: Any, states: Any) -> Any:
+    def __call__(self, group: Any, assignment: Any, *arguments: Any) -> Any:
         if group.devices == (0,):
             self.rounds.append(assignment.round)
             assert self.release.wait(PATIENCE_S)
-        return device_messages(group, assignment, states)
+        return device_messages(group, assignment, *arguments)
 
 
 @pytest.fixture

@@ -72,10 +72,10 @@ class Delays:
         self.holds: Callable[[int, int], bool] = lambda *_: False
         self.ended = Event()
 
-    def __call__(self, group: Any, assignment: Any, states: Any) -> Any:
+    def __call__(self, group: Any, assignment: Any, *arguments: Any) -> Any:
         while self.holds(group.devices[0], assignment.round) and not self.ended.wait(0.002):
             pass
-        return device_messages(group, assignment, states)
+        return device_messages(group, assignment, *arguments)
 
     def slow_down(self, server: LoopbackServer, rounds: dict[int, int]) -> None:
         """Make some devices reply only after a number of rounds has closed."""

@@ -24,6 +24,8 @@ import os
 import random  # noqa: F401 (registers a fork handler)
 import subprocess
 
+import psutil  # noqa: F401 (needs `resource` here, but has separate code for Windows)
+
 _MISSING_IN_OS = """
     O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK chown fchmod fdatasync fork getloadavg getpgid
     geteuid getuid killpg mkfifo nice posix_fallocate pread pwrite readv register_at_fork

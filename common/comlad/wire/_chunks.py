@@ -59,6 +59,8 @@ def _read_chunk(message: Buffer, event: Event) -> ChunkView | None:
     if viewed is None:
         return None
     parsed, views = viewed
+    if not parsed.HasField("chunk"):  # the field has a different type, or a later one replaces it
+        return None
     chunk = parsed.chunk
     return ChunkView(chunk.plan_id, chunk.offset, data=views.of(chunk.data), last=chunk.last)
 

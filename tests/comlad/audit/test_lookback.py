@@ -33,8 +33,8 @@ def unaudited(kind: str, *assignments: str) -> PreparedRun:
 def forge(monkeypatch: pytest.MonkeyPatch, module: str, factor: float, round: int = 3) -> None:
     """Make device 2 multiply its private state after its honest reply to a round."""
 
-    def messages(group: Any, assignment: Any, before: Any) -> Any:
-        payloads, after = device_messages(group, assignment, before)
+    def messages(group: Any, assignment: Any, *arguments: Any) -> Any:
+        payloads, after = device_messages(group, assignment, *arguments)
         if assignment.round != round or 2 not in group.devices:
             return payloads, after
         shared = *group.method.estimator.replicated, LAST_MODEL

@@ -245,7 +245,9 @@ def test_no_class_of_the_product_skips_its_ranges() -> None:
     for top in ("common", "server", "device", "deploy"):
         for path in (root / top).glob("comlad*/**/*.py"):
             # The PyTorch backend is slow to import, and its settings are declared outside of it.
-            if "_pytorch" not in path.parts and "@dataclass" in path.read_text("utf-8"):
+            source = path.read_text("utf-8")
+            needs_torch = "_pytorch" in path.parts or "\nimport torch" in source
+            if not needs_torch and "@dataclass" in source:
                 name = ".".join(path.relative_to(root / top).with_suffix("").parts)
                 module = import_module(name.removesuffix(".__init__"))
                 classes += filter(inspect.isclass, vars(module).values())

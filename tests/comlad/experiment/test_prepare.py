@@ -85,6 +85,9 @@ def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> 
                 changes = with_estimator(kind) | changes
         elif kind in BACKDOORS:
             changes["problem"] = {"kind": "softmax-regression"}
+        elif kind == "streaming-sgd":
+            changes |= {"compressor": {"kind": "round-robin", "keep": 10}}
+            changes |= {"estimator": {"kind": "ef14"}}
         prepared = small(**SPARSE | changes)
         called = loaded_class(table["kind"]).called
         called.clear()  # of the checks before the run

@@ -73,7 +73,7 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     rows = browser.texts("tbody tr")
     assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
     assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%"]
-    assert browser.texts("#totals dd")[3:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
+    assert browser.texts("#totals dd")[-5:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
     measured = cells(browser, "Device", "State", "Distance", "Reply time", "Sent", "Received")
     assert measured[1] == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
     assert "1 reply rejected; 2 stray replies" in rows[2]
