@@ -6,8 +6,8 @@ from samples import small
 
 from comlad.experiment import PreparedRun
 from comlad_device import _needs as device_needs
-from comlad_server.needs import estimate_needs, resource_warnings
 from comlad_server._options import ServerOptions
+from comlad_server.needs import estimate_needs, resource_warnings
 
 DIMENSION = 2000
 MODEL_BYTES = 8 * DIMENSION
