@@ -101,7 +101,7 @@ def _with_processes(tables: dict[str, Any]) -> float:
     totals = {}
 
     def observe(event: dict[str, Any]) -> None:
-        if event["event"] == "round" and event["round"] in (first, last):
+        if event["event"] == "round" and first <= event["round"] <= last:
             times = [child.cpu_times() for child in psutil.Process().children(recursive=True)]
             totals[event["round"]] = sum(each.user + each.system for each in times)
 
@@ -109,6 +109,7 @@ def _with_processes(tables: dict[str, Any]) -> float:
     options = ("--checkpoint-every", "0")
     with TemporaryDirectory() as directory:
         asyncio.run(run_processes(prepared, Path(directory), 1, observe, server_options=options))
+    first, last = min(totals), max(totals)  # a fast run does not announce every round
     return float((totals[last] - totals[first]) / (last - first))
 
 

@@ -10,12 +10,13 @@ from typing import NamedTuple
 from comlad.method import DeviceMethod
 from comlad.process.resources import disk_warnings, memory_warnings
 
-# The measured peak of a site in model sizes, with the shared memory and the final model.
+# The measured peak of a site in model sizes, with the shared memory and the final model. Overlap
+# together with evaluate= needs up to 2.5 more, which the estimate leaves out.
 _SCRIPT_MODELS = 4
 # Built-in training needs two versions of the global model, a local model and its gradient.
 _TRAINING_MODELS = 4
-# The versions of a device's state on disk: those of three rounds, and of two checkpoints.
-_SAVED_STATES = 5
+# The versions of a device's state on disk: three rounds, two checkpoints and one draft.
+_SAVED_STATES = 6
 
 
 class DeviceNeeds(NamedTuple):

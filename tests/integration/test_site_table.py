@@ -112,7 +112,8 @@ def test_both_engines_show_the_same_table_and_count_the_same_bytes() -> None:
     assert networked["sites"] == simulated["sites"]
     assert any("2 of 4 sites with 20% of the samples" in text for text in networked["warnings"])
     skipped_rounds = [read_rounds(Path(engine))[1] for engine in ("inprocess", "processes")]
-    assert len({line["bytes"]["up"]["message"] for line in skipped_rounds}) == 1
+    # The empty reply of a failed script may arrive after its failure report has closed the round.
+    assert len({line["bytes"]["up"]["payload"] for line in skipped_rounds}) == 1
     assert len({line["bytes"]["down"]["message"] for line in skipped_rounds}) == 1
 
 

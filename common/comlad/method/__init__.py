@@ -21,7 +21,6 @@ from comlad.method._downlink import (
     Downlink,
     DownlinkStage,
     SentModel,
-    add_change,
     model_checksum,
 )
 from comlad.method._extras import MAX_EXTRAS_BYTES, NO_EXTRAS, ExtraFields, Extras
@@ -85,7 +84,6 @@ __all__ = [
     "StreamingOptimizer",
     "TaskBatch",
     "TrainedModel",
-    "add_change",
     "device_method",
     "is_finite",
     "model_checksum",

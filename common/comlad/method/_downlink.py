@@ -23,7 +23,6 @@ from comlad.compression import (
     Compressor,
     Draws,
     Identity,
-    Payload,
     TopK,
     encode_blocks,
     encode_indices,
@@ -34,7 +33,7 @@ from comlad.config import require
 from comlad.errors import ConfigError
 from comlad.estimators import Vector
 from comlad.method._server_optimizer import Stepped
-from comlad.process.memory import patched, recycled
+from comlad.process.memory import recycled
 from comlad.process.patches import BuiltOnRead, Patch, built
 from comlad.rng import RandomStream, server_generator
 
@@ -332,14 +331,6 @@ class DownlinkStage:
         """Return True if the permutation of the subsets is omitted whenever it is the identity."""
         is_fixed = isinstance(coding, Cyclic) and coding.tasks == "fixed"
         return is_fixed and self.settings.permutation is None
-
-
-def add_change(model: Vector, change: Payload) -> Vector:
-    """Compute w + C(x − w). The sums equal those of `DownlinkStage`, so that the copies agree."""
-    if change.indices is not None:
-        return patched(model, change.indices, model[change.indices] + change.values)
-    total: Vector = np.add(model, change.values, out=recycled(len(model), model.dtype))
-    return total
 
 
 def model_checksum(model: Vector) -> int:

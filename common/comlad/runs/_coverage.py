@@ -19,7 +19,7 @@ class Coverage(NamedTuple):
     sites: int
     of: int  # the number of sites in the run, without retired ones
     samples: float | None = None  # their share of the claimed samples; None if that is unknown
-    without_count: int = 0  # the number of sites whose samples are not part of that share
+    without_count: int = 0  # the number of sites that this share, if it is known, leaves out
 
     @classmethod
     def of_sites(cls, covered: Collection[int], samples: Mapping[int, int | None]) -> "Coverage":
@@ -32,7 +32,9 @@ class Coverage(NamedTuple):
         total = sum(known.values())
         # If counts are missing, a share of 0% or 100% would only describe which counts are known.
         is_informative = 0 < covered_samples < total or not without_count
-        share = covered_samples / total if is_informative else None
+        if not is_informative:
+            return cls(len(active), of=len(samples))
+        share = covered_samples / total
         return cls(len(active), of=len(samples), samples=share, without_count=without_count)
 
     def __str__(self) -> str:

@@ -464,7 +464,7 @@ class ModelCopy:
 
 
 def _add_in_place(model: _Model, change: Payload) -> None:
-    """Compute the same bits as `add_change`, with which the server updates its copy."""
+    """Compute w + C(x − w), with the same bits as `DownlinkStage`, so that the copies agree."""
     for block in blocks(len(change.values)):
         coordinates = block if change.indices is None else change.indices[block]
         model[coordinates] += change.values[block]

@@ -127,7 +127,9 @@ def run_round(
 
 
 def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
-    return closed.opened.byte_count.to_json() | {"framing": closed.opened.byte_count.framing()}
+    """The counted bytes. The uplink's framing is left out: the number of chunks may differ."""
+    byte_count = closed.opened.byte_count
+    return byte_count.to_json() | {"framing": byte_count.framing()["down"]}
 
 
 @pytest.mark.sampled
