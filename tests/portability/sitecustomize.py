@@ -22,9 +22,14 @@ import asyncio
 import mmap
 import os
 import random  # noqa: F401 (registers a fork handler)
+import socket
 import subprocess
 
-import psutil  # noqa: F401 (needs `resource` here, but has separate code for Windows)
+# psutil has separate code for Windows. Its code for this system needs `resource` and AF_UNIX.
+socket.AF_UNIX = 1  # type: ignore[assignment]
+import psutil  # noqa: F401
+
+del socket.AF_UNIX
 
 _MISSING_IN_OS = """
     O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK chown fchmod fdatasync fork getloadavg getpgid
