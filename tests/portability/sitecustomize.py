@@ -26,10 +26,10 @@ import socket
 import subprocess
 
 # psutil has separate code for Windows. Its code for this system needs `resource` and AF_UNIX.
-socket.AF_UNIX = 1  # type: ignore[assignment]
+vars(socket)["AF_UNIX"] = 1
 import psutil  # noqa: F401
 
-del socket.AF_UNIX
+del vars(socket)["AF_UNIX"]
 
 _MISSING_IN_OS = """
     O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_NONBLOCK chown fchmod fdatasync fork getloadavg getpgid
