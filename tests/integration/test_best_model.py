@@ -79,7 +79,8 @@ def test_scripts_score_the_saved_models_even_after_a_resume(preset: str) -> None
     summary = summary_in(Path("out"))
     best = load_file("out/best/model.safetensors")
     last = load_file("out/model.safetensors")
-    assert summary["best"]["rounds"] == 2
+    # With overlap, a round starts from the buffers of the round before, so `age` grows slower.
+    assert summary["best"]["rounds"] == (4 if preset == "streaming-diloco" else 2)
     assert summary["best"]["value"] == pytest.approx(site_error(best), rel=1e-12)
     assert summary["sites"]["metrics"]["mse"] == pytest.approx(site_error(last), rel=1e-12)
     assert summary["sites"]["metrics"]["local/mse"] < site_error(last) / 2

@@ -27,7 +27,7 @@ DOCUMENTED = [
 
 # These are base experiments, not studies.
 NO_STUDIES = {"audits-experiment", "networks-experiment", "stragglers-experiment"}
-NO_STUDIES |= {"backdoors-setting"}
+NO_STUDIES |= {"backdoors-setting", "distilgpt2"}
 STUDIES = {path.stem: path for path in BUILT_IN + DOCUMENTED if path.stem not in NO_STUDIES}
 
 
