@@ -169,17 +169,30 @@ def dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -
         ConfigError: Every attempt left a subset empty.
     """
     for _ in range(_MAX_DIRICHLET_ATTEMPTS):
-        subset_of = np.empty(len(labels), np.intp)
-        for label in np.unique(labels):
-            members = rng.permutation(np.flatnonzero(labels == label))
-            proportions = rng.dirichlet(np.full(subsets, alpha))
-            boundaries = np.cumsum(proportions)[:-1]
-            positions = np.arange(len(members)) / len(members)
-            subset_of[members] = boundaries.searchsorted(positions, side="right")
+        subset_of = _draw_dirichlet_split(labels, subsets, alpha, rng)
         if np.bincount(subset_of, minlength=subsets).min() > 0:
             return subset_of
     message = f"alpha = {alpha} left a subset empty in all {_MAX_DIRICHLET_ATTEMPTS} attempts"
     raise ConfigError(f"{message}; increase it or use fewer devices", key="alpha")
+
+
+def _draw_dirichlet_split(labels: Array, subsets: int, alpha: float, rng: Generator) -> Array:
+    """Space each class evenly over [0, 1), and give each subset an interval of random length."""
+    classes = []
+    for label in np.unique(labels):
+        members = rng.permutation(np.flatnonzero(labels == label))
+        proportions = rng.dirichlet(np.full(subsets, alpha))
+        classes.append((members, proportions))
+
+    subset_of = np.empty(len(labels), np.intp)
+    for members, proportions in classes:
+        # A random offset rounds every share without bias. Any fixed offset would favor some
+        # subset: with 0, the first subset would receive a sample of every class.
+        offset = rng.random()
+        positions = (np.arange(len(members)) + offset) / len(members)
+        boundaries = np.cumsum(proportions)[:-1]
+        subset_of[members] = boundaries.searchsorted(positions, side="right")
+    return subset_of
 
 
 def similarity_split(labels: Array, shuffled: Array, ordered: Array) -> Array:
@@ -208,18 +221,22 @@ def sized_dirichlet_split(
 ) -> Array:
     """Fill subsets of the given sizes, each with its own Dirichlet(α) class preferences.
 
-    The smallest subset draws first, and the largest gets the remaining samples.
+    The smallest subset draws first, and the largest gets the remaining samples. Subsets of equal
+    size draw in random order.
     """
     classes, class_of = np.unique(labels, return_inverse=True)
-    subset_of = np.full(len(labels), -1, np.intp)
-    for subset in np.argsort(sizes, kind="stable"):
-        unassigned = np.flatnonzero(subset_of < 0)
+    turn_of = np.full(len(labels), -1, np.intp)
+    for turn, size in enumerate(sorted(sizes)):
+        unassigned = np.flatnonzero(turn_of < 0)
         preferences = rng.dirichlet(np.full(len(classes), alpha))
         # Keep all odds above zero, because the preferred classes may have too few samples left.
         odds = preferences[class_of[unassigned]] + 1e-12
-        members = rng.choice(unassigned, sizes[subset], replace=False, p=odds / odds.sum())
-        subset_of[members] = subset
-    return subset_of
+        members = rng.choice(unassigned, size, replace=False, p=odds / odds.sum())
+        turn_of[members] = turn
+
+    tie_breakers = rng.random(len(sizes))
+    subset_of_turn = np.lexsort((tie_breakers, sizes))
+    return np.asarray(subset_of_turn[turn_of])
 
 
 def _check_sizes(sizes: list[int], subsets: int, samples: int, split: SplitKind) -> None:

@@ -8,7 +8,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.datasets import SampleData, Samples
-from comlad.datasets._splits import SplitKind
+from comlad.datasets._splits import SplitKind, dirichlet_split, sized_dirichlet_split
 from comlad.errors import ErrorCode
 
 
@@ -107,6 +107,41 @@ class TestOtherSplits:
         first, second = (classes_by_subset(10, split, seed) for seed in (0, 1))
 
         assert np.array(first).tolist() != np.array(second).tolist()
+
+
+class TestDirichletSplitFavorsNoSubset:
+    @staticmethod
+    def counts(labels: Any, alpha: float, sizes: list[int] | None = None) -> Any:
+        """The samples of each class in 4 subsets, for 400 seeds: shape (400, 4, classes)."""
+        counts = np.zeros((400, 4, labels.max() + 1))
+        for seed, table in enumerate(counts):
+            rng = np.random.default_rng(seed)
+            if sizes is None:
+                subset_of = dirichlet_split(labels, 4, alpha, rng)
+            else:
+                subset_of = sized_dirichlet_split(labels, sizes, alpha, rng)
+            np.add.at(table, (subset_of, labels), 1)
+        return counts
+
+    @pytest.mark.parametrize("sizes", [None, [50] * 4])
+    def test_subsets_have_equally_many_classes_on_average(self, sizes: list[int] | None) -> None:
+        counts = self.counts(np.arange(200) % 10, alpha=0.1, sizes=sizes)
+
+        classes = (counts > 0).sum(axis=2).mean(axis=0)
+
+        assert np.ptp(classes) < 0.35
+
+    def test_any_subset_may_get_the_only_sample_of_a_class(self) -> None:
+        counts = self.counts(np.array([0] * 40 + [1]), alpha=100.0)
+
+        assert counts[:, :, 1].mean(axis=0) == pytest.approx([0.25] * 4, abs=0.07)
+
+    def test_shares_have_the_moments_of_the_dirichlet_distribution(self) -> None:
+        shares = self.counts(np.arange(500) % 10, alpha=0.5) / 50
+
+        variance = 0.25 * 0.75 / (4 * 0.5 + 1)
+        assert shares.mean(axis=(0, 2)) == pytest.approx([0.25] * 4, abs=0.01)
+        assert shares.var(axis=(0, 2)) == pytest.approx([variance] * 4, rel=0.1)
 
 
 @pytest.mark.parametrize(
