@@ -22,7 +22,13 @@ from comlad.aggregation._coordinate_wise import (
     TrimmedMean,
 )
 from comlad.aggregation._copies import tolerated_count
-from comlad.aggregation._distances import NormOverflowError, squared_distances_to
+from comlad.aggregation._distances import (
+    NormOverflowError,
+    norms,
+    norms_and_distances_to,
+    squared_distances_to,
+)
+from comlad.aggregation._influence import influences
 from comlad.aggregation._krum import Bulyan, Krum, MultiKrum
 from comlad.aggregation._preaggregators import (
     AdaptiveRobustClipping,
@@ -81,7 +87,10 @@ __all__ = [
     "aggregate",
     "aggregate_buffers",
     "check_byzantine_bound",
+    "influences",
     "is_sample_count",
+    "norms",
+    "norms_and_distances_to",
     "squared_distances_to",
     "tolerated_count",
     "trimmed_averages",

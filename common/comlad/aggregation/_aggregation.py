@@ -7,6 +7,7 @@ an error message that explains why there are too few vectors for a given f.
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from numbers import Integral
 from typing import Any, cast
 
@@ -34,6 +35,7 @@ from comlad.aggregation._protocol import (
     ColumnTransform,
     Context,
     PreAggregator,
+    Report,
     UsesTrustedDevice,
     require_enough,
 )
@@ -350,6 +352,21 @@ class Aggregation:
         return map_blocks(
             lambda block: reducer(transform(block)), rows, height=reducer_rows, out=out
         )
+
+    def reported_coefficients(self, n: int, context: Context) -> list[Report] | None:
+        """The report of each component after n vectors were aggregated with this context.
+
+        Returns None unless every component has reported its coefficients exactly once.
+        """
+        reports = list(context.reports or ())
+        column_coefficients = getattr(self.rule, "column_coefficients", None)
+        if column_coefficients is not None and len(reports) == len(self.before):
+            context = self.drop_equal_weights(context, n)
+            if context.weights is None:
+                _, f = self._output_counts(n, context.f)
+                context = replace(context, f=f)
+            reports.append(Report(partial(column_coefficients, context=context)))
+        return reports if len(reports) == len(self.before) + 1 else None
 
     def _column_reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
         """Return the aggregator's column reducer, and the number of rows that it will receive.

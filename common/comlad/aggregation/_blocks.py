@@ -72,6 +72,12 @@ class Rows:
     def __len__(self) -> int:
         return len(self._vectors)
 
+    @property
+    def value_count(self) -> int:
+        """The number of stored values in all rows."""
+        dimension = self.shape[1]
+        return sum(dimension if indices is None else len(indices) for indices, _ in self._vectors)
+
     def __getitem__(self, key: tuple[slice, slice]) -> Vectors:
         rows, columns = key
         start, end, _ = columns.indices(self.shape[1])
@@ -197,13 +203,8 @@ def sum_over_blocks(function: Callable[[slice], Floats], vectors: Matrix, width:
     return reduce(iadd, _map_in_threads(function, blocks, vectors))
 
 
-def weighted_sum(weights: Floats, vectors: Vectors, rows: NDArray[np.intp] | None = None) -> Floats:
-    """Compute the sum of the rows x_i times their weights w_i, in float64, shape (Q,).
-
-    If `rows` is given, `weights[k]` belongs to row `rows[k]`, and all other rows have weight 0.
-    """
-    if rows is not None:
-        weights = np.bincount(rows, weights, minlength=len(vectors)).astype(np.float64, copy=False)
+def weighted_sum(weights: Floats, vectors: Vectors) -> Floats:
+    """Compute the sum of the rows x_i times their weights w_i, in float64, shape (Q,)."""
     return map_column_blocks(lambda block: weights @ block.astype(np.float64, copy=False), vectors)
 
 

@@ -14,6 +14,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Indices, Vectors, map_column_blocks, weighted_sum
+from comlad.aggregation._column_coefficients import (
+    mean_around_coefficients,
+    trimmed_mean_coefficients,
+)
 from comlad.aggregation._columns import mean_around_reducer, trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, as_factors, times_weights, tolerated_count
 from comlad.aggregation._protocol import ColumnReducer, Component, Context, NeedsHonestMajority
@@ -36,6 +40,10 @@ class Mean(Component):
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return _mean
+
+    def column_coefficients(self, block: Floats, context: Context) -> Floats:
+        """The coefficients, shape (n, 1), because all columns have the same."""
+        return as_factors(context.weights, len(block))[:, None] / context.count(block)
 
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
@@ -65,6 +73,10 @@ class MeanOfSenders(Component):
             return np.asarray(sums / np.maximum(sender_weight, 1))
 
         return map_column_blocks(mean, vectors)
+
+    def column_coefficients(self, block: Floats, context: Context) -> Floats:
+        sent_weights = as_factors(context.weights, len(block))[:, None] * (block != 0)
+        return np.asarray(sent_weights / np.maximum(sent_weights.sum(axis=0), 1))
 
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
@@ -127,6 +139,10 @@ class _MeanOfMiddle(Component, ABC):
 
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return trimmed_mean_reducer(self._trim(n, f))
+
+    def column_coefficients(self, block: Floats, context: Context) -> Floats:
+        trim = self._trim(context.count(block), context.f)
+        return trimmed_mean_coefficients(block, context.weights, trim)
 
     def aggregate_sparse(
         self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
@@ -209,6 +225,11 @@ class MeanAroundMedian(NeedsHonestMajority):
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         return mean_around_reducer(trim=(n - 1) // 2, count=n - f)
 
+    def column_coefficients(self, block: Floats, context: Context) -> Floats:
+        n = context.count(block)
+        trim = (n - 1) // 2
+        return mean_around_coefficients(block, context.weights, trim=trim, count=n - context.f)
+
 
 @dataclass(frozen=True, slots=True)
 class Phocas(Trimming):
@@ -234,6 +255,11 @@ class Phocas(Trimming):
     def column_reducer(self, n: int, f: int) -> ColumnReducer:
         b = self.removed_count(n, f)
         return mean_around_reducer(trim=b, count=n - b)
+
+    def column_coefficients(self, block: Floats, context: Context) -> Floats:
+        n = context.count(block)
+        b = self.removed_count(n, context.f)
+        return mean_around_coefficients(block, context.weights, trim=b, count=n - b)
 
 
 def _kappa_around(kappa: float, n: int, f: int) -> float:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Vectors, weighted_sum
+from comlad.aggregation._blocks import Floats
 
 # The number of copies of each vector, shape (n,). Each is at least 1, and the sum is below 2^63.
 Weights = NDArray[np.int64]
@@ -39,16 +39,6 @@ def first_copies(order: NDArray[np.intp], weights: Weights, count: int) -> Weigh
     taken = np.empty_like(ordered)
     np.put_along_axis(taken, order, taken_in_order, axis=-1)
     return taken
-
-
-def mean_of_first(
-    vectors: Vectors, order: NDArray[np.intp], weights: Weights | None, count: int
-) -> Floats:
-    """The mean of the first `count` copies in the given order of the vectors, shape (Q,)."""
-    if weights is not None:
-        shares = first_copies(order, weights, count) / count
-        return weighted_sum(shares, vectors)
-    return weighted_sum(np.full(count, 1 / count), vectors, rows=order[:count])
 
 
 def order_statistic(values: NDArray[Any], weights: Weights | None, rank: int) -> NDArray[Any]:

@@ -12,13 +12,20 @@ The argument `weights` is the sample count of each row, shape (n,), or None for 
 majority means more than half of the total weight.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Matrix, Rows, map_column_blocks, sum_over_blocks
+from comlad.aggregation._blocks import (
+    Floats,
+    Matrix,
+    Rows,
+    Vectors,
+    map_column_blocks,
+    sum_over_blocks,
+)
 from comlad.aggregation._columns import trimmed_mean_reducer
 from comlad.aggregation._copies import Weights, order_statistic, select_weights, total_weight
 from comlad.errors import ConfigError, ErrorCode
@@ -224,10 +231,33 @@ def squared_distances_to(vectors: Matrix, point: Floats) -> Floats:
     """‖x_i − point‖² for all rows i, shape (n,); infinite on overflow."""
 
     def squares(columns: slice) -> Floats:
-        part = point[columns].astype(np.float64, copy=False)
-        differences = (row - part for row in vectors[:, columns])
-        return np.array([difference @ difference for difference in differences])
+        return _squared_differences(vectors[:, columns], point[columns])
 
+    return _sum_squares(squares, vectors)
+
+
+def norms_and_distances_to(vectors: Matrix, point: Floats) -> tuple[Floats, Floats]:
+    """‖x_i‖ and ‖x_i − point‖ for all rows i, in one pass; a distance is infinite on overflow."""
+
+    def squares(columns: slice) -> Floats:
+        block = vectors[:, columns]
+        squared_norms = np.einsum("ij,ij->i", block, block, dtype=np.float64)
+        return np.array([squared_norms, _squared_differences(block, point[columns])])
+
+    row_norms, distances = np.sqrt(_sum_squares(squares, vectors))
+    if np.isinf(row_norms).any():
+        row_norms = norms(vectors)
+    return row_norms, distances
+
+
+def _squared_differences(block: Vectors, point: Floats) -> Floats:
+    point = point.astype(np.float64, copy=False)
+    differences = (row - point for row in block)
+    return np.array([difference @ difference for difference in differences])
+
+
+def _sum_squares(squares: Callable[[slice], Floats], vectors: Matrix) -> Floats:
+    """Sum the squares that a function computes for each block of columns."""
     width = _BLOCK_COLUMNS
     if isinstance(vectors, Rows):  # each block of a lazy matrix is a copy, so keep it small
         width = max(_block_columns(vectors) // 2, 1)

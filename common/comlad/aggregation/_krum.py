@@ -12,8 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Vectors, map_column_blocks
+from comlad.aggregation._column_coefficients import mean_around_coefficients
 from comlad.aggregation._columns import mean_around_reducer
-from comlad.aggregation._copies import first_copies, mean_of_first
+from comlad.aggregation._copies import first_copies
 from comlad.aggregation._distances import distance_blocks, squared_distances
 from comlad.aggregation._protocol import Component, Context
 from comlad.config import PositiveInt
@@ -87,7 +88,7 @@ class Krum(_KrumScores):
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         best = self._ranking(vectors, context)[0]
-        return np.array(vectors[best], np.float64)
+        return context.select(best, vectors)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +120,7 @@ class MultiKrum(_KrumScores):
         n = context.count(vectors)
         count = n - self.removed_count(n, context.f)
         ranking = self._ranking(vectors, context)
-        return mean_of_first(vectors, ranking, context.weights, count)
+        return context.mean_of_first(vectors, ranking, count)
 
     def removed_count(self, n: int, f: int) -> int:
         return f if self.select is None else max(n - self.select, 0)
@@ -180,7 +181,15 @@ class Bulyan(Component):
         selected = np.sort(np.delete(order, remaining))
 
         median_trim = (len(selected) - 1) // 2
-        reducer = mean_around_reducer(trim=median_trim, count=n - 4 * f)
+        count = n - 4 * f
+
+        def coefficients(block: Floats) -> Floats:
+            result = np.zeros(block.shape)
+            result[selected] = mean_around_coefficients(block[selected], None, median_trim, count)
+            return result
+
+        context.report_coefficients(coefficients)
+        reducer = mean_around_reducer(trim=median_trim, count=count)
         return map_column_blocks(
             lambda block: reducer(block[selected]), vectors, height=len(selected)
         )

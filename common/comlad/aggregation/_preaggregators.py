@@ -64,9 +64,11 @@ class NearestNeighborMixing(Component):
         if not is_tall(vectors):
             # There is a single block, which is the whole mixing matrix.
             matrices = [coefficients for _, coefficients in row_blocks]
+            context.report_coefficients(matrices[0])
             return map_column_blocks(Mixing(matrices[0]), vectors)
 
         # With many short vectors, the n×n mixing matrix is large, so apply a few rows at a time.
+        # For the same reason, it is not reported.
         mixed = np.empty(vectors.shape, vectors.dtype)
         for rows, coefficients in row_blocks:
             np.matmul(coefficients, vectors, out=mixed[rows])
@@ -78,7 +80,9 @@ class NearestNeighborMixing(Component):
         # follow a column transform.
         draw_order = cache(lambda: context.rng.permutation(len(vectors)))
         row_blocks = self._mixing_blocks(vectors, context, draw_order)
-        return Mixing(np.vstack([coefficients for _, coefficients in row_blocks]))
+        matrix = np.vstack([coefficients for _, coefficients in row_blocks])
+        context.report_coefficients(matrix)
+        return Mixing(matrix)
 
     def _mixing_blocks(
         self, vectors: Matrix, context: Context, draw_order: Callable[[], NDArray[np.intp]]
@@ -188,9 +192,12 @@ class Bucketing(Component):
         if self.size == 1:
             # Do not shuffle, so that each row still belongs to its device. The transform copies
             # the block, because a `ColumnTransform` must return a new array.
+            context.report_coefficients(np.ones(n))
             return np.copy
         order = context.rng.permutation(n)
         buckets = [order[start : start + self.size] for start in range(0, n, self.size)]
+        if context.reports is not None and not is_tall(vectors):
+            context.report_coefficients(_averaging_matrix(buckets, n))
 
         def bucket_means(block: Vectors) -> Vectors:
             means = np.empty((len(buckets), block.shape[1]), block.dtype)
@@ -202,6 +209,14 @@ class Bucketing(Component):
             return means
 
         return bucket_means
+
+
+def _averaging_matrix(buckets: list[NDArray[np.intp]], n: int) -> Floats:
+    """The matrix that maps n vectors to the means of their buckets, shape (buckets, n)."""
+    matrix = np.zeros((len(buckets), n))
+    for row, bucket in zip(matrix, buckets, strict=True):
+        row[bucket] = 1 / len(bucket)
+    return matrix
 
 
 class _Clipper(Component, ABC):
@@ -231,6 +246,7 @@ class _Clipper(Component, ABC):
         is_clipped = row_norms > limit
         factors = np.ones(len(vectors))
         factors[is_clipped] = limit / row_norms[is_clipped]
+        context.report_coefficients(factors)
         return lambda block: block * factors[:, None].astype(block.dtype)
 
 

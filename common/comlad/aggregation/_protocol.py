@@ -6,16 +6,26 @@ have weights, the total weight W takes the place of n, and the Byzantine weight 
 
 from collections.abc import Callable, Sized
 from dataclasses import dataclass, replace
-from typing import Protocol, runtime_checkable
+from typing import NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
-from comlad.aggregation._blocks import Floats, Indices
-from comlad.aggregation._copies import total_weight
+from comlad.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
+from comlad.aggregation._copies import first_copies, total_weight
 from comlad.config import Validated
 from comlad.errors import ConfigError
+
+# Maps a block of columns of a rule's input, shape (n, w), to coefficients of the same shape.
+ColumnCoefficients = Callable[[Floats], Floats]
+
+
+class Report(NamedTuple):
+    """The arguments of one call of `Context.report_coefficients`."""
+
+    coefficients: Floats | ColumnCoefficients
+    previous: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -31,6 +41,7 @@ class Context:
             sets `uses_previous`.
         weights: The number of samples behind each row, shape (n,); a row with weight w counts as w
             copies. None unless every component sets `uses_weights`.
+        reports: Collects the calls of `report_coefficients`; None unless influence is measured.
     """
 
     f: int
@@ -38,6 +49,7 @@ class Context:
     devices: tuple[int, ...] | None = None
     previous: Floats | None = None
     weights: NDArray[np.int64] | None = None
+    reports: list[Report] | None = None
 
     @property
     def rng(self) -> Generator:
@@ -52,6 +64,49 @@ class Context:
         """Return the row indices sorted by ascending score, with ties in random order."""
         order = self.rng.permutation(len(scores))
         return order[np.argsort(scores[order], kind="stable")]
+
+    def report_coefficients(
+        self, coefficients: ArrayLike | ColumnCoefficients, *, previous: float = 0.0
+    ) -> None:
+        """State how a component has combined its n vectors, so that their influence can be shown.
+
+        This is optional. The influence is left out unless the coefficients of all components
+        reproduce the aggregate.
+
+        Args:
+            coefficients: For an aggregator that returns Σ c_i x_i, the c_i, shape (n,). If they
+                differ between coordinates, a function that maps any w columns of the vectors to
+                their coefficients, both of shape (n, w). For a pre-aggregator, the factor of each
+                vector, shape (n,), or the matrix that mixes the vectors, shape (n', n).
+            previous: The coefficient of the previous aggregate, if an aggregator adds it.
+        """
+        if self.reports is None:
+            return
+        reported = coefficients if callable(coefficients) else np.array(coefficients, np.float64)
+        self.reports.append(Report(reported, previous))
+
+    def combine(
+        self, coefficients: Floats, vectors: Vectors, rows: NDArray[np.intp] | None = None
+    ) -> Floats:
+        """Return Σ c_i x_i in float64, shape (Q,), and report the coefficients c_i.
+
+        If `rows` is given, `coefficients[k]` belongs to row `rows[k]`, and other rows are dropped.
+        """
+        if rows is not None:
+            coefficients = np.bincount(rows, coefficients, len(vectors)).astype(np.float64)
+        self.report_coefficients(coefficients)
+        return weighted_sum(coefficients, vectors)
+
+    def select(self, row: int, vectors: Vectors) -> Floats:
+        """Return one vector as the aggregate, in float64, and report its coefficient of 1."""
+        self.report_coefficients(np.arange(len(vectors)) == row)
+        return np.array(vectors[row], np.float64)
+
+    def mean_of_first(self, vectors: Vectors, order: NDArray[np.intp], count: int) -> Floats:
+        """Return the mean of the first `count` vectors, or samples, in `order`, and report it."""
+        if self.weights is None:
+            return self.combine(np.full(count, 1 / count), vectors, rows=order[:count])
+        return self.combine(first_copies(order, self.weights, count) / count, vectors)
 
     def without_equal_weights(self) -> "Context":
         """Return an equivalent context without weights if all rows have the same weight w.
@@ -78,6 +133,8 @@ class Aggregator(Protocol):
     - `uses_weights = True`: the aggregator uses `context.weights`; `shortfall` receives W and F.
     - `removed_count(n, f)`: the number of outliers that it removes; fewer than f cause a warning.
     - `column_reducer(n, f)`: a `ColumnReducer`, if it treats each coordinate independently.
+    - `column_coefficients(block, context)`: replaces `context.report_coefficients` for such an
+      aggregator, whose `__call__` may be bypassed.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:

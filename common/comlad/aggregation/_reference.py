@@ -11,7 +11,6 @@ from typing import Annotated
 import numpy as np
 
 from comlad.aggregation._blocks import Floats, Vectors
-from comlad.aggregation._copies import mean_of_first
 from comlad.aggregation._distances import norms, squared_distances_to
 from comlad.aggregation._protocol import Component, Context, NeedsHonestMajority, require_enough
 from comlad.config import MomentumFactor
@@ -53,7 +52,7 @@ class MoNNA(NeedsHonestMajority):
         n = self._checked_count(vectors, context)
         trusted_vector = vectors[trusted_row(self.trusted, context)]
         nearest_first = context.ascending(squared_distances_to(vectors, trusted_vector))
-        return mean_of_first(vectors, nearest_first, context.weights, count=n - context.f)
+        return context.mean_of_first(vectors, nearest_first, count=n - context.f)
 
 
 def trusted_row(trusted: int, context: Context) -> int:
@@ -104,7 +103,7 @@ class NormThresholding(Component):
         n = self._checked_count(vectors, context)
         count = n - self.removed_count(n, context.f)
         smallest_first = context.ascending(norms(vectors))
-        return mean_of_first(vectors, smallest_first, context.weights, count)
+        return context.mean_of_first(vectors, smallest_first, count)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +139,7 @@ class FLTrust(Component):
 
         weighted_total = 0.0
         total_trust = 0.0
+        trust_scores = np.zeros(len(vectors))
         for row in np.delete(np.arange(len(vectors)), root_row):
             # Normalize first, since a product with a huge vector could overflow.
             unit_vector = vectors[row] / divisors[row, None]
@@ -147,7 +147,11 @@ class FLTrust(Component):
             if cosine > 0:
                 weighted_total = weighted_total + cosine * unit_vector
                 total_trust += cosine
+                trust_scores[row] = cosine
 
         if total_trust == 0:
-            return np.array(vectors[root_row], np.float64)
-        return np.array(weighted_total * (row_norms[root_row] / total_trust), np.float64)
+            return context.select(root_row, vectors)
+        scale = row_norms[root_row] / total_trust
+        with np.errstate(over="ignore"):  # the coefficient of a tiny vector may overflow
+            context.report_coefficients(scale * trust_scores / divisors)
+        return np.array(weighted_total * scale, np.float64)

@@ -91,7 +91,7 @@ class GeometricMedian(NeedsHonestMajority):
         else:
             center, squared_radius = central_row(gram, select_weights(context.weights, rows))
         if squared_radius == 0 and self.smoothing is None:  # most vectors are equal
-            return np.array(vectors[rows[center]], np.float64)
+            return context.select(rows[center], vectors)
 
         distances_to_start = norms(vectors) if self.start == "zero" else np.sqrt(squared_to_median)
         weights = self._weiszfeld_weights(
@@ -100,7 +100,7 @@ class GeometricMedian(NeedsHonestMajority):
             copies=as_factors(context.weights, len(vectors))[rows],
             smoothing=self.smoothing or _RELATIVE_SMOOTHING * math.sqrt(squared_radius),
         )
-        return weighted_sum(weights, vectors, rows)
+        return context.combine(weights, vectors, rows)
 
     def _weiszfeld_weights(
         self, gram: Floats | FactoredGram, *, distances: Floats, copies: Floats, smoothing: float
@@ -155,6 +155,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
         else:
             variance = self.bandwidth * self.bandwidth  # `**` would raise on overflow
         if variance == 0:  # most vectors are equal to the start
+            context.report_coefficients(lambda block: Median().column_coefficients(block, context))
             return start
 
         rows, gram = finite_gram(vectors, context.weights)
@@ -168,7 +169,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
             squared_step = change @ gram @ change  # the squared distance by which z moves
             if squared_step <= _STEP_TOLERANCE**2 * variance:
                 break
-        return weighted_sum(weights, vectors, rows)
+        return context.combine(weights, vectors, rows)
 
 
 def _kernel_weights(squared_distances: Floats, variance: float, copies: Floats) -> Floats:
@@ -210,6 +211,7 @@ class CenteredClipping(NeedsHonestMajority):
         n = self._checked_count(vectors, context)
         dimension = vectors.shape[1]
         center = np.zeros(dimension) if context.previous is None else context.previous
+        coefficients = np.zeros(len(vectors))  # of the vectors in v
 
         for _ in range(self.iterations):
             distances = np.sqrt(squared_distances_to(vectors, center))
@@ -220,6 +222,8 @@ class CenteredClipping(NeedsHonestMajority):
             # The update of v, rearranged as a weighted mean of the vectors and v.
             center_weight = 1 - factors.sum() / n
             center = weighted_sum(factors / n, vectors) + center_weight * center
+            coefficients = factors / n + center_weight * coefficients
+        context.report_coefficients(coefficients, previous=1 - coefficients.sum())
         return center
 
 
@@ -273,7 +277,7 @@ class FABA(NeedsHonestMajority):
             removed = min(int(copies[farthest]), count - final_count)
             copies[farthest] -= removed
             count -= removed
-        return weighted_sum(copies / count, vectors, rows)
+        return context.combine(copies / count, vectors, rows)
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,7 +333,7 @@ class CAF(NeedsHonestMajority):
             if not scores.any():  # all remaining vectors are equal
                 break
             weights = weights * (1 - scores)
-        return weighted_sum(best_weights / best_weights.sum(), vectors, rows)
+        return context.combine(best_weights / best_weights.sum(), vectors, rows)
 
 
 def _outlier_scores(gram: Floats, weights: Floats) -> tuple[float, Floats]:

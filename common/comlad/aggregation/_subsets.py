@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation._blocks import Floats, Vectors
-from comlad.aggregation._copies import mean_of_first, order_statistic, select_weights
+from comlad.aggregation._copies import order_statistic, select_weights
 from comlad.aggregation._distances import finite_gram, squared_distances
 from comlad.aggregation._protocol import Context, NeedsHonestMajority
 
@@ -95,10 +95,10 @@ class MDA(NeedsHonestMajority):
         center = np.argmin(radius_ranks)
         nearest_first = np.argsort(ranks[center], kind="stable")
         if not self.exact:
-            return mean_of_first(vectors, order[nearest_first], context.weights, count=size)
+            return context.mean_of_first(vectors, order[nearest_first], count=size)
 
         subset = _subset_with_smallest_diameter(ranks, size, ball=nearest_first[:size])
-        return mean_of_first(vectors, order[subset], context.weights, count=size)
+        return context.mean_of_first(vectors, order[subset], count=size)
 
 
 def _distance_ranks(distances: Floats) -> NDArray[np.intp]:
@@ -293,7 +293,7 @@ class SMEA(NeedsHonestMajority):
         rows, gram = finite_gram(vectors, order=tie_order)
         size = min(n - context.f, len(rows))
         chosen = rows[_subset_with_smallest_top_eigenvalue(np.asarray(gram), size)]
-        return mean_of_first(vectors, chosen, weights=None, count=len(chosen))
+        return context.mean_of_first(vectors, chosen, count=len(chosen))
 
 
 def _can_search_all_subsets(n: int, f: int) -> bool:

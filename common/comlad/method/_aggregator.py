@@ -26,7 +26,6 @@ from comlad.aggregation import (
     NormOverflowError,
     Rows,
     SparseAggregator,
-    squared_distances_to,
 )
 from comlad.coding import Coding, DecodableCoding, ReceivedVectors
 from comlad.compression import (
@@ -42,6 +41,7 @@ from comlad.config import can_use_shortcut
 from comlad.estimators import Estimator, Vector, aggregates_messages
 from comlad.method import _sparse
 from comlad.method._collectors import MaskedMatrix, MaskedPayloads, Matrix, Payloads
+from comlad.method._measures import Measures, measure_matrix, measure_sparse
 from comlad.process.memory import is_large, recycled
 from comlad.rng import RandomStream, server_generator
 
@@ -67,7 +67,7 @@ class AggregatorInput(NamedTuple):
     round: int
     tasks: NDArray[np.intp]  # each device's task, which selects its data subsets; shape (N,)
     state: _Arrays  # the stage's state after the previous round
-    needs_distances: bool  # if true, the stage computes `Aggregate.distances`
+    needs_distances: bool  # if true, the stage computes `Aggregate.measures`
 
 
 class Aggregate(NamedTuple):
@@ -78,7 +78,7 @@ class Aggregate(NamedTuple):
             or that of `columns` if they are given.
         columns: The ascending coordinates that `values` belong to. All others are zero.
         is_scratch: True if the next stage may overwrite `values`.
-        distances: The distance ‖v_i − g_t‖ of each vector v_i; empty if they were not measured.
+        measures: The distance, norm and influence of each vector, as far as they were measured.
         for_next_round: The same array as `values` if a stage needs it in the next round; otherwise
             None.
         state: The stage's new state.
@@ -89,7 +89,7 @@ class Aggregate(NamedTuple):
     values: Vector | Skipped
     columns: NDArray[Any] | None = None
     is_scratch: bool = False
-    distances: Sequence[float] = ()
+    measures: Measures = Measures()
     for_next_round: Vector | None = None
     state: _Arrays = MappingProxyType({})
     suspects: tuple[int, ...] = ()
@@ -161,8 +161,11 @@ class RoundAggregator:
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         values = self.aggregation(vectors, context)
-        distances = _distances(vectors, values) if needs_distances else ()
-        return Aggregate(values, distances=distances)
+        if not needs_distances:
+            return Aggregate(values)
+        return Aggregate(
+            values, measures=measure_matrix(self.aggregation, vectors, values, context)
+        )
 
     def _aggregate_rows(self, rows: Rows, context: Context, needs_distances: bool) -> Aggregate:
         out = recycled(rows.shape[1], self._aggregate_dtype)
@@ -170,8 +173,10 @@ class RoundAggregator:
         values = self.aggregation.aggregate_lazy_rows(
             rows, context, out, rounds_like_array=self.uses_shared_mask
         )
-        distances = _distances(rows, values) if needs_distances else ()
-        return Aggregate(values, is_scratch=True, distances=distances)
+        result = Aggregate(values, is_scratch=True)
+        if not needs_distances:
+            return result
+        return result._replace(measures=measure_matrix(self.aggregation, rows, values, context))
 
     def _empty_aggregate(self) -> Vector:
         """Return an uninitialized array of shape (width,) that receives the aggregate."""
@@ -243,12 +248,6 @@ def _can_aggregate_sparse(aggregation: Aggregation, sparsifier: Sparsifier, widt
     if sparsifier.kept_count(width) > _MAX_DENSITY * width:
         return False
     return can_use_shortcut(type(aggregation.rule), method="__call__", shortcut="aggregate_sparse")
-
-
-def _distances(vectors: Any, aggregate: Vector) -> Sequence[float]:
-    """The Euclidean distance of each vector from the aggregate."""
-    distances: list[float] = np.sqrt(squared_distances_to(vectors, aggregate)).tolist()
-    return distances
 
 
 @dataclass(frozen=True, eq=False)
@@ -339,8 +338,13 @@ class _SparseAggregator(RoundAggregator):
             for start, part in parts:
                 values[start : start + len(part)] = part
 
-        distances = _sparse.distances(vectors, values, columns) if needs_distances else ()
-        return Aggregate(values, columns=columns, is_scratch=columns is None, distances=distances)
+        result = Aggregate(values, columns=columns, is_scratch=columns is None)
+        if not needs_distances:
+            return result
+        measures = measure_sparse(
+            self.aggregation, vectors, values, context, columns=columns, width=self.width
+        )
+        return result._replace(measures=measures)
 
 
 @dataclass(frozen=True, eq=False)

@@ -99,14 +99,14 @@ def distances(
 
     squared_distances = []
     for indices, values in vectors:
-        at_indices = _values_at(indices, aggregate, columns)
+        at_indices = values_at(indices, aggregate, columns)
         square_elsewhere = max(squared_norm - float(at_indices @ at_indices), 0.0)
         difference = np.subtract(at_indices, values, out=at_indices)
         squared_distances.append(square_elsewhere + difference @ difference)
     return list(np.sqrt(squared_distances).tolist())
 
 
-def _values_at(
+def values_at(
     indices: NDArray[Any], aggregate: NDArray[Any], columns: NDArray[Any] | None
 ) -> NDArray[np.float64]:
     """A copy of the aggregate's values at these coordinates."""

@@ -21,26 +21,35 @@ class Outcome:
 
     `distances` maps each device id to the Euclidean distance of its update from the aggregate,
     which is infinite or NaN on overflow. It is empty if distances were not measured, the round was
-    skipped, or a gradient code was decoded.
+    skipped, or a gradient code was decoded. The same holds for the `norms` of the updates, and for
+    their `influences`, which `Measures` describes.
     """
 
     skipped: str | None = None  # the reason why the model did not change
     suspects: tuple[int, ...] = ()  # the devices that a gradient code identified as Byzantine
     decode_failed: bool = False
     distances: Mapping[int, float] = field(default_factory=dict)
+    norms: Mapping[int, float] = field(default_factory=dict)
+    influences: Mapping[int, float] = field(default_factory=dict)
     update_norm: float = field(default=0.0, compare=False)  # ‖x_{t+1} − x_t‖₂; may be infinite
 
 
 # Byzantine vectors may overflow. That is harmless, because the new model is checked.
 @np.errstate(over="ignore", invalid="ignore")
 def close_round(
-    state: ServerState, replies: Replies, tally: Tally | TooFew, *, measure: bool = False
+    state: ServerState,
+    replies: Replies,
+    tally: Tally | TooFew,
+    *,
+    measure: bool = False,
+    measure_influence: bool = False,
 ) -> tuple[ServerState, Outcome]:
     """Aggregate the replies, whose vectors are consumed, and return the new state and the outcome.
 
     The round is skipped if there are too few replies or the new model would not be finite. Only the
     round number and the aggregator's state change then, apart from what `Updates.store` keeps.
-    With `measure`, the outcome includes each vector's distance from the aggregate.
+    With `measure`, the outcome includes each vector's distance from the aggregate. With
+    `measure_influence`, it also includes their norms and influences.
     """
     method = replies.method
     plan = replies.plan
@@ -51,7 +60,10 @@ def close_round(
 
     # The new estimator states become valid only if the round makes a step.
     vectors, state_if_stepped = replies.updates.take(state, tally.devices)
-    result = method.aggregator(vectors, _aggregator_input(state, replies, tally, measure=measure))
+    inputs = _aggregator_input(state, replies, tally, measure=measure or measure_influence)
+    if measure_influence:
+        inputs = inputs._replace(context=replace(inputs.context, reports=[]))
+    result = method.aggregator(vectors, inputs)
     del vectors  # free them before the step allocates a model
 
     def skip(reason: str) -> tuple[ServerState, Outcome]:
@@ -93,7 +105,9 @@ def close_round(
     outcome = Outcome(
         suspects=result.suspects,
         decode_failed=result.decode_failed,
-        distances=dict(zip(tally.devices, result.distances, strict=False)),
+        distances=dict(zip(tally.devices, result.measures.distances, strict=False)),
+        norms=dict(zip(tally.devices, result.measures.norms, strict=False)),
+        influences=dict(zip(tally.devices, result.measures.influences, strict=False)),
         update_norm=stepped.norm,
     )
     return new_state, outcome

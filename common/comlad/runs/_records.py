@@ -15,13 +15,15 @@ from comlad.config import format_ids
 from comlad.coordinator import Membership
 from comlad.errors import ConfigError
 from comlad.method import Failure, FailureReason
+from comlad.rounds import Outcome
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
 from comlad.runs._utilization import Utilization
 
-# For each measurement, one number per device; None if the reply was not accepted or the number is
-# not finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "seconds" is
-# the time from the broadcast to the reply. Measurements that were not taken are absent.
+# For each measurement, one number per device; None if the device has no update or the number is not
+# finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "norm" is ‖v_i‖,
+# and "influence" is the update's share of the aggregate. "seconds" is the time from the broadcast
+# to the reply. Measurements that were not taken are absent.
 ReplyMeasures = Mapping[str, list[float | None]]
 
 # The fields of `Participation` that hold a count that each device reports about itself. A line of
@@ -284,7 +286,7 @@ class RoundRecord:
         metrics: The server's metrics of x_{t+1}; empty if that model was not evaluated.
         stream_bytes: The traffic that the devices of one process share.
         framing: The numbers of messages, frames and packets; empty unless TCP bytes were counted.
-        replies: The distance and the latency of each reply, if they were measured.
+        replies: The distance, norm, influence and latency of each update, if they were measured.
         skipped: The reason why the model was not updated; None if it was.
         decode_failed: Whether the gradient code could not be decoded.
         suspects: The devices that the gradient code identified as Byzantine.
@@ -442,30 +444,33 @@ def _drop_empty(values: Mapping[str, Any]) -> dict[str, Any]:
 def measure_replies(
     devices: int,
     accepted: Collection[int],
-    distances: Mapping[int, float],
+    outcome: Outcome,
     stream_seconds: Mapping[tuple[int, ...], float],
 ) -> ReplyMeasures:
-    """Arrange the measurements of a round's accepted replies by device.
+    """Arrange the measurements of a round's updates by device.
 
     Args:
         devices: The number of devices in the run.
         accepted: The devices whose reply was accepted.
-        distances: ‖v_i − g_t‖ by device; empty if it was not measured.
+        outcome: Has the measurements of the aggregated updates, including the cached ones.
         stream_seconds: The reply time of each stream, keyed by its device ids; may be empty.
     """
     seconds: dict[int, float] = {}
     for stream, reply_seconds in stream_seconds.items():
         for device in stream:
-            seconds[device] = reply_seconds
+            seconds[device] = reply_seconds if device in accepted else math.nan
 
-    measures = {}
-    for name, numbers in (("distance", distances), ("seconds", seconds)):
-        if numbers:
-            measures[name] = [
-                finite(numbers.get(device, math.nan)) if device in accepted else None
-                for device in range(devices)
-            ]
-    return measures
+    by_name = {
+        "distance": outcome.distances,
+        "norm": outcome.norms,
+        "influence": outcome.influences,
+        "seconds": seconds,
+    }
+    return {
+        name: [finite(numbers.get(device, math.nan)) for device in range(devices)]
+        for name, numbers in by_name.items()
+        if numbers
+    }
 
 
 def read_participation(

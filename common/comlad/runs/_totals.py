@@ -310,8 +310,8 @@ class Totals:
         self.updates += len(by_kind["accepted"]) + len(invalid_ids)
         for device in by_kind["accepted"]:
             self.last_accepted[device] = record.round
-            for name, numbers in record.replies.items():
-                self.measured[name][device] = numbers[device]
+            for name in self.measured.keys() & record.replies.keys():
+                self.measured[name][device] = record.replies[name][device]
         for device, reason in (*record.stray, *record.participation.rejected.items()):
             self.reasons[device] = reason
         self.add_lost_states(record.participation.recovered)

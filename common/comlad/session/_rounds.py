@@ -17,7 +17,7 @@ class OpenRound:
     ) -> None:
         self.replies = replies
         self.broadcast = broadcast
-        self.is_measured = is_measured  # the record includes each reply's distance and duration
+        self.is_measured = is_measured  # the record includes the measurements of each reply
         self.plan = replies.plan
         self.cohort = replies.cohort
         self.estimator_states = state.estimator_states  # before the round, for devices to recover

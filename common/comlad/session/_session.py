@@ -282,11 +282,16 @@ class Session:
         """Aggregate the round's replies, update the model, and let the hooks revise it."""
         # Every hook must be called, so this is a list rather than a short-circuiting generator.
         needs_distances = [hook.closing() for hook in self.hooks]
-        measure = opened.is_measured or any(needs_distances)
         before = self.state
         tally = self.coordinator.close()
         self.last_excluded = opened.cohort.excluded
-        stepped, outcome = close_round(before, opened.replies, tally, measure=measure)
+        stepped, outcome = close_round(
+            before,
+            opened.replies,
+            tally,
+            measure=any(needs_distances),
+            measure_influence=opened.is_measured,
+        )
 
         self.state = stepped
         for hook in self.hooks:
@@ -449,7 +454,7 @@ class Session:
         measurements: Mapping[str, list[float | None]] = {}
         if opened.is_measured:
             measurements = measure_replies(
-                self.totals.devices, cohort.accepted, outcome.distances, opened.reply_seconds
+                self.totals.devices, cohort.accepted, outcome, opened.reply_seconds
             )
 
         return RoundRecord(

@@ -62,11 +62,11 @@ def test_measures_accepted_replies_only() -> None:
     distances = {0: 0.5, 1: math.inf, 2: math.nan}
     seconds = {(1, 2): 0.25, (3,): 0.5, (0,): 0.125}
 
-    assert measure_replies(5, {0, 1, 2}, distances, seconds) == {
+    assert measure_replies(5, {0, 1, 2}, Outcome(distances=distances), seconds) == {
         "distance": [0.5, None, None, None, None],
         "seconds": [0.125, 0.25, 0.25, None, None],
     }
-    assert measure_replies(5, {0, 1, 2}, {}, {}) == {}
+    assert measure_replies(5, {0, 1, 2}, Outcome(), {}) == {}
 
 
 def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:
