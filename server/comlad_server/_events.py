@@ -434,6 +434,7 @@ def log_table(status: RunStatus) -> None:
     columns: Final = (
         "state",
         "site",
+        "updates",
         "replies",
         "staleness",
         "mean_staleness",

@@ -149,6 +149,7 @@ def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.Mo
 
 def test_measures_no_time_in_other_rounds() -> None:
     connections, opened, (stream,) = connect((0,))
+    opened.is_measured = False
 
     connections.receive(
         stream, reply_to(opened.plan, [sparse_payload(6, np.arange(2), np.ones(2, np.float32))])

@@ -11,21 +11,15 @@ or by changing the result of a built-in one.
 """
 
 import math
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation._blocks import Floats, Matrix, Rows
+from comlad.aggregation._blocks import Floats
 from comlad.aggregation._distances import norms
-from comlad.aggregation._protocol import Context, Report
+from comlad.aggregation._protocol import Report
 
-# Long vectors are examined in a sample of their columns: this many evenly spread runs.
-_SAMPLED_RUNS = 64
-_RUN_COLUMNS = 64
-# The runs of sparse vectors are longer by up to this factor, and lose their empty columns.
-_MAX_RUN_FACTOR = 64
 # A coordinate is reproduced if its error is below this fraction of the magnitudes of its terms.
 _TOLERANCE = 1e-3
 # The share of the magnitudes that may be in other coordinates. Rounding can break a tie in a
@@ -35,41 +29,39 @@ _MAX_UNEXPLAINED = 0.1
 
 def influences(
     reports: list[Report],
-    vectors: Matrix,
-    aggregate: Callable[[NDArray[np.intp]], Floats],
+    block: Floats,
+    *,
+    aggregate: Floats,
+    previous: Floats | None,
     row_norms: Floats,
-    context: Context,
 ) -> Floats | None:
     """Compute the influence of each vector, shape (n,). The influences sum to 1.
 
-    If the coefficients differ between coordinates, and the vectors have more than 4,096 of them,
-    the result is an estimate.
+    If the coefficients differ between coordinates, the result describes only the given columns.
 
     Args:
         reports: The coefficients of the pre-aggregators in order, and then those of the rule.
-        vectors: The input of the chain, shape (n, Q).
-        aggregate: Returns the values of the aggregate at the given ascending coordinates.
-        row_norms: The norm of each vector, shape (n,).
-        context: The context of the finished aggregation. Its generator samples the columns.
+        block: Any w columns of the chain's input, shape (n, w).
+        aggregate: The chain's result in these columns, shape (w,).
+        previous: The previous aggregate in these columns, if the chain has used it.
+        row_norms: The norm of each whole vector, shape (n,).
 
     Returns:
         None if the reports do not reproduce the aggregate, or if all of its terms are zero.
     """
-    columns, block = _sample_columns(vectors, context)
     coefficients = _chain_coefficients(reports, block)
     if coefficients is None:
         return None
 
     terms = coefficients * block
-    expected = aggregate(columns)
-    if context.previous is not None:
-        expected = expected - reports[-1].previous * context.previous[columns]
-    if not _reproduces(terms, expected):
+    if previous is not None:
+        aggregate = aggregate - reports[-1].previous * previous
+    if not _reproduces(terms, aggregate):
         return None
 
-    if coefficients.shape[1] == 1:  # one number per vector, so the sample is not needed
+    if coefficients.shape[1] == 1:  # one number per vector, so the result is exact
         factors = np.abs(coefficients[:, 0])
-        term_norms = factors * np.where(factors > 0, row_norms, 0)
+        term_norms = factors * row_norms
     else:
         term_norms = norms(terms)
     total = term_norms.sum()
@@ -108,27 +100,3 @@ def _reproduces(terms: Floats, aggregate: Floats) -> bool:
     magnitudes = np.abs(terms).sum(axis=0) + np.abs(aggregate)
     is_reproduced = np.abs(terms.sum(axis=0) - aggregate) <= _TOLERANCE * magnitudes
     return bool(magnitudes[~is_reproduced].sum() <= _MAX_UNEXPLAINED * magnitudes.sum())
-
-
-def _sample_columns(vectors: Matrix, context: Context) -> tuple[NDArray[np.intp], Floats]:
-    """Return about 4,096 ascending columns, or all, and the vectors' values in them, in float64."""
-    dimension = vectors.shape[1]
-    if dimension <= _SAMPLED_RUNS * _RUN_COLUMNS:
-        return np.arange(dimension), vectors[:, :].astype(np.float64, copy=False)
-
-    width = _RUN_COLUMNS
-    if isinstance(vectors, Rows):
-        columns_per_value = dimension // max(vectors.value_count, 1)
-        width *= min(max(columns_per_value, 1), _MAX_RUN_FACTOR)
-    bounds = np.arange(_SAMPLED_RUNS + 1) * dimension // _SAMPLED_RUNS
-    width = min(width, dimension // _SAMPLED_RUNS)
-    starts = context.rng.integers(bounds[:-1], bounds[1:] - width, endpoint=True)
-
-    columns = []
-    blocks = []
-    for start in starts.tolist():
-        run = vectors[:, start : start + width]
-        nonzero = np.flatnonzero(run.any(axis=0))
-        columns.append(start + nonzero)
-        blocks.append(run[:, nonzero])
-    return np.concatenate(columns), np.hstack(blocks, dtype=np.float64)

@@ -235,7 +235,7 @@ def sized_dirichlet_split(
         turn_of[members] = turn
 
     tie_breakers = rng.random(len(sizes))
-    subset_of_turn = np.lexsort((tie_breakers, sizes))
+    subset_of_turn = np.lexsort((tie_breakers, np.array(sizes)))
     return np.asarray(subset_of_turn[turn_of])
 
 

@@ -78,7 +78,7 @@ class Aggregate(NamedTuple):
             or that of `columns` if they are given.
         columns: The ascending coordinates that `values` belong to. All others are zero.
         is_scratch: True if the next stage may overwrite `values`.
-        measures: The distance, norm and influence of each vector, as far as they were measured.
+        measures: The measurements of each vector, as far as they were requested.
         for_next_round: The same array as `values` if a stage needs it in the next round; otherwise
             None.
         state: The stage's new state.

@@ -1,6 +1,6 @@
 """The server's half of a round: aggregate the accepted replies and update the model."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
@@ -21,8 +21,8 @@ class Outcome:
 
     `distances` maps each device id to the Euclidean distance of its update from the aggregate,
     which is infinite or NaN on overflow. It is empty if distances were not measured, the round was
-    skipped, or a gradient code was decoded. The same holds for the `norms` of the updates, and for
-    their `influences`, which `Measures` describes.
+    skipped, or a gradient code was decoded. The same holds for the four mappings after it, which
+    `Measures` describes.
     """
 
     skipped: str | None = None  # the reason why the model did not change
@@ -31,6 +31,8 @@ class Outcome:
     distances: Mapping[int, float] = field(default_factory=dict)
     norms: Mapping[int, float] = field(default_factory=dict)
     influences: Mapping[int, float] = field(default_factory=dict)
+    alignments: Mapping[int, float] = field(default_factory=dict)
+    agreements: Mapping[int, float] = field(default_factory=dict)
     update_norm: float = field(default=0.0, compare=False)  # ‖x_{t+1} − x_t‖₂; may be infinite
 
 
@@ -49,7 +51,7 @@ def close_round(
     The round is skipped if there are too few replies or the new model would not be finite. Only the
     round number and the aggregator's state change then, apart from what `Updates.store` keeps.
     With `measure`, the outcome includes each vector's distance from the aggregate. With
-    `measure_influence`, it also includes their norms and influences.
+    `measure_influence`, it includes all other measurements too.
     """
     method = replies.method
     plan = replies.plan
@@ -102,15 +104,22 @@ def close_round(
         sent=sent,
         buffers=buffers,
     )
+    by_device = partial(_by_device, tally.devices)
     outcome = Outcome(
         suspects=result.suspects,
         decode_failed=result.decode_failed,
-        distances=dict(zip(tally.devices, result.measures.distances, strict=False)),
-        norms=dict(zip(tally.devices, result.measures.norms, strict=False)),
-        influences=dict(zip(tally.devices, result.measures.influences, strict=False)),
+        distances=by_device(result.measures.distances),
+        norms=by_device(result.measures.norms),
+        influences=by_device(result.measures.influences),
+        alignments=by_device(result.measures.alignments),
+        agreements=by_device(result.measures.agreements),
         update_norm=stepped.norm,
     )
     return new_state, outcome
+
+
+def _by_device(devices: Sequence[int], numbers: Sequence[float]) -> dict[int, float]:
+    return dict(zip(devices, numbers, strict=True)) if numbers else {}
 
 
 def _aggregator_input(

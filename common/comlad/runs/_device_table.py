@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 from comlad.runs._bytes import BYTE_UNITS
 from comlad.runs._coverage import format_share
 from comlad.runs._printable import printable
+from comlad.runs._site_checks import format_ratio
 from comlad.runs._sites import SiteRow
 from comlad.runs._status import DeviceStatus, RunStatus
 from comlad.runs._totals import REPLY_KINDS
@@ -17,6 +18,7 @@ from comlad.runs._totals import REPLY_KINDS
 Group = Literal[
     "state",
     "site",
+    "updates",
     "replies",
     "staleness",
     "mean_staleness",
@@ -71,6 +73,12 @@ _SITE_COLUMNS = (
     _SiteColumn(("", "weight"), lambda site: format_share(site.weight) if site.weight else ""),
     _SiteColumn(("script", "version"), lambda site: printable(site.version, _MAX_VERSION_LENGTH)),
 )
+# The columns of the group "updates".
+_UPDATE_COLUMNS = (
+    _SiteColumn(("", "influence"), lambda site: _optional(format_share, site.influence)),
+    _SiteColumn(("relative", "norm"), lambda site: _optional(format_ratio, site.norm)),
+    _SiteColumn(("relative", "distance"), lambda site: _optional(format_ratio, site.distance)),
+)
 
 
 def device_table(
@@ -87,8 +95,9 @@ def device_table(
         groups: The column groups. Empty columns are omitted. "site" also adds the names after the
             ids. "failure" comes last, and puts its details on further lines below each row.
         limit: The maximum number of device rows. Excluded, offline and late devices take priority,
-            then those with a rare script version. Ties are broken by the most faults, the fewest
-            used updates, the highest staleness, and the most bytes sent, in that order.
+            then those that have failed a check, and those with a rare script version. Ties are
+            broken by the most faults, the fewest used updates, the highest staleness, and the most
+            bytes sent, in that order.
         width: The maximum line length. "state" and "site" are always shown, and "failure" moves
             below the rows if it does not fit. Other groups are omitted if they do not fit.
         marked: The ids of the devices to mark with an asterisk.
@@ -169,7 +178,15 @@ def _attention_order(device: DeviceStatus, version_counts: Counter[str]) -> tupl
     staleness = device.mean_staleness or 0
     sent_bytes = device.bytes["up"]["message"]
     same_version = version_counts[device.site.version]
-    return is_healthy, same_version, -faults, counted, -staleness, -sent_bytes
+    return (
+        is_healthy,
+        not device.site.concern,
+        same_version,
+        -faults,
+        counted,
+        -staleness,
+        -sent_bytes,
+    )
 
 
 def _state_label(device: DeviceStatus) -> str:
@@ -252,8 +269,8 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
     match group:
         case "state":
             yield ["", "", *(_state_label(row) for row in rows)]
-        case "site":
-            yield from _site_columns(rows)
+        case "site" | "updates":
+            yield from _site_columns(rows, _SITE_COLUMNS if group == "site" else _UPDATE_COLUMNS)
         case "replies":
             for kind in REPLY_KINDS:
                 yield ["", kind, *(_cell(getattr(row, kind)) for row in rows)]
@@ -283,8 +300,10 @@ def _columns(group: Group, rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
             yield ["", "seconds", *(_cell(row.seconds, ".3g") for row in rows)]
 
 
-def _site_columns(rows: Sequence[DeviceStatus]) -> Iterator[list[str]]:
-    for heading, cell in _SITE_COLUMNS:
+def _site_columns(
+    rows: Sequence[DeviceStatus], columns: Sequence[_SiteColumn]
+) -> Iterator[list[str]]:
+    for heading, cell in columns:
         cells = ["" if row.device == _NO_DEVICE else cell(row.site) for row in rows]
         yield [*heading, *cells]
 
@@ -325,6 +344,10 @@ def _byte_columns(
 
 def _cell(number: float | None, format_spec: str = "") -> str:
     return "" if number is None else format(number, format_spec)
+
+
+def _optional(format_number: Callable[[float], str], number: float | None) -> str:
+    return "" if number is None else format_number(number)
 
 
 def _append_columns(lines: list[str], columns: Iterable[list[str]], gap: int = _GAP) -> list[str]:

@@ -34,8 +34,13 @@ SITE_PREFIX = "site_"
 # Marks a site metric that was measured on a site's own weights, instead of on the global model.
 LOCAL_PREFIX = "local/"
 
-# The default of `distances`. Measuring ten updates costs about 5% of a small in-process round.
+# The default of `distances`. Measuring ten updates takes about as long as a tiny in-process round.
 _DEFAULT_DISTANCE_INTERVAL = 10
+# A broken site is most conspicuous in the first rounds, so all of them are measured. For a large
+# model or many devices, that would take too long.
+EARLY_ROUNDS = 20
+_MAX_DIMENSION_MEASURED_EARLY = 2**24
+_MAX_DEVICES_MEASURED_EARLY = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,8 +54,9 @@ class Evaluation(Validated):
             (default: "all", or 5000 for neural networks). The samples are drawn once per run.
         gradients: Also measure `gradient_norm`. Without local training, measure `estimate_error`
             as well if the server keeps gradient estimates.
-        distances: The number of rounds between measurements of each update's latency and its
-            distance from the aggregate (default: `every` if set, otherwise 10).
+        distances: The number of rounds between measurements of each update's latency, norm,
+            influence and distance from the aggregate (default: `every` if set, otherwise 10). The
+            first 20 rounds are all measured, up to 100 devices and 2^24 parameters.
         minimize: Keep the model with the lowest value of this metric. The metric can come from the
             server, such as "held_out_loss", or from the devices, such as "site_loss".
         maximize: Keep the model with the highest value of this metric.
@@ -108,9 +114,14 @@ class Evaluation(Validated):
         assert self.every is not None  # resolved
         return closed % self.every == 0 or closed == rounds
 
-    def measures_replies(self, closed: int, rounds: int) -> bool:
+    def measures_replies(self, closed: int, rounds: int, *, dimension: int, devices: int) -> bool:
         """Return True if the updates are measured in the `closed`-th round, counted from 1."""
         assert self.distances is not None  # resolved
+        is_small = (
+            dimension <= _MAX_DIMENSION_MEASURED_EARLY and devices <= _MAX_DEVICES_MEASURED_EARLY
+        )
+        if closed <= EARLY_ROUNDS and is_small:
+            return True
         return closed % self.distances == 0 or closed == rounds
 
     def estimates(self, plan: RoundPlan, state: ServerState) -> "Estimates | None":

@@ -134,7 +134,7 @@ class RunReader:
 
         # Parse only [devices]: other components may require PyTorch.
         devices = read_fields(Devices, self.experiment["devices"])
-        sites = SiteTable(self.totals, devices, self.experiment["seed"])
+        sites = SiteTable(self.totals, devices, self.experiment["seed"], self.experiment)
         return RunStatus.from_totals(
             self.totals, sites, name=name, rounds=rounds, state=state, reason=reason
         )

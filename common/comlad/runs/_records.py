@@ -21,8 +21,8 @@ from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json,
 from comlad.runs._utilization import Utilization
 
 # For each measurement, one number per device; None if the device has no update or the number is not
-# finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. "norm" is ‖v_i‖,
-# and "influence" is the update's share of the aggregate. "seconds" is the time from the broadcast
+# finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. `Measures` also
+# defines "norm", "influence", "alignment" and "agreement". "seconds" is the time from the broadcast
 # to the reply. Measurements that were not taken are absent.
 ReplyMeasures = Mapping[str, list[float | None]]
 
@@ -286,7 +286,7 @@ class RoundRecord:
         metrics: The server's metrics of x_{t+1}; empty if that model was not evaluated.
         stream_bytes: The traffic that the devices of one process share.
         framing: The numbers of messages, frames and packets; empty unless TCP bytes were counted.
-        replies: The distance, norm, influence and latency of each update, if they were measured.
+        replies: The measurements of each update and its latency, if they were taken.
         skipped: The reason why the model was not updated; None if it was.
         decode_failed: Whether the gradient code could not be decoded.
         suspects: The devices that the gradient code identified as Byzantine.
@@ -464,6 +464,8 @@ def measure_replies(
         "distance": outcome.distances,
         "norm": outcome.norms,
         "influence": outcome.influences,
+        "alignment": outcome.alignments,
+        "agreement": outcome.agreements,
         "seconds": seconds,
     }
     return {

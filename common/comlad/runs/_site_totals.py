@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from comlad.method import Failure, FailureReason
 from comlad.runs._records import RoundRecord
+from comlad.runs._update_totals import UpdateTotals
 from comlad.runs._utilization import Utilization
 
 
@@ -54,6 +55,7 @@ class SiteTotals:
         self.missed: dict[int, int] = {}  # the steps that lacked its update since it last counted
         self.disconnected: set[int] = set()  # in the last round
         self.utilization: dict[int, Utilization] = {}
+        self.updates = UpdateTotals()
         # Only an audited run can be rolled back, so other runs keep no history.
         self._history: list[_Span] = []
 
@@ -65,6 +67,8 @@ class SiteTotals:
             self.weights = dict(record.weights)
         for device, reported in record.utilization.items():
             self.utilization[device] = reported.plus(self.utilization.get(device, Utilization()))
+
+        self.updates.add(record, self.weights)
 
         failures = dict(_failures_in(record))
         for device, failure in failures.items():
@@ -104,10 +108,12 @@ class SiteTotals:
 
     def to_json(self) -> dict[str, Any]:
         """All attributes as JSON values. Mappings become lists of pairs, to keep int keys."""
-        return {
+        table = {
             name: list(value.items() if isinstance(value, dict) else value)
             for name, value in vars(self).items()
+            if name != "updates"
         }
+        return table | {"updates": self.updates.to_json()}
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "SiteTotals":
@@ -125,6 +131,8 @@ class SiteTotals:
             totals.failures[device] = LatestFailure(*failure)
         for device, seconds in table.get("utilization", ()):
             totals.utilization[device] = Utilization(*seconds)
+        if "updates" in table:  # the checkpoints of earlier versions lack it
+            totals.updates = UpdateTotals.from_json(table["updates"])
         return totals
 
     def _add_step(
@@ -149,6 +157,7 @@ class SiteTotals:
 
     def _roll_back(self, first_discarded: int) -> None:
         """Stop counting the rounds from `first_discarded` on."""
+        self.updates = UpdateTotals()  # sums cannot be rolled back, so they start anew
         kept = []
         self.last_counted = {}
         for span in self._history:

@@ -7,6 +7,7 @@ in `_device_table.py` and in the dashboard's devices.js.
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from comlad.config import format_ids
@@ -16,8 +17,10 @@ from comlad.method import FailureReason
 from comlad.rounds import byzantine_devices
 from comlad.runs._coverage import Coverage
 from comlad.runs._printable import printable
+from comlad.runs._site_checks import find_concerns
 from comlad.runs._site_totals import LatestFailure
 from comlad.runs._totals import Totals
+from comlad.runs._update_totals import SiteUpdates
 
 # A connected site gets a warning if it has missed this many of the last steps, or this share of
 # a whole run. A straggler that misses the last of a thousand rounds is not worth one.
@@ -25,6 +28,13 @@ _MANY_MISSED_STEPS = 3
 _LARGE_MISSED_SHARE = 0.1
 # The number of sites, or of groups of sites, that a warning describes one by one.
 _MAX_DESCRIBED = 4
+# The usual causes of each kind of concern about a site that may be broken.
+_CAUSES = {
+    "large": "a wrong learning rate, unnormalized inputs or wrong labels can cause this",
+    "small": "it may not be training",
+    "loss": "unnormalized inputs can cause this",
+    "opposed": "wrong labels or unusual data can cause this",
+}
 
 
 class SiteRow(NamedTuple):
@@ -43,6 +53,10 @@ class SiteRow(NamedTuple):
         weight: Its share of the total weight of the active sites, after any cap.
         version: The version that its script has reported; empty if there is none.
         failure: Its latest failure.
+        norm: The norm of its latest updates, as a multiple of the median of all sites.
+        distance: The distance of these updates from the aggregate, as a multiple of the median.
+        influence: Its share of the aggregates of the run; None if the aggregator does not tell.
+        concern: The kind of check that it has failed, such as "large"; empty if there is none.
     """
 
     device: int
@@ -55,6 +69,10 @@ class SiteRow(NamedTuple):
     weight: float | None = None
     version: str = ""
     failure: LatestFailure | None = None
+    norm: float | None = None
+    distance: float | None = None
+    influence: float | None = None
+    concern: str = ""
 
     def to_json(self) -> dict[str, Any]:
         failure = None if self.failure is None else self.failure._asdict()
@@ -73,9 +91,16 @@ class SiteTable:
         totals: The totals of the run.
         devices: The run's [devices] table.
         seed: The run's seed, which selects the simulated attackers.
+        experiment: The tables of the run's experiment, which determine the checks that apply.
     """
 
-    def __init__(self, totals: Totals, devices: Devices, seed: int) -> None:
+    def __init__(
+        self,
+        totals: Totals,
+        devices: Devices,
+        seed: int,
+        experiment: Mapping[str, Any] = MappingProxyType({}),
+    ) -> None:
         self._totals = totals
         self._devices = devices
         self._retired = frozenset(devices.retired)
@@ -93,6 +118,9 @@ class SiteTable:
         attackers = frozenset() if devices.redraw else byzantine_devices(devices, seed)
         self._expected = participating - attackers
         self._has_final_metrics = totals.sites.get("rounds") == totals.rounds
+
+        samples = {device: totals.claimed[device].get("samples") for device in participating}
+        self._concerns = find_concerns(totals.site_totals.updates, samples, experiment, attackers)
         self.rows = [self._row(device) for device in range(totals.devices)]
 
     def coverage(self) -> dict[str, Coverage]:
@@ -129,6 +157,8 @@ class SiteTable:
             self._final_failure_warning(),
             self._coverage_warning(),
             self._retirement_warning(),
+            *self._broken_site_warnings(),
+            self._ignored_site_warning(),
         ]
         return [warning for warning in warnings if warning]
 
@@ -139,6 +169,8 @@ class SiteTable:
         if failure is not None:
             failure = failure._replace(text=printable(failure.text))
         weight = self._weights.get(device)
+        updates = sites.updates.sites.get(device, SiteUpdates())
+        concern = self._concerns.get(device)
         return SiteRow(
             device=device,
             name=self._devices.name_of(device),
@@ -150,6 +182,34 @@ class SiteTable:
             weight=None if weight is None else weight / self._total_weight,
             version=printable(sites.versions.get(device, "")),
             failure=failure,
+            norm=updates.norm,
+            distance=updates.distance,
+            influence=sites.updates.influence(device),
+            concern="" if concern is None else concern.kind,
+        )
+
+    def _broken_site_warnings(self) -> Iterator[str]:
+        """Ask the user to check each site whose updates or loss stand out."""
+        devices = [device for device, concern in self._concerns.items() if concern.kind in _CAUSES]
+        for device in devices[:_MAX_DESCRIBED]:
+            kind, evidence = self._concerns[device]
+            yield f"check {name_sites([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
+        if others := devices[_MAX_DESCRIBED:]:
+            yield f"also check {name_sites(others, self._devices)}; see the table of sites"
+
+    def _ignored_site_warning(self) -> str:
+        ignored = {
+            device: concern.evidence
+            for device, concern in self._concerns.items()
+            if concern.kind == "ignored"
+        }
+        if not ignored:
+            return ""
+        shares = join_names(list(ignored.values()), _MAX_DESCRIBED)
+        pronoun = "its" if len(ignored) == 1 else "their"
+        return (
+            f"the aggregator has almost ignored {name_sites(ignored, self._devices)}, so the model "
+            f"may be worse on {pronoun} data: influence {shares}"
         )
 
     def _version_change_warning(self) -> str:

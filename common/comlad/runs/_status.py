@@ -76,7 +76,7 @@ class RunStatus(NamedTuple):
     checkpoint_round: int | None  # the round at which the newest checkpoint resumes
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
-    site_warnings: tuple[str, ...]  # about different script versions and missing sites
+    site_warnings: tuple[str, ...]  # about script versions, and about missing or unusual sites
     utilization: float | None = None  # the median of the devices' values
 
     @classmethod

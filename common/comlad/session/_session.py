@@ -274,7 +274,12 @@ class Session:
 
         broadcast = Broadcast(plan, self.method.downlink.settings, self.delta_base)
         self.delta_base = broadcast.as_base
-        is_measured = self._job.evaluation.measures_replies(plan.round + 1, self._job.rounds)
+        is_measured = self._job.evaluation.measures_replies(
+            plan.round + 1,
+            self._job.rounds,
+            dimension=len(self.state.model),
+            devices=self.method.device_count,
+        )
         replies = Replies(self.method, plan, self.coordinator, self.hooks, earlier_plans=self.plans)
         return OpenRound(replies, broadcast, self.state, is_measured=is_measured)
 
@@ -573,7 +578,7 @@ class Session:
             summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
         if totals.skipped:
             summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
-        sites = SiteTable(totals, self.coordinator.devices, self.method.seed)
+        sites = SiteTable(totals, self.coordinator.devices, self.method.seed, summary["experiment"])
         sites.add_to(summary)
         if self.failure is not None:
             summary["stopped"] = str(self.failure)

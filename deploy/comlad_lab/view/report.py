@@ -165,13 +165,19 @@ def _format_report(
 def _site_table(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
     """Return the lines of the table of sites, for the width of the terminal."""
     width = min(shutil.get_terminal_size((_MAX_WIDTH, 0)).columns, _MAX_WIDTH)
-    return device_table(
+    table = partial(
+        device_table,
         status,
-        ["state", "site", "staleness", "mean_staleness", "failure"],
         limit=_MAX_DEVICE_ROWS,
         width=max(width, _MIN_WIDTH),
         marked=summary.get("configured_byzantine", ()),
     )
+    lines = table(["state", "site", "staleness", "mean_staleness", "updates", "failure"])
+    without_updates = table(["state", "site", "staleness", "mean_staleness", "failure"])
+    is_measured = any(device.site.norm is not None for device in status.devices)
+    if is_measured and lines == without_updates:  # these columns did not fit
+        lines += ["", *table(["updates"])]
+    return lines
 
 
 def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:

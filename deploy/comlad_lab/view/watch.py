@@ -54,7 +54,7 @@ _FAULT_NAMES = {
 }
 # The column groups of the device table.
 _COUNT_COLUMNS: Final = ("state", "site", "staleness", "replies", "mean_staleness", "bytes")
-_DETAIL_COLUMNS: Final = ("reported", "claimed", "measured", "failure")
+_DETAIL_COLUMNS: Final = ("reported", "updates", "claimed", "measured", "failure")
 # Lines reserved for the title, the headings and totals of the device table, and the cursor.
 _RESERVED_LINES = 7
 _HEADING_LINES = 2

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from comlad.coordinator import Membership
-from comlad.experiment import Experiment
+from comlad.experiment import Experiment, write_experiment
 from comlad.method import Failure, FailureReason
 from comlad.runs import DeviceStatus, RoundRecord, RunState, RunStatus, SiteTable, Totals, printable
 from comlad_server._events import Event, format_devices
@@ -40,6 +40,7 @@ class StatusTracker:
         self._rounds = experiment.rounds
         self._devices = experiment.devices
         self._seed = experiment.seed
+        self._tables = write_experiment(experiment)
         self._state = RunState.WAITING
         self._reason = ""
 
@@ -87,7 +88,7 @@ class StatusTracker:
 
     def status(self) -> RunStatus:
         with self._lock:
-            sites = SiteTable(self._totals, self._devices, self._seed)
+            sites = SiteTable(self._totals, self._devices, self._seed, self._tables)
             status = RunStatus.from_totals(
                 self._totals,
                 sites,

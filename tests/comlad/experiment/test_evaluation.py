@@ -35,12 +35,17 @@ def test_measures_replies_as_often_as_models_unless_both_are_defaults() -> None:
 
     assert seldom.experiment.evaluation.distances == 20
     assert often.experiment.evaluation.distances == 1
-    due = [
-        closed
-        for closed in range(1, 26)
-        if small().experiment.evaluation.measures_replies(closed, 25)
-    ]
-    assert due == [10, 20, 25]
+
+
+def test_measures_the_early_rounds_of_small_runs() -> None:
+    evaluation = small().experiment.evaluation
+
+    def due(**size: int) -> list[int]:
+        return [t for t in range(1, 36) if evaluation.measures_replies(t, 35, **size)]
+
+    assert due(dimension=1000, devices=20) == [*range(1, 21), 30, 35]
+    assert due(dimension=10**8, devices=20) == [10, 20, 30, 35]
+    assert due(dimension=1000, devices=1000) == [10, 20, 30, 35]
 
 
 def test_draws_the_sample_from_the_seed() -> None:

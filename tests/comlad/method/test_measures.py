@@ -34,7 +34,7 @@ def first_measures(prepared: PreparedRun) -> Any:
     [
         ("_BlockAggregator", NNM, None),
         ("_BlockAggregator", NNM, TOP_K),
-        ("_MaskAggregator", NNM, {"kind": "round-robin", "keep": 0.2}),
+        ("_MaskAggregator", NNM, {"kind": "round-robin", "keep": 0.3}),
         ("_SparseAggregator", {"kind": "mean", **CLIPPED}, TOP_K),
         ("_SparseAggregator", {"kind": "mean-of-senders", **CLIPPED}, TOP_K),
     ],
@@ -56,10 +56,13 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
     expected = first_measures(with_dense_aggregator(prepared))
     assert type(prepared.method.aggregator).__name__ == stage
     assert found["norm"] == pytest.approx(expected["norm"])
+    assert found["agreement"] == pytest.approx(expected["agreement"], abs=2 * tolerance)
     assert found["influence"] == pytest.approx(expected["influence"], abs=tolerance)
 
 
-def test_do_not_change_the_model() -> None:
+def test_do_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.runs._metrics.EARLY_ROUNDS", 0)
+
     def final_model(interval: int) -> bytes:
         aggregator = {"kind": "median", "before": [{"kind": "bucketing", "size": 1}]}
         prepared = experiment(5000, aggregator=aggregator, evaluation={"distances": interval})

@@ -7,6 +7,14 @@ const FEW_COLUMNS = 10; // more than these do not fit, and are split into two se
 let showsAll = false;
 let showsByzantine = false;
 
+const CONCERNS = {
+  large: '△ large updates',
+  small: '△ tiny updates',
+  loss: '△ high initial loss',
+  opposed: '△ disagrees',
+  ignored: '△ almost ignored',
+};
+
 /** A device's status as text, and its severity for sorting. */
 function condition(device, isRunOver) {
   if (device.site.is_retired) return ['– retired', 0];
@@ -15,8 +23,10 @@ function condition(device, isRunOver) {
   if (!isRunOver && device.late) return ['◐ late', 2];
   if (device.rejected && !device.accepted) return ['✕ rejected', 4];
   if (device.missing && !device.accepted) return ['○ never replied', 3];
-  if (!isRunOver && device.connected) return ['● connected', 0];
-  if (device.site.has_left) return ['○ dropped out', 3];
+  const isConnected = !isRunOver && device.connected;
+  if (device.site.has_left && !isConnected) return ['○ dropped out', 3];
+  if (device.site.concern) return [CONCERNS[device.site.concern], 2];
+  if (isConnected) return ['● connected', 0];
   if (device.accepted) return ['✓ replied', 0];
   return device.claimed.metrics ? ['✓ evaluated', 0] : ['– no reply', 1]; // such as with rounds = 0
 }
@@ -78,6 +88,25 @@ const DISTANCE = {
   name: 'Distance', value: (device) => device.distance, text: (value) => number(value, 3),
 };
 const countOrDash = (value) => (hasValue(value) ? count(value) : '–');
+const ratio = (value) => (hasValue(value) ? `${value >= 0.1 && value < 9.95 ? value.toFixed(1) : number(value, 2)}×` : '–');
+// These columns belong to both sets.
+const UPDATES = [
+  {
+    name: 'Influence',
+    hint: "The share of the aggregates that came from this site's updates",
+    value: ({ site }) => site.influence,
+    text: (value) => (hasValue(value) ? percent(value) : '–'),
+    isNumber: true,
+    isLowUnusual: true,
+  },
+  {
+    name: 'Relative norm',
+    hint: 'The norm of its latest updates, as a multiple of the median',
+    value: ({ site }) => site.norm,
+    text: ratio,
+    isNumber: true,
+  },
+];
 const CONTRIBUTIONS = [
   {
     name: 'Rounds counted',
@@ -107,6 +136,14 @@ const CONTRIBUTIONS = [
     hint: 'The share of the total weight, after any cap',
     value: ({ site }) => site.weight,
     text: (value) => (hasValue(value) ? percent(value, 0) : '–'),
+    isNumber: true,
+  },
+  ...UPDATES,
+  {
+    name: 'Relative distance',
+    hint: 'The distance of its latest updates from the aggregate, as a multiple of the median',
+    value: ({ site }) => site.distance,
+    text: ratio,
     isNumber: true,
   },
   {
@@ -188,7 +225,7 @@ function shownColumns(devices) {
     (areSites ? contributions : measurements).checked = true;
   }
   const omitted = contributions.checked ? MEASUREMENTS : CONTRIBUTIONS;
-  return columns.filter((column) => !omitted.includes(column));
+  return columns.filter((column) => UPDATES.includes(column) || !omitted.includes(column));
 }
 
 function sorted(devices) {
