@@ -22,7 +22,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks privacy reproduction robustness stragglers tables clean \
-  constraints coverage dist hooks overlap proto-baseline reference simulate
+  constraints coverage dist hooks broken-sites overlap proto-baseline reference simulate
 .PHONY: install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
@@ -52,6 +52,7 @@ help:
 	@echo "make backdoors     write docs/results/backdoors: half an hour, installs PyTorch"
 	@echo "make audit-trials  audit honest devices with the oldest numpy and PyTorch: installs 5 GB"
 	@echo "make hospitals     write docs/results/hospitals: ten minutes"
+	@echo "make broken-sites  write docs/results/broken-sites.md: ten minutes, needs Linux"
 	@echo "make fine-tuning   write docs/results/fine-tuning: two hours, installs PyTorch"
 	@echo "make networks      write docs/results/networks: an hour, installs PyTorch"
 	@echo "make privacy       write docs/results/privacy: five minutes, installs PyTorch"
@@ -216,6 +217,9 @@ fine-tuning: $(VENV)/.torch
 	cd docs/results/fine-tuning && for study in text-rates images-rates scratch-rates text images \
 	  text-ten text-long scratch; do \
 	  "$(abspath $(BIN))/comlad" study $$study.toml --out $$study || exit 1; done
+
+broken-sites: $(VENV)/.lab
+	$(BIN)/python -m bench.broken_sites
 
 overlap: $(VENV)/.torch
 	$(BIN)/python -m bench.overlap
