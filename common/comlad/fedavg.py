@@ -219,6 +219,7 @@ class RobustAveraging(Validated):
         self._previous: NDArray[np.float64] | None = None  # the previous round's aggregate
         self.start(())
 
+        self.aggregation.check_standalone()
         if self.is_weighted:
             self.aggregation.check_weighted()
             self._weighting().check(self.aggregation, "f")

@@ -145,6 +145,8 @@ class TrainingRun:
         may_close = await self._waiter.wait()
         if not may_close:
             return False
+        if self._session.validates:  # the user's evaluation and validation may share one module
+            await self._recorder.record_all()
         await self._recorder.record_finished_evaluation()
         return not self._session.is_over
 
@@ -218,13 +220,28 @@ class TrainingRun:
         opened.held_out = dict(claims.held_out)
         opened.reports = claims.take_reports()
 
-        closed = self._session.close_round(opened)
-        connections.traffic.end_round()
-        connections.close()
+        closed = await self._step(opened)
         self._worker.closed(closed)
         connections.slow.note_expired_replies(closed)
         connections.unused.round_closed(closed, connections.dispatcher.elapsed)
         return closed
+
+    async def _step(self, opened: OpenRound) -> ClosedRound:
+        """Close the round. Validation losses take long, so they are computed in a thread."""
+        session = self._session
+        if not session.validates:
+            closed = session.close_round(opened)
+            self._stop_receiving()
+            return closed
+
+        step = session.begin_closing(opened)
+        self._stop_receiving()
+        stepped, outcome = await asyncio.to_thread(step)
+        return session.finish_closing(opened, stepped, outcome)
+
+    def _stop_receiving(self) -> None:
+        self.connections.traffic.end_round()
+        self.connections.close()
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""

@@ -265,6 +265,8 @@ def find_checkpoint(
         raise ConfigError(message, key=error.key, code=error.code) from error
     if data_crc32 != _training_data_crc32(prepared.data):
         message = f"checkpoint {path} was written with different training data"
+        if prepared.data.validation:
+            message += " or validation samples"
         raise ConfigError(message, code="mismatch")
     return checkpoint
 
@@ -311,8 +313,9 @@ def _file_digests(experiment: Experiment) -> dict[str, str]:
 
 def _training_data_crc32(data: Data) -> int:
     checksum = 0
-    for name in sorted(data.train):
-        checksum = zlib.crc32(np.ascontiguousarray(data.train[name]).data, checksum)
+    for arrays in (data.train, data.validation):  # both affect the model
+        for name in sorted(arrays):
+            checksum = zlib.crc32(np.ascontiguousarray(arrays[name]).data, checksum)
     return checksum
 
 

@@ -212,7 +212,7 @@ class Oracles:
             (Replies, "accept_all", self._received),
             (Coordinator, "handle", self._handled),
             (Coordinator, "close", self._tallied),
-            (Session, "close_round", self._closed),
+            (Session, "finish_closing", self._closed),
         ]
         with ExitStack() as stack:
             for owner, name, observer in observers:

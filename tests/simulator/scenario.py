@@ -1,6 +1,7 @@
 """Draw the experiment and the sites of a seed. Models are tiny and runs are short, for speed."""
 
 from dataclasses import dataclass, replace
+from pathlib import Path
 from random import Random
 from typing import Any
 
@@ -12,6 +13,7 @@ _SMALL_DIMENSION = 4
 # Models, replies and states of this dimension are sent in several chunks.
 _LARGE_DIMENSION = 9000
 _HONEST_SAMPLES = 300
+_VALIDATION_FILE = Path(__file__).with_name("validation.py")
 
 
 @dataclass(frozen=True)
@@ -112,6 +114,7 @@ def draw_scenario(seed: int) -> Scenario:
         tables |= _draw_built_in_method(rng, devices, dimension)
 
     _draw_overlap(Random(f"overlap {seed}"), tables)
+    _draw_validation(Random(f"validation {seed}"), tables)
 
     attackers = rng.sample(range(devices["count"]), devices["tolerate"])
     if attackers and rng.random() < 0.2:
@@ -207,6 +210,16 @@ def _draw_overlap(rng: Random, tables: _Table) -> None:
     devices["overlap"] = True
     if tables["problem"]["kind"] != "external":
         tables["local"] = {"steps": 2}
+
+
+def _draw_validation(rng: Random, tables: _Table) -> None:
+    """Use validated weights in some of the experiments with scripts, whose step then pauses."""
+    is_possible = (
+        tables["problem"]["kind"] == "external" and "max_staleness" not in tables["devices"]
+    )
+    if is_possible and rng.random() < 0.25:
+        tables["aggregator"] = {"kind": "validated-weights"}
+        tables["problem"]["validation"] = f"{_VALIDATION_FILE}:distance_from_one"
 
 
 def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tuple[int, ...]]:

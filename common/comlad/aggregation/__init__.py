@@ -22,6 +22,7 @@ from comlad.aggregation._coordinate_wise import (
     TrimmedMean,
 )
 from comlad.aggregation._copies import tolerated_count
+from comlad.aggregation._device_states import states_from_arrays, states_to_arrays
 from comlad.aggregation._distances import (
     NormOverflowError,
     norms,
@@ -54,6 +55,7 @@ from comlad.aggregation._reweighting import (
     MaximumCorrentropy,
 )
 from comlad.aggregation._subsets import MDA, SMEA
+from comlad.aggregation._validated import ValidatedWeights
 from comlad.aggregation._weighting import (
     SAMPLE_COUNT_REQUIREMENT,
     Weighting,
@@ -92,6 +94,8 @@ __all__ = [
     "norms",
     "norms_and_distances_to",
     "squared_distances_to",
+    "states_from_arrays",
+    "states_to_arrays",
     "tolerated_count",
     "trimmed_averages",
 ]
@@ -119,6 +123,7 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "phocas": Phocas,
         "smea": SMEA,
         "trimmed-mean": TrimmedMean,
+        "validated-weights": ValidatedWeights,
     },
 )
 

@@ -79,6 +79,7 @@ def aggregate(
         require(previous.shape == shape, "previous.shape", previous.shape, f"must be {shape}")
 
     aggregation = Aggregation.of(aggregator)
+    aggregation.check_standalone()
     n = len(matrix)
     context = Context(
         f=tolerated_count(f, n),

@@ -25,6 +25,7 @@ from comlad.aggregation._blocks import (
 from comlad.aggregation._columns import MAX_DISTINCT_ROWS, SortedColumns
 from comlad.aggregation._coordinate_wise import Phocas, TrimmedMean
 from comlad.aggregation._copies import select_weights, total_weight
+from comlad.aggregation._device_states import updated_states
 from comlad.aggregation._distances import is_tall
 from comlad.aggregation._krum import Bulyan, MultiKrum
 from comlad.aggregation._preaggregators import Bucketing, Mixing
@@ -36,6 +37,7 @@ from comlad.aggregation._protocol import (
     Context,
     PreAggregator,
     Report,
+    States,
     UsesTrustedDevice,
     require_enough,
 )
@@ -195,6 +197,23 @@ class Aggregation:
             if outputs != devices:
                 raise ConfigError(MERGED_VECTORS_MESSAGE, key="trusted", code="conflict")
 
+        if self.uses_state and self._output_counts(devices, f)[0] != devices:
+            message = (
+                "an aggregator with per-device state cannot follow a pre-aggregator that merges "
+                "vectors; remove that pre-aggregator"
+            )
+            raise ConfigError(message, key="before", code="conflict")
+
+    def check_standalone(self) -> None:
+        """Raise ConfigError if the aggregator needs something that only comlad's server has."""
+        if self.uses_state or self.uses_validation:
+            need = "a validation loss" if self.uses_validation else "per-device state"
+            message = (
+                f"{type(self.rule).__name__} needs {need}, which only comlad's own server "
+                'provides; use comlad.join, or a different aggregator such as "trimmed-mean"'
+            )
+            raise ConfigError(message, key="aggregator", code="conflict")
+
     def check_weighted(self) -> None:
         """Raise ConfigError unless every component supports weighted vectors."""
         for component in (*self.before, self.rule):
@@ -232,6 +251,17 @@ class Aggregation:
         components = (self.rule, *self.before)
         return any(getattr(component, "uses_previous", False) for component in components)
 
+    @property
+    def uses_state(self) -> bool:
+        """True if the aggregator keeps a state for each device."""
+        return bool(getattr(self.rule, "uses_state", False))
+
+    @property
+    def uses_validation(self) -> bool:
+        """True if any component uses the validation loss."""
+        components = (self.rule, *self.before)
+        return any(getattr(component, "uses_validation", False) for component in components)
+
     def kappa(self, n: int, f: int) -> float:
         """Return the robustness coefficient κ of the whole chain; infinite if none is proven.
 
@@ -260,6 +290,11 @@ class Aggregation:
         Raises:
             ConfigError: The remaining vectors are too few, or most of their norms overflow.
         """
+        aggregate, _ = self.with_states(vectors, context)
+        return aggregate
+
+    def with_states(self, vectors: Vectors, context: Context) -> tuple[Floats, States]:
+        """Like a call, but also return the `context.states` of the next round."""
         vectors, context = _drop_non_finite(vectors, context)
         context = self._validated_context(vectors, context)
         reducer, reducer_rows = self._column_reducer(len(vectors), context)
@@ -276,9 +311,10 @@ class Aggregation:
         if is_fused:
             last: Any = self.before[-1]
             transform = last.column_transform(vectors, context)
-        return map_column_blocks(
+        aggregate = map_column_blocks(
             lambda block: reducer(transform(block)), vectors, height=reducer_rows
         )
+        return aggregate, context.states
 
     def _can_fuse(self, vectors: Vectors) -> bool:
         """Return True if the last pre-aggregator can run on one block of columns at a time."""
@@ -288,14 +324,21 @@ class Aggregation:
         last_class = self.before[-1].__class__
         return can_use_shortcut(last_class, method="__call__", shortcut="column_transform")
 
-    def _apply_rule(self, vectors: Vectors, context: Context) -> Floats:
+    def _apply_rule(self, vectors: Vectors, context: Context) -> tuple[Floats, States]:
         """Call the aggregator, which may be a plug-in, and check the shape of its result."""
-        aggregate = self.rule(vectors, context)
+        aggregate: Any = self.rule(vectors, context)
+        states = context.states
+        if self.uses_state:
+            if not isinstance(aggregate, tuple) or len(aggregate) != 2:
+                raise ValueError(f"{self.rule} sets uses_state, so it must return (vector, states)")
+            aggregate, new_states = aggregate
+            states = updated_states(self.rule, states, new_states, context.devices or ())
+
         shape = np.shape(aggregate)
         expected = vectors.shape[1:]
         if shape != expected:
             raise ValueError(f"{self.rule} returned shape {shape}, expected {expected}")
-        return np.asarray(aggregate, np.float64)
+        return np.asarray(aggregate, np.float64), states
 
     @property
     def accepts_lazy_rows(self) -> bool:
@@ -337,8 +380,9 @@ class Aggregation:
             transform = preaggregator.column_transform(rows, context)
         map_blocks = map_blocks_of_array if rounds_like_array else map_column_blocks
         if reducer is None:
+            rule: Any = self.rule  # a coordinate-wise aggregator has no state
             return map_blocks(
-                lambda block: self.rule(transform(block), context), rows, height=len(rows), out=out
+                lambda block: rule(transform(block), context), rows, height=len(rows), out=out
             )
 
         # NNM often makes many rows equal, and sorting only the distinct rows is faster.

@@ -4,9 +4,9 @@ n is the number of vectors, Q is their dimension, and f of them may be Byzantine
 have weights, the total weight W takes the place of n, and the Byzantine weight F that of f.
 """
 
-from collections.abc import Callable, Sized
-from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol, runtime_checkable
+from collections.abc import Callable, Mapping, Sized
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
@@ -16,6 +16,17 @@ from comlad.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
 from comlad.aggregation._copies import first_copies, total_weight
 from comlad.config import Validated
 from comlad.errors import ConfigError
+
+# The state of each device by ID: a float64 number, or a read-only float64 array.
+States = Mapping[int, Floats]
+# The states that an aggregator changes. All states of a run must have the same shape.
+NewStates = Mapping[int, ArrayLike]
+
+
+def _no_validation_loss(aggregate: Floats) -> float:
+    message = "context.validation_loss requires uses_validation = True in the aggregator's class"
+    raise ConfigError(message, key="aggregator", code="missing")
+
 
 # Maps a block of columns of a rule's input, shape (n, w), to coefficients of the same shape.
 ColumnCoefficients = Callable[[Floats], Floats]
@@ -42,6 +53,11 @@ class Context:
         weights: The number of samples behind each row, shape (n,); a row with weight w counts as w
             copies. None unless every component sets `uses_weights`.
         reports: Collects the calls of `report_coefficients`; None unless influence is measured.
+        states: The state that the aggregator last returned for each device, if it sets
+            `uses_state`. A new device has no entry, and an absent device keeps its entry.
+        validation_loss: Maps a candidate aggregate, shape (Q,), to the validation loss of the model
+            after the server's step with that aggregate. The result is infinite instead of NaN. It
+            requires `uses_validation`.
     """
 
     f: int
@@ -50,6 +66,8 @@ class Context:
     previous: Floats | None = None
     weights: NDArray[np.int64] | None = None
     reports: list[Report] | None = None
+    states: States = field(default_factory=dict)
+    validation_loss: Callable[[Floats], float] = _no_validation_loss
 
     @property
     def rng(self) -> Generator:
@@ -131,6 +149,9 @@ class Aggregator(Protocol):
 
     - `uses_previous = True`: the server passes the last aggregate as `context.previous`.
     - `uses_weights = True`: the aggregator uses `context.weights`; `shortfall` receives W and F.
+    - `uses_state = True`: `__call__` reads `context.states`, and returns the aggregate together
+      with the new state of any devices by ID. The states are checkpointed.
+    - `uses_validation = True`: the aggregator calls `context.validation_loss`.
     - `removed_count(n, f)`: the number of outliers that it removes; fewer than f cause a warning.
     - `column_reducer(n, f)`: a `ColumnReducer`, if it treats each coordinate independently.
     - `column_coefficients(block, context)`: replaces `context.report_coefficients` for such an
@@ -143,11 +164,12 @@ class Aggregator(Protocol):
         It is called in every round, so it must be fast and must not raise.
         """
 
-    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats:
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats | Any:
         """Aggregate finite float32 or float64 vectors, shape (n, Q), into float64 of shape (Q,).
 
         The rows are sorted by device ID and must not be modified. `Aggregation` calls this method
-        only if `shortfall` has returned None.
+        only if `shortfall` has returned None. With `uses_state`, the result is a tuple of the
+        aggregate and the `NewStates`.
         """
 
 

@@ -11,6 +11,7 @@ from typing import Annotated
 import numpy as np
 
 from comlad.aggregation._blocks import Floats, Vectors
+from comlad.aggregation._copies import as_factors
 from comlad.aggregation._distances import norms, squared_distances_to
 from comlad.aggregation._protocol import Component, Context, NeedsHonestMajority, require_enough
 from comlad.config import MomentumFactor
@@ -118,6 +119,10 @@ class FLTrust(Component):
     trusted device holds that dataset, and rounds without its vector are skipped. If the server
     distributes the data, the subsets assigned to that device serve as the root dataset.
 
+    The trusted vector sets the length of every step, so with local training, the trusted device
+    should take about as many steps as the other devices. Sample counts multiply the weights of the
+    other vectors; the trusted device's own count is not used.
+
     FLTrust needs neither f nor an honest majority: the result never has a larger norm than the
     trusted vector, and never points against it. It has no robustness coefficient κ, and an attacker
     that aligns its vector with the trusted one can still plant a backdoor.
@@ -128,6 +133,8 @@ class FLTrust(Component):
 
     trusted: DeviceId
 
+    uses_weights = True
+
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
         root_row = trusted_row(self.trusted, context)
@@ -137,6 +144,7 @@ class FLTrust(Component):
         divisors = np.where(row_norms > 0, row_norms, np.inf)
         trusted_direction = vectors[root_row] / divisors[root_row, None]
 
+        sample_counts = as_factors(context.weights, len(vectors))
         weighted_total = 0.0
         total_trust = 0.0
         trust_scores = np.zeros(len(vectors))
@@ -145,9 +153,10 @@ class FLTrust(Component):
             unit_vector = vectors[row] / divisors[row, None]
             cosine = float(unit_vector @ trusted_direction)
             if cosine > 0:
-                weighted_total = weighted_total + cosine * unit_vector
-                total_trust += cosine
-                trust_scores[row] = cosine
+                trust = cosine * float(sample_counts[row])
+                weighted_total = weighted_total + trust * unit_vector
+                total_trust += trust
+                trust_scores[row] = trust
 
         if total_trust == 0:
             return context.select(root_row, vectors)

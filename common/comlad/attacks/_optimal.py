@@ -108,7 +108,7 @@ class OptimalALittleIsEnough(_OptimalAttack):
     Opt-ALIE from the ByzFL library, following Allouah et al., AISTATS 2023. M and σ are the mean
     and standard deviation of the honest vectors. The attacker simulates the aggregator on the
     honest vectors plus f copies of M + τ σ. A line search finds the τ ≥ 0 that moves the aggregate
-    farthest from M. The search ignores compression and any state of the aggregator.
+    farthest from M. The search ignores compression, validation and any state of the aggregator.
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
 
@@ -217,7 +217,8 @@ def aggregator_effect(
         rows[honest_count:] = vector
         # Every candidate gets the same random draws, so that their effects are comparable.
         rng = Generator(Philox(view.round))
-        context = Context(f=tolerate, generator=rng, devices=devices)
+        # The attacker lacks the server's validation samples, so all candidates look equally good.
+        context = Context(f=tolerate, generator=rng, devices=devices, validation_loss=lambda _: 0.0)
         return aggregator(rows, context) - honest.mean
 
     return effect

@@ -34,6 +34,7 @@ from comlad.datasets._samples import Samples, data_error
 from comlad.datasets._sources import read_new_samples, read_samples, source_files
 from comlad.datasets._splits import dirichlet_split
 from comlad.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
+from comlad.datasets._validation import with_validation_samples
 
 __all__ = [
     "IGNORED",
@@ -72,4 +73,5 @@ __all__ = [
     "weights_by_samples",
     "with_common_scales",
     "with_test_scales",
+    "with_validation_samples",
 ]

@@ -37,6 +37,7 @@ class Data:
         copies: The indices of the subsets that `with_copies` added for Byzantine devices.
         encoding: The preprocessing of the samples. It is None on devices and for synthetic data.
         warnings: Messages about suspected problems with the data.
+        validation: The arrays of `problem.validation`, which stay on the server. It may be empty.
     """
 
     train: Arrays
@@ -44,6 +45,7 @@ class Data:
     copies: tuple[int, ...] = ()
     encoding: Encoding | None = None
     warnings: tuple[str, ...] = ()
+    validation: Arrays = field(default_factory=dict)
 
     @property
     def has_classes(self) -> bool:

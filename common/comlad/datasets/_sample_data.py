@@ -70,6 +70,8 @@ class SampleData(Validated):
             of the data; with "devices", the sorted labels of `test`).
         class_weights: The loss weight of each class, or "balanced" to give all classes the same
             total weight; with "devices", classes are counted in `test` (default: 1).
+        validation: The server's validation set, in any form that `data` accepts, for an aggregator
+            such as "validated-weights". It must be separate from the test set.
         test: The server's test set, in any form that `data` accepts.
         columns: The feature columns of the devices' tables (default: the columns of `test`).
         shape: The shape of one sample, for devices whose data is not a table (default: as in
@@ -84,7 +86,7 @@ class SampleData(Validated):
     # Keys that are not sent to devices that receive their data from the server.
     SERVER_ONLY: ClassVar[tuple[str, ...]] = (*_SOURCE_KEYS, *_SPLIT_KEYS, "standardize", "classes")
     # Keys that are never sent to devices.
-    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test",)
+    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test", "validation")
     # Keys that require federated data.
     DEVICE_KEYS: ClassVar[tuple[str, ...]] = ("test", "columns", "shape", *SCALE_KEYS)
 
@@ -102,6 +104,7 @@ class SampleData(Validated):
     data_seed: NonNegativeInt | None = None
     classes: int | tuple[int | str, ...] | None = None
     class_weights: Literal["balanced"] | tuple[float, ...] | None = None
+    validation: str | None = None
     test: str | None = None
     columns: tuple[str, ...] | None = None
     shape: tuple[int, ...] | None = None
@@ -242,14 +245,17 @@ class SampleData(Validated):
         return self.data != DEVICES and not is_by_owner and self.sizes is None
 
     def resolve_paths(self, directory: PurePath) -> Self:
-        """Interpret relative paths in `data` and `test` as relative to this directory."""
+        """Interpret relative paths of data sources as relative to this directory."""
         data = self.data
         if data != DEVICES and data not in NAMED:
             data = str(directory / data)
         test = self.test
         if test and test not in NAMED:
             test = str(directory / test)
-        return replace(self, data=data, test=test)
+        validation = self.validation
+        if validation and validation not in NAMED:
+            validation = str(directory / validation)
+        return replace(self, data=data, test=test, validation=validation)
 
     def load(self, subsets: int, seed: int) -> Data:
         """Read the samples, split them into N = `subsets` subsets, and encode them.

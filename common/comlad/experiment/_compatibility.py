@@ -14,7 +14,7 @@ from comlad.audit import needs_commitments
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor, RoundRobin, chain_stages, mask_scope, preserved_structure
 from comlad.coordinator import Devices
-from comlad.datasets import is_on_devices, weights_by_samples
+from comlad.datasets import SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import (
     ESTIMATORS,
@@ -102,6 +102,11 @@ def check_compatibility(setup: Setup) -> None:
             is_violated = row.b.applies(setup) and row.a.applies(setup)
         if is_violated:
             raise ConfigError(str(row), key=row.a.key, code="conflict")
+
+
+def has_validation(problem: Problem) -> bool:
+    """Return True if the problem gives the server a validation loss."""
+    return isinstance(problem, SampleData | External) and problem.validation is not None
 
 
 def _targets_messages(setup: Setup) -> bool:
@@ -229,6 +234,17 @@ _TRUSTED_DEVICE = Condition(
     "an aggregator with a trusted device",
     lambda run: run.aggregator and isinstance(run.aggregator.rule, UsesTrustedDevice),
 )
+_VALIDATING_AGGREGATOR = Condition(
+    "an aggregator that uses the validation loss",
+    lambda run: run.aggregator and run.aggregator.uses_validation,
+    setting="aggregator.kind",
+)
+_STATEFUL_AGGREGATOR = Condition(
+    "an aggregator with per-device state",
+    lambda run: run.aggregator and run.aggregator.uses_state,
+    setting="aggregator.kind",
+)
+_VALIDATION = Condition("[problem] validation", lambda run: has_validation(run.problem))
 _EXTERNAL_ATTACK = Condition("[attack] command", lambda run: hasattr(run.attack, "command"))
 _OMNISCIENT_ATTACK = Condition(
     "an omniscient attack",
@@ -325,6 +341,7 @@ _USE_TIME_BUDGET = (
 )
 _USE_BUILTIN_ATTACK = 'set attack = { kind = "sign-flip" } or another built-in attack'
 _USE_NO_OVERLAP = "set devices.overlap = false"
+_USE_TRIMMED_MEAN = 'set aggregator = { kind = "trimmed-mean" }'
 _USE_GROUP_NORM = "use GroupNorm"
 _USE_SCRIPT_TABLE = "put the script's settings in [script]"
 _OWN_LOOP = "the script runs its own training loop"
@@ -475,7 +492,16 @@ _NOT_IMPLEMENTED = {
     f"{_USE_SIMULATED}, or let each data owner run comlad-device --ledger",
     (_OVERLAP, _AUDIT): f"audits recompute an update from its round's model; {_USE_NO_OVERLAP}",
     (_STREAMING_STEP, _PREVIOUS_AGGREGATE): "that aggregate belongs to a different fragment; "
-    'set aggregator = { kind = "trimmed-mean" }',
+    f"{_USE_TRIMMED_MEAN}",
+    (_VALIDATING_AGGREGATOR, _ASYNCHRONOUS): "replies that arrive while the server compares its "
+    f"candidates would be lost; {_USE_TIME_BUDGET}",
+    (
+        _VALIDATING_AGGREGATOR,
+        _AUDIT,
+    ): "audits expect no pause between a round's replies and its step; remove [audit]",
+    (_STATEFUL_AGGREGATOR, _AUDIT): "a rollback does not restore that state; remove [audit]",
+    (_VALIDATING_AGGREGATOR, _DRACO): f"the decoder replaces the aggregator; {_USE_TRIMMED_MEAN}",
+    (_STATEFUL_AGGREGATOR, _DRACO): f"the decoder replaces the aggregator; {_USE_TRIMMED_MEAN}",
     (_OVERLAP, _SHARED_SUBSETS): "a device must know its next task in advance; remove [coding]",
     (_DEVICE_SAMPLING, _DRACO): "decoding needs all devices; remove devices.per_round",
     (
@@ -504,6 +530,9 @@ _REQUIRED = {
     (_RETIRED_DEVICES, _SITE_DATA): "otherwise the server splits the data into one subset per id, "
     "and a subset would be lost; remove devices.retired and lower devices.count (--start-from "
     "continues with an earlier run's model)",
+    (_VALIDATING_AGGREGATOR, _VALIDATION): "it compares candidate models on the server's own "
+    'samples; set problem.validation = "validation.csv", or with training scripts to a '
+    '"FILE.py:FUNCTION" that returns the loss of a model',
     (_SCRIPT_COMMAND, _SCRIPTS): "built-in problems need no script; remove devices.command",
     (_SCRIPT_SETTINGS, _SCRIPTS): "only a training script reads these settings; remove [script]",
     (

@@ -15,7 +15,7 @@ from comlad.coordinator import Devices
 from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
-from comlad.experiment._compatibility import Runner, Setup, check_compatibility
+from comlad.experiment._compatibility import Runner, Setup, check_compatibility, has_validation
 from comlad.method import Downlink, Local, Sampling, ScriptSettings, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
@@ -148,6 +148,11 @@ class Experiment:
     def has_site_data(self) -> bool:
         """True if each device brings its own data, which the server never sees."""
         return self.uses_scripts or is_on_devices(self.problem)
+
+    @property
+    def has_validation(self) -> bool:
+        """True if the server has validation samples."""
+        return has_validation(self.problem)
 
     @property
     def trigger(self) -> Trigger | None:

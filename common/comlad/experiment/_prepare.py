@@ -22,7 +22,7 @@ from comlad.compression import (
     preserved_structure,
 )
 from comlad.config import error_context, invalid_value_error, overrides_without, unknown_name_error
-from comlad.datasets import is_on_devices
+from comlad.datasets import SampleData, is_on_devices, with_validation_samples
 from comlad.errors import ConfigError, MessageError
 from comlad.estimators import (
     ESTIMATORS,
@@ -34,6 +34,7 @@ from comlad.estimators import (
 )
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._features.device_data import load_data
+from comlad.experiment._features.validation import check_initial_loss
 from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import read_start
 from comlad.method import Sampling
@@ -54,6 +55,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
             if isinstance(experiment.problem, Pretrained):
                 experiment = replace(experiment, problem=experiment.problem.pinned())
             problem, data, server_data = load_data(experiment)
+            if isinstance(problem, SampleData) and problem.validation is not None:
+                data = with_validation_samples(problem, data)
             objective = problem.objective(server_data)
             experiment = _without_unusable_batch_size(experiment, objective)
             if data.train:
@@ -81,6 +84,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
     prepared.check_features()
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
     _check_monitored_metric(prepared, buffers)
+    if prepared.validation_loss is not None:
+        check_initial_loss(prepared.validation_loss, prepared.initial_model(), buffers)
     return prepared
 
 

@@ -16,6 +16,7 @@ from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
 from comlad.experiment._features.audits import reassigns_subsets
 from comlad.experiment._features.device_data import can_evaluate, secrets_of
+from comlad.experiment._features.validation import validation_loss_of
 from comlad.experiment._features.weights import sample_counts
 from comlad.experiment._loaded import Feature, HookStates, LoadedRun
 from comlad.experiment._membership_changes import check_remaining_weight
@@ -29,6 +30,7 @@ from comlad.method import (
     ScriptUpdate,
     ServerOptimizer,
     StreamingOptimizer,
+    ValidationLoss,
     device_method,
     round_aggregator,
 )
@@ -177,6 +179,10 @@ class PreparedRun(LoadedRun):
         if self.evaluation.gradients:
             metrics.update(_gradient_metrics(run, model, estimates))
         return {name: finite(float(value)) for name, value in metrics.items()}
+
+    @cached_property
+    def validation_loss(self) -> ValidationLoss | None:
+        return validation_loss_of(self) if self.experiment.aggregator.uses_validation else None
 
     def summarize(
         self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals

@@ -75,6 +75,18 @@ class FedAvg:
 
 
 @dataclass(frozen=True, slots=True)
+class ValidatedFedAvg(FedAvg):
+    """FedAvg with the aggregator "validated-weights", for non-IID sites that keep their data.
+
+    Requires [problem] validation: a few hundred samples on the server, from every class and every
+    kind of site. Set [devices] tolerate to the number of Byzantine devices to withstand.
+    """
+
+    def defaults(self, settings: UserSettings) -> Table:
+        return FedAvg.defaults(self, settings) | {"aggregator": {"kind": "validated-weights"}}
+
+
+@dataclass(frozen=True, slots=True)
 class DiLoCo:
     """DiLoCo: dense model differences, and Nesterov momentum on the server.
 
@@ -226,6 +238,7 @@ PRESETS: Registry[Preset] = Registry(
     Preset,
     {
         "fedavg": FedAvg,
+        "validated-fedavg": ValidatedFedAvg,
         "diloco": DiLoCo,
         "streaming-diloco": StreamingDiLoCo,
         "sparseloco": SparseLoCo,

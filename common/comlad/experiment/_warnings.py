@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from comlad.aggregation import AGGREGATORS, Context
+from comlad.aggregation import AGGREGATORS, Context, UsesTrustedDevice
 from comlad.attacks import ATTACKS, ReportsNoEffect
 from comlad.compression import RandomSparsification, chain_stages, mask_scope
 from comlad.datasets import SampleData, is_on_devices, weights_by_samples
@@ -43,6 +43,7 @@ def experiment_warnings(experiment: Experiment) -> list[str]:
     warnings = list(_split_warnings(experiment.problem))
     warnings.extend(_robustness_warnings(experiment))
     warnings.extend(_waiting_warnings(experiment))
+    warnings.extend(_trusted_device_warnings(experiment))
     warnings.extend(_attack_warnings(experiment))
     for feature in features_of(experiment):
         warnings.extend(feature.warnings(experiment))
@@ -92,6 +93,19 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
         warning = aggregator.warning(devices.aggregated, f)
         if warning:
             yield f"[aggregator] {warning}"
+
+
+def _trusted_device_warnings(experiment: Experiment) -> Iterator[str]:
+    rule = experiment.aggregator.rule
+    devices = experiment.devices
+    if not isinstance(rule, UsesTrustedDevice) or not experiment.has_site_data:
+        return
+    is_awaited = rule.trusted in devices.always_await or devices.quorum == devices.member_count
+    if not is_awaited and not devices.max_staleness:
+        yield (
+            f"[aggregator] trusted = {rule.trusted}: rounds are skipped while that device is "
+            f"absent or late; to wait for it, set devices.always_await = [{rule.trusted}]"
+        )
 
 
 def _silence_warnings(experiment: Experiment) -> Iterator[str]:
@@ -168,6 +182,8 @@ def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
         return
     if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
         return  # with server-side state, the aggregator receives dense vectors
+    if experiment.aggregator.uses_validation:  # it cannot be tested without a model
+        return
 
     n = experiment.devices.aggregated
     f = experiment.devices.tolerated_per_round

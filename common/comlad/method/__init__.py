@@ -48,6 +48,7 @@ from comlad.method._server_optimizer import ServerOptimizer, is_finite
 from comlad.method._start import OverlappedStart
 from comlad.method._streaming import StreamingOptimizer
 from comlad.method._tasks import Sampling, Steps, TaskBatch
+from comlad.method._validation import CandidateLoss, ValidationLoss
 
 __all__ = [
     "COUNTER_NAMES",
@@ -56,6 +57,7 @@ __all__ = [
     "MAX_UPDATES",
     "NO_EXTRAS",
     "AggregatorInput",
+    "CandidateLoss",
     "Collector",
     "DeviceMethod",
     "Downlink",
@@ -84,6 +86,7 @@ __all__ = [
     "StreamingOptimizer",
     "TaskBatch",
     "TrainedModel",
+    "ValidationLoss",
     "device_method",
     "is_finite",
     "model_checksum",

@@ -26,6 +26,7 @@ from comlad.aggregation import (
     NormOverflowError,
     Rows,
     SparseAggregator,
+    states_to_arrays,
 )
 from comlad.coding import Coding, DecodableCoding, ReceivedVectors
 from comlad.compression import (
@@ -42,6 +43,7 @@ from comlad.estimators import Estimator, Vector, aggregates_messages
 from comlad.method import _sparse
 from comlad.method._collectors import MaskedMatrix, MaskedPayloads, Matrix, Payloads
 from comlad.method._measures import Measures, measure_matrix, measure_sparse
+from comlad.method._validation import CandidateLoss
 from comlad.process.memory import is_large, recycled
 from comlad.rng import RandomStream, server_generator
 
@@ -152,20 +154,24 @@ class RoundAggregator:
             rows_to_check = np.zeros((device_count, 1))
         reason = self.aggregation.matrix_shortfall(rows_to_check, context)
         if reason is not None:
-            return Aggregate(Skipped(reason))
+            return Aggregate(Skipped(reason), state=inputs.state)
 
         try:
-            return self._aggregate(vectors, context, inputs.needs_distances)
+            result = self._aggregate(vectors, context, inputs.needs_distances)
         except NormOverflowError as error:  # the run has diverged
-            return Aggregate(Skipped(str(error)))
+            return Aggregate(Skipped(str(error)), state=inputs.state)
+        loss = context.validation_loss
+        if isinstance(loss, CandidateLoss) and loss.has_failed:
+            reason = "no candidate model has a finite validation loss"
+            return Aggregate(Skipped(reason), state=inputs.state)
+        return result
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
-        values = self.aggregation(vectors, context)
+        values, states = self.aggregation.with_states(vectors, context)
+        result = Aggregate(values, state=states_to_arrays(states))
         if not needs_distances:
-            return Aggregate(values)
-        return Aggregate(
-            values, measures=measure_matrix(self.aggregation, vectors, values, context)
-        )
+            return result
+        return result._replace(measures=measure_matrix(self.aggregation, vectors, values, context))
 
     def _aggregate_rows(self, rows: Rows, context: Context, needs_distances: bool) -> Aggregate:
         out = recycled(rows.shape[1], self._aggregate_dtype)
@@ -265,6 +271,9 @@ class _MaskAggregator(RoundAggregator):
         matrix, columns = vectors
         if context.previous is not None:
             context = replace(context, previous=context.previous[columns])
+        if isinstance(context.validation_loss, CandidateLoss):
+            masked_loss = context.validation_loss.restricted_to(columns)
+            context = replace(context, validation_loss=masked_loss)
         result = self._aggregate_columns(matrix, len(columns), context, needs_distances)
         if self.allows_columns:
             return result._replace(columns=columns)

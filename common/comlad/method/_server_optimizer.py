@@ -81,6 +81,34 @@ class ServerOptimizer:
             return Stepped(new_values, new_state, norm)
         return Stepped(Patch(model, columns, new_values), new_state, norm)
 
+    def preview(
+        self,
+        model: Vector,
+        aggregate: Vector,
+        columns: NDArray[Any] | None,
+        *,
+        round: int,
+        state: StepState,
+    ) -> Vector | None:
+        """The model that a step would produce; None if it is not finite. Nothing is modified."""
+        if columns is not None and not self.is_plain:  # momentum moves the other coordinates too
+            dense = np.zeros_like(model)
+            dense[columns] = aggregate
+            return self.preview(model, dense, None, round=round, state=state)
+
+        values = model if columns is None else model[columns]
+        if columns is not None:
+            state = {name: vector[columns] for name, vector in state.items()}
+        new_values, _ = self.step(values, aggregate.astype(model.dtype), round, state)
+        if not is_finite(new_values):
+            return None
+        if columns is None:
+            return new_values.astype(model.dtype, copy=False)
+
+        new_model = model.copy()
+        new_model[columns] = new_values
+        return new_model
+
 
 def is_finite(array: Vector) -> bool:
     """Return True if an array contains neither infinity nor NaN."""

@@ -26,11 +26,12 @@ from comlad.problems._protocol import (
     rounding_bound,
 )
 from comlad.problems._regression import LogisticRegression, RidgeRegression, SoftmaxRegression
-from comlad.problems._scores import recalls, scores
+from comlad.problems._scores import HELD_OUT_LOSS, recalls, scores
 from comlad.problems._synthetic import LeastSquares, LinearRegression, Quadratic
 from comlad.problems._trigger import Trigger
 
 __all__ = [
+    "HELD_OUT_LOSS",
     "NO_BUFFERS",
     "PROBLEMS",
     "Arrays",

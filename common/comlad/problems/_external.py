@@ -1,23 +1,25 @@
 """The problem "external": each device runs the user's own training script."""
 
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
-from typing import Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 import numpy as np
 from numpy.random import Generator
 
-from comlad.config import error_context, loaded_function, require
+from comlad.config import Validated, error_context, is_reference, loaded_function, require
 from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError, describe_exception
 from comlad.problems._protocol import Indices, Objective, Vector
+from comlad.process.threads import use_torch_threads
 from comlad.tensor_files import TensorFiles
 from comlad.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
 
 
 @dataclass(frozen=True, slots=True)
-class External:
+class External(Validated):
     """A model that devices train with their own code and data, through `comlad.join`.
 
     A device's update is x_t − y, where x_t is the global model and y is the locally trained model.
@@ -28,14 +30,27 @@ class External:
             sharded model, name its model.safetensors.index.json, or the directory with that file.
         evaluate: "FILE.py:FUNCTION", which the server calls with the model as a dict of numpy
             arrays, and which returns numbers by name (default: only devices evaluate the model).
+        validation: "FILE.py:FUNCTION", which the server calls like `evaluate`, and which returns
+            one number: the loss on the server's validation samples. An aggregator such as
+            "validated-weights" needs it. It must be deterministic, and must not use test samples.
         weights: "samples" weights each update by the count that its script passes to `round.send`.
     """
 
     initial: str = ""
     evaluate: str | None = None
+    validation: Annotated[str, is_reference, "must be FILE.py:FUNCTION"] | None = None
     weights: Literal["equal", "samples"] = "equal"
 
-    SERVER_ONLY: ClassVar = ("initial", "evaluate")
+    SERVER_ONLY: ClassVar = ("initial", "evaluate", "validation")
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        if self.validation is not None and self.validation == self.evaluate:
+            message = (
+                "validation and evaluate are the same function; give each its own samples, because "
+                "the model is tuned on the validation samples"
+            )
+            raise ConfigError(message, key="validation", code="conflict")
 
     def resolve_paths(self, directory: PurePath) -> Self:
         if not self.initial:
@@ -112,6 +127,25 @@ class ExternalObjective(Objective):
         except Exception as error:
             message = f"[problem] evaluate failed: {describe_exception(error)}"
             raise ConfigError(message, key="problem.evaluate", code="failed") from error
+
+    def validation_loss(self, model: Vector, buffers: Vector) -> float:
+        """Call the user's `validation`; raises ConfigError if it fails or returns no number."""
+        assert self.problem.validation is not None
+        if "torch" in sys.modules:
+            use_torch_threads(1)  # the thread count affects rounding, and thereby the next model
+        arrays = self.with_buffers(buffers).named_arrays(model.copy())  # it may modify them
+        try:
+            loss = loaded_function(self.problem.validation)(arrays)
+        except Exception as error:
+            message = f"[problem] validation failed: {describe_exception(error)}"
+            raise ConfigError(message, key="problem.validation", code="failed") from error
+
+        try:
+            return named_numbers({"loss": loss})["loss"]
+        except ConfigError as error:
+            returned = type(loss).__name__
+            message = f"[problem] validation must return one number, but returned a {returned}"
+            raise ConfigError(message, key="problem.validation", code="wrong-type") from error
 
     def named_arrays(self, model: Vector) -> Arrays:
         layout = self.layout

@@ -33,7 +33,7 @@ class NeuralNetwork(SampleData):
             replace built-in metrics of the same name. Only the server needs it.
     """
 
-    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test", "metric")
+    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = (*SampleData.EVALUATION_KEYS, "metric")
 
     model: str
     device: Literal["auto", "cpu", "cuda"] = "auto"

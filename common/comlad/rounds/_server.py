@@ -6,10 +6,10 @@ from functools import cache, partial
 
 import numpy as np
 
-from comlad.aggregation import Context, aggregate_buffers
+from comlad.aggregation import Context, aggregate_buffers, states_from_arrays
 from comlad.coordinator import Tally, TooFew
 from comlad.estimators import Vector
-from comlad.method import AggregatorInput, Skipped, is_finite
+from comlad.method import AggregatorInput, CandidateLoss, Skipped, ValidationLoss, is_finite
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds._plan import ServerState
 from comlad.rounds._replies import Replies
@@ -45,13 +45,15 @@ def close_round(
     *,
     measure: bool = False,
     measure_influence: bool = False,
+    validation_loss: ValidationLoss | None = None,
 ) -> tuple[ServerState, Outcome]:
     """Aggregate the replies, whose vectors are consumed, and return the new state and the outcome.
 
     The round is skipped if there are too few replies or the new model would not be finite. Only the
     round number and the aggregator's state change then, apart from what `Updates.store` keeps.
     With `measure`, the outcome includes each vector's distance from the aggregate. With
-    `measure_influence`, it includes all other measurements too.
+    `measure_influence`, it includes all other measurements too. `validation_loss` is required if
+    the aggregator uses it.
     """
     method = replies.method
     plan = replies.plan
@@ -65,6 +67,10 @@ def close_round(
     inputs = _aggregator_input(state, replies, tally, measure=measure or measure_influence)
     if measure_influence:
         inputs = inputs._replace(context=replace(inputs.context, reports=[]))
+    buffers = _new_buffers(state, replies, tally)
+    if validation_loss is not None:
+        loss = _candidate_loss(validation_loss, state, replies, buffers)
+        inputs = inputs._replace(context=replace(inputs.context, validation_loss=loss))
     result = method.aggregator(vectors, inputs)
     del vectors  # free them before the step allocates a model
 
@@ -77,7 +83,6 @@ def close_round(
 
     if isinstance(result.values, Skipped):
         return skip(result.values.reason)
-    buffers = _new_buffers(state, replies, tally)
     if not is_finite(buffers):
         return skip("the new buffers would not be finite")
 
@@ -135,6 +140,7 @@ def _aggregator_input(
         devices=tally.devices,
         previous=state.aggregate,
         weights=tally.weights,
+        states=states_from_arrays(state.aggregator_state),
     )
     return AggregatorInput(
         context=method.aggregator.aggregation.drop_equal_weights(context, len(tally.devices)),
@@ -144,6 +150,20 @@ def _aggregator_input(
         state=state.aggregator_state,
         needs_distances=measure,
     )
+
+
+def _candidate_loss(
+    loss: ValidationLoss, state: ServerState, replies: Replies, buffers: Vector
+) -> CandidateLoss:
+    """The loss of the model that this round would produce from an aggregate."""
+    method = replies.method
+    preview = partial(
+        method.optimizer.preview,
+        state.model,
+        round=replies.plan.round - state.discarded,
+        state=state.step_state,
+    )
+    return CandidateLoss(loss, preview, buffers, width=method.width)
 
 
 def _new_buffers(state: ServerState, replies: Replies, tally: Tally) -> Vector:

@@ -1,12 +1,15 @@
 """A round as a session sees it: while it waits for replies, and once it has closed."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from comlad.rounds import Outcome, Replies, ServerState
 from comlad.runs import ByteCount, Participation, SiteEvaluation, SiteReport
 from comlad.session._site_notes import RoundNotes
 from comlad.wire import Broadcast, Inbox
+
+# Aggregates the replies of a round, and returns the new state. It may be called only once.
+RoundStep = Callable[[], tuple[ServerState, Outcome]]
 
 
 class OpenRound:

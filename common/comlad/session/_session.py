@@ -20,13 +20,14 @@ from comlad.audit import CommittedStates
 from comlad.coordinator import Coordinator, Membership
 from comlad.errors import MessageError, RoundError
 from comlad.estimators import Vector
-from comlad.method import Extras, Failure, FailureReason, Method, TrainedModel
+from comlad.method import Extras, Failure, FailureReason, Method, TrainedModel, ValidationLoss
 from comlad.network import Fleet
 from comlad.process.memory import pooled
 from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
     HookState,
+    Outcome,
     Plans,
     Replies,
     RoundHook,
@@ -49,7 +50,7 @@ from comlad.runs import (
     measure_replies,
 )
 from comlad.session._evaluation_only import judge_evaluation
-from comlad.session._rounds import ClosedRound, OpenRound
+from comlad.session._rounds import ClosedRound, OpenRound, RoundStep
 from comlad.session._selection import Selection
 from comlad.session._selection_warnings import SelectionWarnings
 from comlad.session._site_notes import SiteNotes
@@ -93,6 +94,10 @@ class Job(Protocol):
     @property
     def fleet(self) -> Fleet | None:
         """The links and speeds of the devices; None if time is not simulated."""
+
+    @property
+    def validation_loss(self) -> ValidationLoss | None:
+        """The loss on the server's validation samples; None unless the aggregator uses it."""
 
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
@@ -200,6 +205,11 @@ class Session:
         return self.failure is not None or self.state.round >= self.rounds or self._stops_early
 
     @property
+    def validates(self) -> bool:
+        """True if the step of a round computes validation losses, and may therefore take long."""
+        return self._job.validation_loss is not None
+
+    @property
     def _stops_early(self) -> bool:
         return self._selection.should_stop and self.state.round < self.rounds
 
@@ -285,19 +295,31 @@ class Session:
 
     def close_round(self, opened: OpenRound) -> ClosedRound:
         """Aggregate the round's replies, update the model, and let the hooks revise it."""
+        step = self.begin_closing(opened)
+        stepped, outcome = step()
+        return self.finish_closing(opened, stepped, outcome)
+
+    def begin_closing(self, opened: OpenRound) -> RoundStep:
+        """Fix the replies that count, and return their step, which may run in any thread."""
         # Every hook must be called, so this is a list rather than a short-circuiting generator.
         needs_distances = [hook.closing() for hook in self.hooks]
-        before = self.state
         tally = self.coordinator.close()
         self.last_excluded = opened.cohort.excluded
-        stepped, outcome = close_round(
-            before,
+        return partial(
+            close_round,
+            self.state,
             opened.replies,
             tally,
             measure=any(needs_distances),
             measure_influence=opened.is_measured,
+            validation_loss=self._job.validation_loss,
         )
 
+    def finish_closing(
+        self, opened: OpenRound, stepped: ServerState, outcome: Outcome
+    ) -> ClosedRound:
+        """Continue from the result of the step that `begin_closing` has returned."""
+        before = self.state
         self.state = stepped
         for hook in self.hooks:
             self.state = hook.revised(self.state, self._job.initial_model)

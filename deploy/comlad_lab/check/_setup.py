@@ -115,7 +115,11 @@ def _site_tables(tables: Tables) -> Tables:
         used["devices"] = {key: devices[key] for key in _USED_DEVICE_KEYS if key in devices}
     problem = used.get("problem")
     if isinstance(problem, dict):
-        used["problem"] = {key: value for key, value in problem.items() if key != "evaluate"}
+        functions = ("evaluate", "validation")
+        used["problem"] = {key: value for key, value in problem.items() if key not in functions}
+    preset = used.get("preset")
+    if preset in ("validated-fedavg", {"kind": "validated-fedavg"}):
+        used["preset"] = "fedavg"  # the same for a site, but without the server's validation
     return used
 
 

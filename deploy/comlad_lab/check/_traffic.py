@@ -35,6 +35,8 @@ def measure_traffic(setup: Setup, initial: Path, update: ScriptResult) -> list[T
     run = {"rounds": _ROUNDS, "devices": devices, "problem": problem}
     rows = []
     for preset in PRESETS.builtin:
+        if preset == "validated-fedavg":  # its messages are those of fedavg
+            continue
         up, down = _count_bytes(run | {"preset": preset}, setup.tables_directory, update)
         rows.append(Traffic(preset, up, down))
 

@@ -391,7 +391,7 @@ def _script_files(devices: Devices) -> list[Path]:
 def _data_files(problem: Mapping[str, Any], data: str | None, devices: Sequence[int]) -> list[Path]:
     """The data files that a run reads, on the server and on all devices."""
     sources = []
-    for key in ("data", "test", "arrays"):
+    for key in ("data", "test", "validation", "arrays"):
         source = problem.get(key)
         if isinstance(source, str) and source != "devices" and not is_reference(source):
             sources.append(source)

@@ -162,6 +162,7 @@ def test_weighted_krum_uses_the_configured_number_of_neighbors() -> None:
 def test_all_other_aggregators_are_tested() -> None:
     assert {table["kind"] for table in WEIGHTED} == {*AGGREGATORS.builtin} - {
         "bulyan",
-        "fltrust",
+        "fltrust",  # its trusted vector has no copies; see test_fltrust.py
         "smea",
+        "validated-weights",  # it has one score per device; see test_validated.py
     }

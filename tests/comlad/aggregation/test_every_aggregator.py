@@ -33,6 +33,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
     ({"kind": "smea"}, 100, 20),
     ({"kind": "monna", "trusted": 0}, 4, 2),
     ({"kind": "fltrust", "trusted": 0}, 0, 0),
+    ({"kind": "validated-weights"}, 4, 2),
     ({"kind": "faba"}, 4, 2),
     ({"kind": "caf"}, 4, 2),
     ({"kind": "caf"}, 4, -1),
@@ -53,7 +54,8 @@ COORDINATE_WISE = ["mean", "trimmed-mean", "median", "meamed", "phocas"]
 
 
 def test_has_a_sample_of_every_kind() -> None:
-    assert {table["kind"] for table in RULES} == set(AGGREGATORS.builtin)
+    needs_server = {"validated-weights"}  # see test_validated.py
+    assert {table["kind"] for table in RULES} == AGGREGATORS.builtin.keys() - needs_server
     assert {table["kind"] for table in PREAGGREGATIONS} == set(PREAGGREGATORS.builtin)
     assert {table["kind"] for table, *_ in IMPOSSIBLE} == {
         *AGGREGATORS.builtin,

@@ -3,6 +3,7 @@ import pytest
 from numpy.testing import assert_allclose
 from rule_samples import apply, random_vectors
 
+from comlad.aggregation import aggregate as aggregate_vectors
 from comlad.aggregation._reference import FLTrust
 
 
@@ -13,6 +14,14 @@ def test_follows_the_papers_equations_on_an_example() -> None:
     assert_allclose(
         apply(FLTrust(1), vectors, 0), np.array([3.6 + 6.4, 4.8 - 4.8]) / 1.4, atol=1e-12
     )
+
+
+def test_counts_a_weighted_vector_as_copies_and_ignores_the_trusted_weight() -> None:
+    vectors = np.array([[10.0, 0], [3, 4], [40, -30]])
+
+    weighted = aggregate_vectors(vectors, FLTrust(0), f=0, weights=[7, 3, 1])
+
+    assert_allclose(weighted, apply(FLTrust(0), vectors[[0, 1, 1, 1, 2]], 0))
 
 
 @pytest.mark.parametrize("scale", [1e-300, 1, 1e300])

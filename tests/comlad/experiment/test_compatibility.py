@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from expected_errors import raises
 
+from comlad.aggregation import AGGREGATORS, Mean
 from comlad.config import with_assignments
 from comlad.estimators import ESTIMATORS, Plain
 from comlad.experiment import CONFLICTS, prepare, read_experiment
@@ -52,6 +53,10 @@ SETTINGS = {
         'compressor={kind="random-sparsification",keep=0.5,index="seeded"}'
     ),
     "an aggregator with a trusted device": 'aggregator={kind="monna",trusted=0}',
+    "an aggregator that uses the validation loss": (
+        "aggregator.kind=validated-weights problem.validation=validation.csv"
+    ),
+    "an aggregator with per-device state": "aggregator.kind=stateful",
     "[attack] command": 'attack={command=["./attacker"]}',
     '[attack] replaces = "message"': 'attack={kind="zero",replaces="message"}',
     "an omniscient attack": "attack.kind=ipm",
@@ -99,11 +104,21 @@ RUNNERS["training scripts in separate device processes"] = "processes"
 FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
 
 
+@dataclass(frozen=True, slots=True)
+class Stateful(Mean):
+    uses_state = True
+
+
+@pytest.fixture(autouse=True)
+def _with_a_stateful_aggregator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(AGGREGATORS.builtin, "stateful", Stateful)
+
+
 def triggering(row: Conflict) -> dict[str, Any]:
     settings = SETTINGS[row.a.name].split()
     if row.kind == "required" and row.b.key == "coding":  # the default meets this requirement
         settings.append("coding.load=2")
-    if row.kind == "required" and row.a.key in ("devices.overlap", "step.kind"):
+    if row.kind == "required" and row.a.key in ("devices.overlap", "step.kind", "aggregator.kind"):
         settings = settings[:1]  # the others meet the requirement
     if row.kind != "required":
         settings += SETTINGS[row.b.name].split()

@@ -14,6 +14,7 @@ from comlad.experiment._features.local_training import LocalSteps, sends_model_c
 from comlad.experiment._features.membership import ChangingMembership
 from comlad.experiment._features.privacy import DifferentialPrivacy
 from comlad.experiment._features.scripts import TrainingScripts
+from comlad.experiment._features.validation import Validation
 from comlad.experiment._features.weights import SampleWeights
 from comlad.experiment._loaded import Feature
 
@@ -28,6 +29,7 @@ def features_of(experiment: Experiment) -> list[type[Feature]]:
         SampleWeights: weights_by_samples(experiment.problem),
         TrainingScripts: experiment.uses_scripts,
         ChangingMembership: experiment.has_site_data,
+        Validation: experiment.has_validation,
         Backdoors: experiment.trigger is not None,
         EvaluationOnly: experiment.rounds == 0,
     }

@@ -1,0 +1,106 @@
+"""Validated weights, on a quadratic loss whose best aggregate is known."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+from expected_errors import raises
+from samples import fresh_rng
+
+from comlad.aggregation import Aggregation, Context, aggregate
+
+RULE = Aggregation.of("validated-weights")
+TARGET = np.array([1.0, 0.0])
+HONEST = [[1.0, 0.1], [1.0, -0.1], [0.9, 0.2], [0.9, -0.2]]
+
+
+def squared_error(candidate: Any) -> float:
+    return float(np.sum((candidate - TARGET) ** 2))
+
+
+def after_rounds(
+    vectors: Any, rounds: int = 20, loss: Callable[[Any], float] = squared_error, **inputs: Any
+) -> tuple[Any, Any]:
+    defaults: dict[str, Any] = {"f": 1, "devices": tuple(range(len(vectors))), "states": {}}
+    inputs = defaults | inputs
+    for _ in range(rounds):
+        context = Context(generator=fresh_rng(), validation_loss=loss, **inputs)
+        result, inputs["states"] = RULE.with_states(np.array(vectors), context)
+    return result, inputs["states"]
+
+
+def test_follows_an_example_computed_by_hand() -> None:
+    # The last vector is clipped to 2. With the loss −a, the leave-one-out losses deviate from their
+    # median by (0, 1, −3) / 3, so the unit is 1/3, and the scores change by 0.2 · (0, 1, −3).
+    result, states = after_rounds([[1.0], [2.0], [-8.0]], rounds=1, loss=lambda a: -float(a[0]))
+
+    weights = np.exp([0, 0.2, -0.6])
+    assert list(states.values()) == pytest.approx([0, 0.2, -0.6])
+    assert result == pytest.approx([weights @ [1, 2, -2] / weights.sum()])
+
+
+@pytest.mark.parametrize("attack", [[-1.0, 0.0], [0.0, 0.0], [-1e300, 1e300], [np.nan, 0.0]])
+def test_suppresses_a_harmful_vector_of_any_size(attack: list[float]) -> None:
+    result, _ = after_rounds([*HONEST, attack])
+
+    # The honest mean has an error of 0.0025. With the attack, the mean has at least 0.057.
+    assert squared_error(result) < 0.035
+
+
+def test_drops_at_most_f_devices() -> None:
+    _, states = after_rounds([*HONEST, [-1.0, 0.0], [0.0, 1.0]])
+
+    assert sum(score < -0.7 for score in states.values()) == 1
+    assert max(states.values()) <= 0.7
+
+
+@pytest.mark.parametrize(("scale", "offset"), [(1e-6, 3.0), (1e6, 0.0), (1.0, -5.0)])
+def test_ignores_the_scale_and_offset_of_the_loss(scale: float, offset: float) -> None:
+    vectors = [*HONEST, [-1.0, 0.0]]
+
+    expected, _ = after_rounds(vectors, rounds=3)
+    result, _ = after_rounds(vectors, rounds=3, loss=lambda a: scale * squared_error(a) + offset)
+
+    assert result == pytest.approx(expected, abs=1e-6)
+
+
+def test_is_the_weighted_mean_if_the_loss_is_always_zero() -> None:
+    weights = np.array([1, 2, 3])
+
+    result, _ = after_rounds(np.eye(3), loss=lambda _: 0.0, weights=weights)
+
+    assert result == pytest.approx(weights / 6)
+
+
+def test_lowers_the_score_of_the_only_vector_that_makes_the_loss_infinite() -> None:
+    def loss(candidate: Any) -> float:
+        return np.inf if candidate[0] < 0.7 else 1.0
+
+    _, states = after_rounds([*HONEST, [-1.0, 0.0]], rounds=1, loss=loss)
+
+    assert states[4] < 0
+
+
+def test_keeps_the_score_of_an_absent_device() -> None:
+    _, states = after_rounds(HONEST, devices=(0, 1, 2, 9), states={4: np.float64(-3)})
+
+    assert states[4] == -3
+    assert states.keys() == {0, 1, 2, 4, 9}
+
+
+def test_computes_n_plus_2_losses() -> None:
+    candidates = []
+
+    def loss(candidate: Any) -> float:
+        candidates.append(candidate)
+        return squared_error(candidate)
+
+    after_rounds(HONEST, rounds=1, loss=loss)
+
+    assert len(candidates) == len(HONEST) + 2
+
+
+def test_is_refused_outside_a_run() -> None:
+    with raises("conflict", "aggregator"):
+        aggregate(HONEST, "validated-weights", f=1)

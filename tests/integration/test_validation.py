@@ -1,0 +1,199 @@
+"""The server's validation loss and the aggregator's per-device state, in whole runs."""
+
+import asyncio
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from expected_errors import raises
+from loopback import run_on_loopback
+from parity import compare_engines
+
+import comlad
+from comlad.aggregation import Context
+from comlad.config import with_assignments
+from comlad.errors import ConfigError
+from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings
+from comlad.session import Simulation
+
+pytestmark = pytest.mark.integration
+
+LOCAL = 'local={steps=2,optimizer={kind="sgd",learning_rate=0.1}}'
+LOW_BANDWIDTH = 'preset={kind="robust-low-bandwidth",bits_per_parameter=8,bits=32}'
+METHODS = {
+    "weighted": [],
+    "low-bandwidth": [LOW_BANDWIDTH],
+    "mask-with-momentum": [LOW_BANDWIDTH, "step.momentum=0.5"],
+    "streaming": ["preset=streaming-diloco"],
+    "adam": ['step={kind="adam",learning_rate=0.05}'],
+    "sampled": ["devices.per_round=4"],
+}
+
+
+@pytest.fixture(autouse=True)
+def _with_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    for seed, name in enumerate(["data", "validation", "test"]):
+        write_samples(name, seed)
+
+
+def write_samples(name: str, seed: int, classes: int = 3, count: int = 150) -> None:
+    labels = np.arange(count) % classes
+    features = np.random.default_rng(seed).normal(size=(150, 8))[:count] + 2 * np.eye(8)[labels]
+    np.savez(f"{name}.npz", features=features, labels=labels)
+
+
+def experiment(*assignments: str) -> dict[str, Any]:
+    tables = {
+        "rounds": 6,
+        "preset": "fedavg",
+        "devices": {"count": 5, "byzantine": [4]},
+        "problem": {"kind": "softmax-regression", "data": "data.npz"},
+        "aggregator": {"kind": "validated-weights"},
+        "attack": {"kind": "sign-flip"},
+    }
+    return with_assignments(tables, [LOCAL, "problem.validation=validation.npz", *assignments])
+
+
+def prepared_run(*assignments: str) -> PreparedRun:
+    return prepare(read_experiment(experiment(*assignments), Path.cwd()))
+
+
+def with_loss(prepared: PreparedRun, loss: Any) -> PreparedRun:
+    copy = replace(prepared)
+    vars(copy)["validation_loss"] = loss
+    return copy
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_validates_the_model_that_the_step_produces(method: str) -> None:
+    prepared = prepared_run(*METHODS[method])
+    candidates = []
+
+    def loss(model: Any, buffers: Any) -> float:
+        assert prepared.validation_loss is not None
+        candidates.append(model.tobytes())
+        return prepared.validation_loss(model, buffers)
+
+    simulation = Simulation(with_loss(prepared, loss))
+    for _ in range(6):
+        state = simulation.run_round().state
+
+        assert state.model.tobytes() in candidates[-2:]
+    assert state.aggregator_state["states"][4] < -0.5
+
+
+@pytest.mark.parametrize("method", ["weighted", "low-bandwidth"])
+def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> None:
+    summary = compare_engines(prepared_run(*METHODS[method]), tmp_path, per_process=5)
+
+    comlad.run(experiment(*METHODS[method], "rounds=3"), out="out", progress=False)
+    resumed = comlad.run(experiment(*METHODS[method]), out="out", resume=True, progress=False)
+
+    assert resumed.summary["model_sha256"] == summary["model_sha256"]
+
+
+def test_a_server_validates_outside_its_event_loop(tmp_path: Path) -> None:
+    losses = []
+
+    def loss(model: Any, buffers: Any) -> float:
+        with pytest.raises(RuntimeError, match="no running event loop"):
+            asyncio.get_running_loop()
+        losses.append(0.0)
+        return 0.0
+
+    run_on_loopback(with_loss(prepared_run("rounds=2"), loss), tmp_path / "out", per_process=5)
+
+    assert len(losses) == 2 * (5 + 2)
+
+
+def test_skips_a_round_without_a_finite_loss_and_keeps_the_scores() -> None:
+    factor = 1.0
+    simulation = Simulation(with_loss(prepared_run(), lambda model, _: factor * model[0]))
+    before = simulation.run_round().state
+
+    factor = np.nan
+    closed = simulation.run_round()
+
+    assert closed.outcome.skipped == "no candidate model has a finite validation loss"
+    assert before.aggregator_state["states"].any()
+    assert (closed.state.aggregator_state["states"] == before.aggregator_state["states"]).all()
+
+
+def test_uses_the_feature_scales_that_devices_report() -> None:
+    for device in range(5):
+        write_samples(f"site-{device}", seed=10 + device)
+    tables = experiment("problem.data=devices", "problem.test=test.npz")
+
+    run = comlad.run(tables, data="site-{device}.npz", progress=False)
+
+    assert run.metrics["accuracy"] > 0.8
+
+
+def test_a_resume_refuses_different_validation_samples() -> None:
+    comlad.run(experiment("rounds=1"), out="out", progress=False)
+    write_samples("validation", seed=7)
+
+    with pytest.raises(ConfigError, match="or validation samples"):
+        comlad.run(experiment(), out="out", resume=True, progress=False)
+
+
+@pytest.mark.parametrize("test", ["./validation.npz", "copy.npz"])
+def test_refuses_the_test_set(test: str) -> None:
+    write_samples("copy", seed=1)
+
+    with raises("conflict", "problem.validation"):
+        prepared_run("problem.data=devices", f"problem.test={test}")
+
+
+def test_warns_about_test_samples_and_missing_classes() -> None:
+    write_samples("validation", seed=2, classes=2, count=60)
+
+    warnings = run_warnings(prepared_run("problem.data=devices", "problem.test=test.npz"))
+
+    assert any("20 of its 60 samples are also in the test set" in text for text in warnings)
+    assert any("no samples of the classes" in text for text in warnings)
+
+
+@pytest.mark.parametrize(
+    ("result", "code"),
+    [("1 / 0", "failed"), ("float('nan')", "not-finite"), ("{'loss': 1}", "wrong-type")],
+)
+def test_refuses_a_broken_function_before_the_run(result: str, code: Any) -> None:
+    comlad.save_initial({"weight": np.zeros(2)}, "initial.safetensors")
+    Path("losses.py").write_text(f"def loss(model):\n    return {result}\n")
+    problem = {"kind": "external", "initial": "initial.safetensors", "validation": "losses.py:loss"}
+    tables = {"rounds": 1, "preset": "validated-fedavg", "devices": {"count": 3}}
+
+    with raises(code, "problem.validation"):
+        prepare(read_experiment(tables | {"problem": problem}, Path.cwd()))
+
+
+@dataclass(frozen=True)
+class ReplyCounter:
+    """Aggregates to the number of rounds in which device 0 has replied."""
+
+    uses_state = True
+
+    def shortfall(self, n: int, f: int) -> None:
+        return None
+
+    def __call__(self, vectors: Any, context: Context) -> Any:
+        counts = {device: context.states.get(device, 0) + 1 for device in context.devices or ()}
+        return np.full(vectors.shape[1], counts[0]), counts
+
+
+def test_a_custom_aggregator_keeps_its_state_across_a_resume() -> None:
+    tables = {
+        "devices": {"count": 2},
+        "problem": {"kind": "softmax-regression", "data": "data.npz"},
+        "aggregator": ReplyCounter(),
+        "step": {"learning_rate": 1.0},
+    }
+
+    comlad.run(tables | {"rounds": 2}, out="out", progress=False)
+    run = comlad.run(tables | {"rounds": 4}, out="out", resume=True, progress=False)
+
+    assert (run.model == -(1 + 2 + 3 + 4)).all()
