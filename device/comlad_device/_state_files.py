@@ -14,7 +14,6 @@ import logging
 import os
 import shutil
 import time
-import zlib
 from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -23,6 +22,7 @@ from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
+from xxhash import xxh3_64
 
 from comlad.audit import needs_commitments
 from comlad.errors import ConfigError
@@ -220,14 +220,14 @@ class StateFiles:
         stem = os.urandom(16).hex()
         draft = self.directory / f"{stem}.draft"
         header = {"descr": vector.dtype.str, "fortran_order": False, "shape": (len(vector),)}
-        checksum = 0
+        checksum = xxh3_64()
         with open_synced(draft) as file:
             np.lib.format.write_array_header_1_0(file, header)
             for _, values in vector.blocks():
                 file.write(values.data)
-                checksum = zlib.crc32(values.data, checksum)
+                checksum.update(values.data)
 
-        name = f"{stem}-{checksum:08x}.npy"
+        name = f"{stem}-{checksum.hexdigest()}.npy"
         draft.replace(self.directory / name)
         return name
 
@@ -242,10 +242,10 @@ class StateFiles:
 
 
 def _checksum(vector: NDArray[Any]) -> str:
-    checksum = 0
+    checksum = xxh3_64()
     for _, values in LazyVector.of(np.atleast_1d(vector)).blocks():
-        checksum = zlib.crc32(np.ascontiguousarray(values).data, checksum)
-    return f"{checksum:08x}"
+        checksum.update(np.ascontiguousarray(values).data)
+    return checksum.hexdigest()
 
 
 def _size_of(directory: Path) -> int:

@@ -5,17 +5,16 @@ regardless of the other devices in the batch. x_t is the global model in round t
 devices and of data subsets, and K is the number of local steps.
 """
 
-import zlib
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from hashlib import sha256
 from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple, Protocol, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
+from xxhash import xxh3_128
 
 from comlad.coding import Coding
 from comlad.compression import Payload
@@ -465,9 +464,9 @@ class ScriptUpdate(LocalUpdate):
 
 def _digest_of(task: TaskBatch) -> bytes:
     """Identify the model, the buffers and the extras from which a script trains."""
-    # The digest only recognizes a repeated round. A SHA-256 of the model would take almost half of
-    # a site's CPU time.
-    digest = sha256(zlib.crc32(np.ascontiguousarray(task.model).data).to_bytes(4))
+    # The digest only recognizes a repeated round, so it need not be cryptographic. A SHA-256 of the
+    # model would take almost half of a site's CPU time.
+    digest = xxh3_128(np.ascontiguousarray(task.model).data)
     digest.update(task.buffers.tobytes())
     digest.update(task.extras.data)
     return digest.digest()
