@@ -8,7 +8,8 @@ from typing import NamedTuple
 from bench.broken_sites.scenarios import AGGREGATORS, CHOICES, FAULTS, IID_ALPHA, Scenario
 from bench.harness import Rows
 
-_CHECKS = ("large", "small", "loss", "opposed")  # the concerns that call a site broken
+_LOSS_CHECKS = ("loss", "worse")
+_CHECKS = ("large", "small", "opposed", *_LOSS_CHECKS)  # the concerns that call a site broken
 _Z = 1.96  # for 95% confidence
 
 
@@ -37,7 +38,7 @@ def _overall(results: Sequence[Result]) -> Rows:
         yield (
             fault,
             _rate(run.is_detected for run in runs),
-            _rate(kind in _CHECKS and kind != "loss" for kind in kinds),
+            _rate(kind in _CHECKS and kind not in _LOSS_CHECKS for kind in kinds),
             _rate(bool(run.named - {run.scenario.broken}) for run in runs),
         )
     clean = _with_fault(results, "")

@@ -12,7 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 from comlad.runs._update_totals import SiteUpdates, UpdateTotals
 
-Kind = Literal["large", "small", "loss", "opposed", "ignored"]
+Kind = Literal["large", "small", "loss", "opposed", "worse", "ignored"]
 
 # The limits of the relative norm of a site with the median number of samples.
 _MAX_NORM = 4.0
@@ -31,6 +31,13 @@ _MAX_LOSS_DEVIATIONS = 4.0
 _MIN_EARLY_COUNT = 10
 # The least amount by which an opposed site's agreement is below that of every other site.
 _MIN_AGREEMENT_GAP = 0.03
+# The model is learning a site's data if its loss has fallen below this fraction of the initial one.
+_LEARNED_LOSS_RATIO = 0.5
+# The highest loss, as a multiple of the site's initial loss. An honest site's loss can rise if the
+# aggregator ignores it. The lower limit applies within a margin of the lowest agreement.
+_MAX_LOSS_RATIO = 2.5
+_MAX_DISAGREEING_LOSS_RATIO = 1.2
+_AGREEMENT_MARGIN = 0.15
 # An ignored site has less than this fraction of its expected influence.
 _MIN_INFLUENCE = 0.2
 # An aggregator such as Krum can miss a site by chance, but hardly after this many chances.
@@ -74,7 +81,9 @@ def find_concerns(
         # If a broken site dominates the aggregate, a healthy one can seem opposed. The same
         # holds for Krum, whose aggregate is a single update.
         if not concerns and aggregator.get("kind") != "krum":
-            concerns.update(_opposed_site(sites))
+            concerns.update(_opposed_site(sites, updates))
+        if not concerns:
+            concerns.update(_site_with_risen_loss(sites, updates))
 
     if _keeps_data_apart(experiment):
         unusual = {*concerns, *attackers}
@@ -130,29 +139,58 @@ def _high_initial_losses(
             yield device, Concern("loss", evidence)
 
 
-def _opposed_site(sites: Mapping[int, SiteUpdates]) -> Iterator[tuple[int, Concern]]:
+def _opposed_site(
+    sites: Mapping[int, SiteUpdates], updates: UpdateTotals
+) -> Iterator[tuple[int, Concern]]:
     """Find the site that agrees least with the others, if the aggregate did not follow it either.
 
     With non-IID data, all sites disagree somewhat. The gap to the next site must therefore exceed
     the site's alignment with the aggregate, which is positive for a site that the model learns.
     """
-    agreements = {
-        device: site.early_agreement / site.early_count
-        for device, site in sites.items()
-        if site.early_count >= _MIN_EARLY_COUNT
-    }
+    agreements = _early_agreements(sites)
     if len(agreements) < 3:
         return
     lowest, next_lowest, *_ = sorted(agreements, key=agreements.__getitem__)
     gap = agreements[next_lowest] - agreements[lowest]
     alignment = sites[lowest].early_alignment / sites[lowest].early_count
+    loss_ratio = updates.loss_ratio(lowest)
+    is_learned = loss_ratio is not None and loss_ratio < _LEARNED_LOSS_RATIO
 
-    if gap > max(alignment, _MIN_AGREEMENT_GAP):
+    if gap > max(alignment, _MIN_AGREEMENT_GAP) and not is_learned:
         evidence = (
             "its early updates disagreed with those of the other sites (cosine similarity "
             f"{agreements[lowest]:.2f}; the median is {median(agreements.values()):.2f})"
         )
         yield lowest, Concern("opposed", evidence)
+
+
+def _site_with_risen_loss(
+    sites: Mapping[int, SiteUpdates], updates: UpdateTotals
+) -> Iterator[tuple[int, Concern]]:
+    """Find the site on whose data the model got worse, while it improved elsewhere."""
+    agreements = _early_agreements(sites)
+    ratios = {device: ratio for device in agreements if (ratio := updates.loss_ratio(device))}
+    if len(ratios) < 3 or median(ratios.values()) >= 1:
+        return
+    worst = max(ratios, key=ratios.__getitem__)
+    disagrees = agreements[worst] < min(agreements.values()) + _AGREEMENT_MARGIN
+    limit = _MAX_DISAGREEING_LOSS_RATIO if disagrees else _MAX_LOSS_RATIO
+
+    if ratios[worst] > limit:
+        evidence = (
+            f"its loss rose from {updates.initial_losses[worst]:.3g} to "
+            f"{updates.early_losses[worst]:.3g} in the early rounds, while that of most sites fell"
+        )
+        yield worst, Concern("worse", evidence)
+
+
+def _early_agreements(sites: Mapping[int, SiteUpdates]) -> dict[int, float]:
+    """The mean agreement in the early rounds, for the sites with enough measurements."""
+    return {
+        device: site.early_agreement / site.early_count
+        for device, site in sites.items()
+        if site.early_count >= _MIN_EARLY_COUNT
+    }
 
 
 def _ignored_sites(sites: Mapping[int, SiteUpdates], steps: int) -> Iterator[tuple[int, Concern]]:

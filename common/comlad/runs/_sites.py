@@ -34,6 +34,7 @@ _CAUSES = {
     "small": "it may not be training",
     "loss": "unnormalized inputs can cause this",
     "opposed": "wrong labels or unusual data can cause this",
+    "worse": "wrong labels or unusual data can cause this",
 }
 
 

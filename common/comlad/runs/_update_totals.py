@@ -67,6 +67,7 @@ class UpdateTotals:
     Attributes:
         sites: By device id. A device without a measured update has no entry.
         initial_losses: The loss of the initial model that each device has reported.
+        early_losses: Its latest reported loss of a later model in the early rounds.
         initial_norm: The median norm of the updates in the first measured round.
         steps: The number of steps that the sums of influences stand for.
         unmeasured_steps: The number of steps since the last measurement.
@@ -74,6 +75,7 @@ class UpdateTotals:
 
     sites: dict[int, SiteUpdates] = field(default_factory=dict)
     initial_losses: dict[int, float] = field(default_factory=dict)
+    early_losses: dict[int, float] = field(default_factory=dict)
     initial_norm: float | None = None
     steps: int = 0
     unmeasured_steps: int = 0
@@ -84,11 +86,18 @@ class UpdateTotals:
             return None
         return self.sites[device].influence / self.steps
 
+    def loss_ratio(self, device: int) -> float | None:
+        """A device's early loss divided by its initial loss; None unless both are positive."""
+        initial = self.initial_losses.get(device, 0)
+        early = self.early_losses.get(device, 0)
+        return min(early / initial, _MAX_RATIO) if initial > 0 and early > 0 else None
+
     def add(self, record: RoundRecord, weights: Mapping[int, int]) -> None:
         """Add the next round. `weights` is empty if the updates are unweighted."""
         for device, report in record.participation.reports.items():
-            if report.round == 0 and "loss" in report.metrics:
-                self.initial_losses[device] = report.metrics["loss"]
+            if "loss" in report.metrics and report.round <= EARLY_ROUNDS:
+                losses = self.initial_losses if report.round == 0 else self.early_losses
+                losses[device] = report.metrics["loss"]
         if record.skipped is not None:
             return
 
@@ -105,14 +114,18 @@ class UpdateTotals:
 
     def to_json(self) -> dict[str, Any]:
         """All attributes as JSON values. Mappings become lists of pairs, to keep int keys."""
-        sites = [(device, vars(site)) for device, site in self.sites.items()]
-        return vars(self) | {"sites": sites, "initial_losses": list(self.initial_losses.items())}
+        return vars(self) | {
+            "sites": [(device, vars(site)) for device, site in self.sites.items()],
+            "initial_losses": list(self.initial_losses.items()),
+            "early_losses": list(self.early_losses.items()),
+        }
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any]) -> "UpdateTotals":
         return cls(
             sites={device: SiteUpdates(**site) for device, site in table["sites"]},
             initial_losses=dict(table["initial_losses"]),
+            early_losses=dict(table["early_losses"]),
             initial_norm=table["initial_norm"],
             steps=table["steps"],
             unmeasured_steps=table["unmeasured_steps"],

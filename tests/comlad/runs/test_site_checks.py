@@ -151,6 +151,32 @@ class TestDirections:
         assert concerns([self.line(alignment=0.1)] * 9) == {}
         assert concerns([{}] * 20 + [self.line(alignment=0.1)] * 20) == {}
 
+    def with_losses(self, line: Line, *later: float) -> list[Line]:
+        """Eleven such lines, in which the sites' losses change from 2 to the later ones."""
+
+        def reporting(round: int, losses: Any) -> Line:
+            metrics = [{"round": round, "metrics": {"loss": loss}} for loss in losses]
+            reports = {str(device): report for device, report in enumerate(metrics)}
+            return line | {"claimed": {"reports": reports}}
+
+        return [reporting(0, [2.0] * 5), *[line] * 9, reporting(10, later)]
+
+    def test_spare_a_site_whose_data_the_model_learns(self) -> None:
+        line = self.line(alignment=0.1)
+
+        assert concerns(self.with_losses(line, 1, 1, 1, 1, 0.9)) == {}
+        assert concerns(self.with_losses(line, 1, 1, 1, 1, 1.1)) == {4: "opposed"}
+
+    def test_name_a_site_whose_loss_alone_has_risen(self) -> None:
+        line = self.line(alignment=0.4)
+        risen = self.with_losses(line, 1, 1, 1, 1, 3)
+
+        (warning,) = table_of(risen, restarts=True).warnings()
+        assert warning.startswith("check device 4: its loss rose from 2 to 3")
+        assert concerns(self.with_losses(line, 3, 1, 1, 1, 1)) == {}  # device 0 agrees
+        assert concerns(self.with_losses(line, 9, 1, 1, 1, 1)) == {0: "worse"}
+        assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
+
 
 class TestIgnoredSites:
     def test_are_named_with_their_influence(self) -> None:

@@ -12,6 +12,7 @@ const CONCERNS = {
   small: '△ tiny updates',
   loss: '△ high initial loss',
   opposed: '△ disagrees',
+  worse: '△ loss rose',
   ignored: '△ almost ignored',
 };
 
