@@ -10,9 +10,12 @@ from typing import NamedTuple
 from comlad.method import DeviceMethod
 from comlad.process.resources import disk_warnings, memory_warnings
 
-# The measured peak of a site in model sizes, with the shared memory and the final model. Overlap
-# together with evaluate= needs up to 2.5 more, which the estimate leaves out.
+# The measured peak of a site in model sizes, with the shared memory and the final model.
 _SCRIPT_MODELS = 4
+# With overlap, a site also holds its own start, and saves its weights while it evaluates.
+_OVERLAP_MODELS = 3
+# A reply exists as a payload, and in part as an encoded message.
+_REPLY_COPIES = 2
 # Built-in training needs two versions of the global model, a local model and its gradient.
 _TRAINING_MODELS = 4
 # The versions of a device's state on disk: three rounds, two checkpoints and one draft.
@@ -41,11 +44,13 @@ def estimate_needs(method: DeviceMethod, devices: int, *, saves_states: bool) ->
     """Estimate the needs of a process that runs this many devices."""
     model = method.width * method.dtype.itemsize
     states = devices * method.state.vector_count * model
-    replies = devices * method.compressor.max_bytes(method.width)
+    replies = _REPLY_COPIES * devices * method.compressor.max_bytes(method.width)
     disk = _SAVED_STATES * states if saves_states else 0
 
     if method.state.has_script:  # its state flows to the disk in blocks
-        memory = int(_SCRIPT_MODELS * model)
+        memory = _SCRIPT_MODELS * model
+        if method.state.overlaps:
+            memory += _OVERLAP_MODELS * model
     else:
         memory = _TRAINING_MODELS * model + states
     if not saves_states:
