@@ -19,7 +19,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 NAMES = sorted(path.parent.name for path in EXAMPLES.glob("*/train.py"))
 TWO_DEVICES = "devices.count=2"  # importing the libraries takes most of the time
 PROGRESS = re.compile(
-    r'preset "fedavg" sets|comlad: (still waiting|sending the dataset)|\d+ s, |\d+ min'
+    r'preset "[\w-]*fedavg" sets|comlad: (still waiting|sending the dataset)|\d+ s, |\d+ min'
 )
 
 
@@ -71,6 +71,11 @@ def shared_tensors(directory: Path) -> set[str]:
 @pytest.mark.examples
 def test_scikit_learn_withstands_an_attacker(tmp_path: Path) -> None:
     assert train("scikit-learn", tmp_path)["accuracy"] > 0.9
+
+
+@pytest.mark.examples
+def test_validated_weights_withstand_an_attacker_among_non_iid_sites(tmp_path: Path) -> None:
+    assert train("non-iid", tmp_path)["accuracy"] > 0.88
 
 
 @pytest.mark.examples
