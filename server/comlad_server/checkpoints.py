@@ -164,6 +164,8 @@ class Checkpoints:
     def set_scales(self, prepared: PreparedRun) -> None:
         """Record the experiment with the feature scales that devices have reported."""
         self._run_identity["experiment"] = fixed_settings(prepared.experiment)
+        # The scales also change the encoded validation samples.
+        self._run_identity["data_crc32"] = _training_data_crc32(prepared.data)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
         """Return True if a checkpoint should be written after this many rounds.

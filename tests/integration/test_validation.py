@@ -8,12 +8,13 @@ from typing import Any
 import numpy as np
 import pytest
 from expected_errors import raises
-from loopback import run_on_loopback
+from loopback import loopback_server, run_on_loopback
 from parity import compare_engines
 
 import comlad
 from comlad.aggregation import Context
 from comlad.config import with_assignments
+from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError
 from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings
 from comlad.session import Simulation
@@ -85,7 +86,7 @@ def test_validates_the_model_that_the_step_produces(method: str) -> None:
     assert state.aggregator_state["states"][4] < -0.5
 
 
-@pytest.mark.parametrize("method", ["weighted", "low-bandwidth"])
+@pytest.mark.parametrize("method", ["weighted", "low-bandwidth", "streaming", "sampled"])
 def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> None:
     summary = compare_engines(prepared_run(*METHODS[method]), tmp_path, per_process=5)
 
@@ -130,6 +131,46 @@ def test_uses_the_feature_scales_that_devices_report() -> None:
     run = comlad.run(tables, data="site-{device}.npz", progress=False)
 
     assert run.metrics["accuracy"] > 0.8
+
+
+def test_a_server_resumes_after_devices_have_reported_the_scales(tmp_path: Path) -> None:
+    for device in range(5):
+        write_samples(f"site-{device}", seed=10 + device)
+    federated = ("problem.data=devices", "problem.test=test.npz")
+
+    for rounds in (2, 4):
+        unscaled = prepared_run(*federated, f"rounds={rounds}")
+        assert columns_without_scales(unscaled.experiment.problem)
+        prepared = replace(unscaled, device_source="site-{device}.npz")
+        with (
+            loopback_server(prepared, tmp_path, resume=True) as server,
+            server.devices(range(4), [4]),
+        ):
+            summary = server.finish()
+
+    tables = experiment(*federated, "rounds=4")
+    run = comlad.run(tables, data="site-{device}.npz", engine="inprocess", progress=False)
+    assert summary["model_sha256"] == run.summary["model_sha256"]
+
+
+@pytest.mark.torch
+def test_a_network_validates_without_its_custom_metric() -> None:
+    """A metric such as ROC AUC can fail on a candidate model, which must not end the run."""
+    Path("network.py").write_text(
+        "from torch import nn\n"
+        "def model():\n"
+        "    return nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4), nn.Linear(4, 3))\n"
+        "def metric(outputs, labels):\n"
+        "    assert len(labels) != 60, 'these are the validation samples'\n"
+        "    return 1.0\n"
+    )
+    write_samples("validation", seed=1, count=60)
+    network = ("problem.model=network.py:model", "problem.metric=network.py:metric")
+    prepared = prepared_run("rounds=2", "problem.kind=torch", *network)
+
+    summary = compare_engines(prepared, Path.cwd(), per_process=5)
+
+    assert summary["rounds"] == 2
 
 
 def test_a_resume_refuses_different_validation_samples() -> None:

@@ -13,7 +13,7 @@ from comlad.estimators import Vector
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._loaded import Feature, LoadedRun
 from comlad.method import ValidationLoss
-from comlad.problems import HELD_OUT_LOSS, ExternalObjective, Problem
+from comlad.problems import HELD_OUT_LOSS, ExternalObjective, NeuralNetwork, Problem
 
 
 class Validation(Feature):
@@ -37,6 +37,8 @@ def validation_loss_of(run: LoadedRun) -> ValidationLoss:
         return run.objective.validation_loss
 
     problem = cast("SampleData", run.experiment.problem)
+    if isinstance(problem, NeuralNetwork):  # its metric may be slow, or fail on a bad candidate
+        problem = replace(problem, metric=None)
     assert run.data.encoding is not None
     data = evaluation_data(problem, run.data.encoding, run.data.validation, subsets=1)
     if "class_weights" in run.data.train:  # "balanced" weights depend on the training samples
