@@ -40,6 +40,8 @@ class Deployment:
         data: The path of each device's local data on the data volume. "{device}" stands for the
             device ID.
         files: Additional files that the experiment needs, such as Python modules.
+        server_files: Additional files that honest devices must not receive, such as the samples
+            that a validation function reads.
 
     Raises:
         ConfigError: An option is invalid, or conflicts with the experiment.
@@ -50,6 +52,7 @@ class Deployment:
     image: str | None = None
     data: str | None = None
     files: Sequence[Path] = ()
+    server_files: Sequence[Path] = ()
 
     def __post_init__(self) -> None:
         is_name = re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", self.namespace) is not None
@@ -132,7 +135,7 @@ def sized_experiment(
 def write_manifests(deployment: Deployment, out: Path) -> str:
     """Write the manifests and the experiment's files; return the commands that start the run."""
     experiment = deployment.experiment
-    files = _PodFiles(experiment, deployment.files)
+    files = _PodFiles(experiment, deployment.files, deployment.server_files)
     honest_groups, byzantine_groups = process_groups(
         experiment.devices, experiment.seed, per_process=1
     )
@@ -188,16 +191,18 @@ class _PodFiles:
         code: The names of the copied files that honest devices also receive.
     """
 
-    def __init__(self, experiment: Experiment, extra: Sequence[Path]) -> None:
+    def __init__(
+        self, experiment: Experiment, extra: Sequence[Path], server_only: Sequence[Path]
+    ) -> None:
         self.copied: dict[str, bytes] = {}
         self.on_volume: set[str] = set()
 
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
+        validation = tables["problem"].pop("validation", None)
         for name, table in tables.items():
             if name != "script":  # a path in [script] is only a string to comlad
                 tables[name] = self._relocated(table)
-        self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
 
         self.command = list(experiment.devices.command or ())
         added = [self._copy(path) for path in extra]
@@ -211,6 +216,13 @@ class _PodFiles:
         self.code = {
             name for name in self.copied if name.endswith(".py") or f"./{name}" in script_files
         }
+
+        # The remaining files are not part of `code`, because validation samples must stay secret.
+        for path in server_only:
+            self._copy(path)
+        if validation is not None:
+            tables["problem"]["validation"] = self._relocated(validation)
+        self._add("experiment.toml", tomli_w.dumps(tables).encode())
 
     def _relocated(self, value: Any) -> Any:
         """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
@@ -244,10 +256,13 @@ class _PodFiles:
         except OSError as error:
             raise unreadable_file_error(path, error) from error
 
-        if self.copied.setdefault(path.name, contents) != contents:
-            message = f"rename {path}: the experiment already has a different file with that name"
-            raise ConfigError(message, code="conflict")
+        self._add(path.name, contents)
         return f"./{path.name}"
+
+    def _add(self, name: str, contents: bytes) -> None:
+        if self.copied.setdefault(name, contents) != contents:
+            message = f"rename {name}: the experiment already has a different file with that name"
+            raise ConfigError(message, code="conflict")
 
 
 def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:

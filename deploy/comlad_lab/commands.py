@@ -326,6 +326,13 @@ COMMANDS = (
             dest="files",
             type=Path,
         ),
+        repeated(
+            "--server-file",
+            "FILE",
+            "extra file that honest devices must not receive, such as validation samples",
+            dest="server_files",
+            type=Path,
+        ),
         option("--out", "DIR", "output directory", type=Path, default=Path("kubernetes")),
         settings=None,
     ),

@@ -347,6 +347,28 @@ def test_copies_files_and_gives_honest_devices_only_the_code(tmp_path: Path) -> 
     assert PODS["comlad-devices"]["spec"]["volumes"][0]["configMap"]["name"] == code["name"]
 
 
+def test_honest_devices_get_neither_the_validation_function_nor_its_samples(tmp_path: Path) -> None:
+    for name in ("train.py", "samples.npz", "initial.safetensors"):
+        (tmp_path / name).touch()
+    (tmp_path / "secret.py").write_text("def loss(model): ...")
+    (file := tmp_path / "experiment.toml").write_text(
+        'rounds = 1\npreset = "validated-fedavg"\n'
+        'devices = { count = 3, command = ["python", "train.py"] }\n'
+        '[problem]\nkind = "external"\ninitial = "initial.safetensors"\n'
+        'validation = "secret.py:loss"'
+    )
+    experiment = sized_experiment(file, None, None)
+    deployment = Deployment(experiment, server_files=[tmp_path / "samples.npz"])
+
+    write_manifests(deployment, tmp_path / "k")
+
+    tables = tomllib.loads((tmp_path / "k/files/experiment.toml").read_text())
+    everything, code = objects_of(deployment)["Kustomization", ""]["configMapGenerator"]
+    assert tables["problem"]["validation"] == "./secret.py:loss"
+    assert code["files"] == ["files/train.py"]
+    assert {"files/secret.py", "files/samples.npz"} <= set(everything["files"])
+
+
 def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path) -> None:
     for name in ("train.py", "options.yaml", "labels.json", "initial.safetensors"):
         (tmp_path / name).touch()
