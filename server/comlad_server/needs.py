@@ -16,6 +16,8 @@ from comlad_server._options import ServerOptions
 # While a checkpoint is written, the two before it still exist.
 _CHECKPOINTS_ON_DISK = 3
 _INDEX_BYTES = 8
+# Validated weights hold three float64 vectors: the mean, a clipped update and a candidate.
+_CANDIDATE_BYTES_PER_COORDINATE = 3 * 8
 
 
 class ServerNeeds(NamedTuple):
@@ -71,6 +73,10 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
         changed = kept if method.downlink.mask_compressor else method.width
         update = experiment.downlink.quantizer.max_bytes(changed)
         memory += min(update * min(experiment.rounds, MAX_UPDATES), model)
+    if experiment.aggregator.uses_validation:
+        aggregated = kept if method.aggregator.uses_shared_mask else method.width
+        memory += aggregated * _CANDIDATE_BYTES_PER_COORDINATE
+        memory += 2 * model  # the candidate model, and the copy that the loss receives
 
     replies = experiment.devices.participants * _reply_bytes(method)
     # The results are model.npy and model.safetensors.

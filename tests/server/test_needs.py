@@ -1,10 +1,12 @@
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from samples import small
 
-from comlad.experiment import PreparedRun
+from comlad import save_initial
+from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad_device import _needs as device_needs
 from comlad_server._options import ServerOptions
 from comlad_server.needs import estimate_needs, resource_warnings
@@ -25,6 +27,19 @@ def test_counts_the_optimizer_and_the_downlink_in_a_checkpoint() -> None:
 
     assert needs.checkpoint == 4 * MODEL_BYTES
     assert needs.replies == prepared.method.device_count * MODEL_BYTES
+
+
+def test_counts_the_candidates_of_validated_weights(tmp_path: Path) -> None:
+    save_initial({"weight": np.zeros(DIMENSION)}, tmp_path / "initial.safetensors")
+    (tmp_path / "zero.py").write_text("def loss(model): return 0")
+    problem = {"kind": "external", "initial": "initial.safetensors", "validation": "zero.py:loss"}
+    tables = {"rounds": 1, "devices": {"count": 3}, "problem": problem}
+
+    def memory(preset: str) -> int:
+        prepared = prepare(read_experiment(tables | {"preset": preset}, tmp_path))
+        return estimate_needs(prepared).memory
+
+    assert memory("validated-fedavg") - memory("fedavg") == 5 * MODEL_BYTES
 
 
 def test_both_sides_warn_if_memory_is_short(
