@@ -32,6 +32,11 @@ def error_of(model: Model, device: int) -> float:
     return float(np.mean((predictions - labels) ** 2))
 
 
+def validation_error(model: Model) -> float:
+    """The error on samples that no site has."""
+    return error_of(model, device=99)
+
+
 def train(model: Model, device: int) -> None:
     features, labels = data_of(device)
     for _ in range(10):

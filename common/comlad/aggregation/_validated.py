@@ -32,7 +32,9 @@ class ValidatedWeights(NeedsHonestMajority):
     gradients, and bounds the weights. Each round clips the vectors to their median norm, and moves
     the mean away from each vector in turn. A device gains weight if that raises the validation loss
     more than it does for most devices. No device gets more than about twice the median weight, and
-    at most f devices get less than about half of it. Sample counts multiply these weights.
+    at most f devices get less than about half of it. Sample counts multiply these weights. The
+    limit then applies to samples, so several small devices can lose their weight instead of one
+    large device.
 
     Requires n > 2f and `problem.validation`. A round computes n + 2 validation losses. The offset
     and the scale of the loss do not matter.
