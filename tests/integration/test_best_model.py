@@ -28,6 +28,7 @@ pytestmark = pytest.mark.integration
 LOW_BANDWIDTH = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits": 4}
 SETTINGS: dict[str, dict[str, Any]] = {
     "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
+    "validated-fedavg": {"preset": "validated-fedavg"},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},
     "streaming-diloco": {"preset": "streaming-diloco"},
     "sparseloco": {"preset": {"kind": "sparseloco", "bits_per_parameter": 3, "bits": 4}},
@@ -41,15 +42,14 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     comlad.save_initial(scoring_script.new_model(), "initial.safetensors")
     rng = np.random.default_rng(0)
-    for name in (*SITES, "test"):  # so few and noisy samples that models overfit
+    for name in (*SITES, "test", "validation"):  # so few and noisy samples that models overfit
         labels = np.arange(30) % 2
         features = rng.normal(0.3 * labels[:, None], 1, (len(labels), 20))
         np.savez(f"own-{name}.npz", features=features, labels=labels)
 
 
 def test_covers_every_preset() -> None:
-    # These presets are missing: one sends the messages of fedavg, and the other always overlaps.
-    assert {*SETTINGS, "validated-fedavg", "streaming-diloco"} == set(PRESETS.kinds())
+    assert sorted(SETTINGS) == sorted(PRESETS.kinds())
 
 
 def with_scripts(*arguments: str, **tables: Any) -> dict[str, Any]:
@@ -72,6 +72,8 @@ def site_error(model: Any) -> float:
 def test_scripts_score_the_saved_models_even_after_a_resume(preset: str) -> None:
     evaluation = {"minimize": "site_peaked", "every": 2}
     experiment = with_scripts(evaluation=evaluation, **SETTINGS[preset])
+    if preset == "validated-fedavg":
+        experiment["problem"]["validation"] = f"{scoring_script.__file__}:validation_error"
     options: dict[str, Any] = {"out": "out", "engine": "inprocess", "progress": False}
 
     comlad.run(experiment, **options)
@@ -161,6 +163,8 @@ def test_built_in_problems_score_the_saved_models_even_after_a_resume(
     preset: str, metric: str
 ) -> None:
     experiment = built_in(metric, **SETTINGS[preset])
+    if preset == "validated-fedavg":
+        experiment["problem"]["validation"] = os.path.abspath("own-validation.npz")
     test_sets = [np.load("own-test.npz")]
     if metric == "site_loss":
         test_sets = list(reporting(experiment).held_out_by_device.values())

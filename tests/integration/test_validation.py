@@ -1,6 +1,7 @@
 """The server's validation loss and the aggregator's per-device state, in whole runs."""
 
 import asyncio
+import json
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,9 @@ from comlad.config import with_assignments
 from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError
 from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings
+from comlad.problems import PROBLEMS
 from comlad.session import Simulation
+from comlad.wire._welcome import _encode_component
 
 pytestmark = pytest.mark.integration
 
@@ -94,6 +97,23 @@ def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> No
     resumed = comlad.run(experiment(*METHODS[method]), out="out", resume=True, progress=False)
 
     assert resumed.summary["model_sha256"] == summary["model_sha256"]
+
+
+def test_fltrust_agrees_in_both_engines_with_a_shared_mask(tmp_path: Path) -> None:
+    prepared = prepared_run(LOW_BANDWIDTH, 'aggregator={kind="fltrust",trusted=0}')
+
+    summary = compare_engines(prepared, tmp_path, per_process=5)
+
+    assert summary["loss"]["final"] < summary["loss"]["initial"]
+
+
+def test_sends_devices_nothing_about_the_validation_samples() -> None:
+    for assignments in ([], ["problem.data=devices", "problem.test=test.npz"]):
+        problem = prepared_run(*assignments).experiment.problem
+
+        component = _encode_component(PROBLEMS, problem)
+
+        assert "validation" not in json.loads(component.parameters)
 
 
 def test_a_server_validates_outside_its_event_loop(tmp_path: Path) -> None:

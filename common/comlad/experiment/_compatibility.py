@@ -495,10 +495,8 @@ _NOT_IMPLEMENTED = {
     f"{_USE_TRIMMED_MEAN}",
     (_VALIDATING_AGGREGATOR, _ASYNCHRONOUS): "replies that arrive while the server compares its "
     f"candidates would be lost; {_USE_TIME_BUDGET}",
-    (
-        _VALIDATING_AGGREGATOR,
-        _AUDIT,
-    ): "audits expect no pause between a round's replies and its step; remove [audit]",
+    (_VALIDATING_AGGREGATOR, _AUDIT): "audits expect no pause between a round's replies and its "
+    "step; remove [audit]",
     (_STATEFUL_AGGREGATOR, _AUDIT): "a rollback does not restore that state; remove [audit]",
     (_VALIDATING_AGGREGATOR, _DRACO): f"the decoder replaces the aggregator; {_USE_TRIMMED_MEAN}",
     (_STATEFUL_AGGREGATOR, _DRACO): f"the decoder replaces the aggregator; {_USE_TRIMMED_MEAN}",

@@ -20,6 +20,7 @@ _CHECKED_ROUNDS = 4
 # These settings affect neither the script nor its messages. They may refer to files that only the
 # server has, or require more devices than --devices says.
 _IGNORED_KEYS = ("aggregator", "attack", "evaluation", "network", "start_from")
+_IGNORED_PROBLEM_KEYS = ("evaluate", "validation")
 _USED_DEVICE_KEYS = ("count", "command", "directory")
 
 
@@ -115,8 +116,7 @@ def _site_tables(tables: Tables) -> Tables:
         used["devices"] = {key: devices[key] for key in _USED_DEVICE_KEYS if key in devices}
     problem = used.get("problem")
     if isinstance(problem, dict):
-        functions = ("evaluate", "validation")
-        used["problem"] = {key: value for key, value in problem.items() if key not in functions}
+        used["problem"] = {key: problem[key] for key in problem if key not in _IGNORED_PROBLEM_KEYS}
     preset = used.get("preset")
     if preset in ("validated-fedavg", {"kind": "validated-fedavg"}):
         used["preset"] = "fedavg"  # the same for a site, but without the server's validation

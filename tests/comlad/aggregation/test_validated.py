@@ -8,7 +8,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.aggregation import Aggregation, Context, aggregate
+from comlad.aggregation import AGGREGATORS, Aggregation, Context, aggregate
 
 RULE = Aggregation.of("validated-weights")
 TARGET = np.array([1.0, 0.0])
@@ -26,7 +26,7 @@ def after_rounds(
     inputs = defaults | inputs
     for _ in range(rounds):
         context = Context(generator=fresh_rng(), validation_loss=loss, **inputs)
-        result, inputs["states"] = RULE.with_states(np.array(vectors), context)
+        result, inputs["states"] = RULE.with_states(np.asarray(vectors), context)
     return result, inputs["states"]
 
 
@@ -99,6 +99,57 @@ def test_computes_n_plus_2_losses() -> None:
     after_rounds(HONEST, rounds=1, loss=loss)
 
     assert len(candidates) == len(HONEST) + 2
+
+
+def test_returns_the_common_vector_if_all_are_equal() -> None:
+    result, states = after_rounds([[3.0, -4.0]] * 5)
+
+    assert result == pytest.approx([3, -4], rel=1e-15)
+    assert not any(states.values())
+
+
+def test_returns_a_single_vector() -> None:
+    result, _ = after_rounds([[3.0, -4.0]], f=0)
+
+    assert result.tolist() == [3, -4]
+
+
+def test_does_not_depend_on_the_order_of_the_vectors() -> None:
+    vectors = fresh_rng().normal(1, 1, (7, 2))
+    order = fresh_rng().permutation(len(vectors))
+
+    expected, expected_states = after_rounds(vectors, rounds=3)
+    result, states = after_rounds(vectors[order], rounds=3, devices=tuple(order))
+
+    assert result == pytest.approx(expected)
+    assert [states[device] for device in order] == pytest.approx(
+        [float(expected_states[device]) for device in order]
+    )
+
+
+def test_gives_float64_for_float32_and_does_not_change_the_vectors() -> None:
+    vectors = np.array([*HONEST, [-3.0, 0.0]], np.float32)
+    vectors.flags.writeable = False
+
+    expected, _ = after_rounds(vectors.astype(np.float64), rounds=3)
+    result, _ = after_rounds(vectors, rounds=3)
+
+    assert result.dtype == np.float64
+    assert result == pytest.approx(expected, abs=1e-5)
+
+
+def test_drops_devices_with_at_most_the_byzantine_weight() -> None:
+    weights = np.array([10, 10, 10, 10, 6, 6])
+
+    _, states = after_rounds([*HONEST, [-1.0, 0.0], [0.0, 1.0]], f=10, weights=weights)
+
+    assert [device for device, score in states.items() if score < -0.7] == [4]
+
+
+def test_is_read_back_as_written() -> None:
+    rule = AGGREGATORS.read({"kind": "validated-weights", "rate": 0.5, "memory": 0.8})
+
+    assert AGGREGATORS.read(AGGREGATORS.write(rule)) == rule
 
 
 def test_is_refused_outside_a_run() -> None:

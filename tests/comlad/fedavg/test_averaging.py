@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from comlad.aggregation import Aggregation
-from comlad.errors import MessageError
+from comlad.errors import ConfigError, MessageError
 from comlad.fedavg import GlobalModel, RobustAveraging
 
 
@@ -37,6 +37,11 @@ def run(averaging: RobustAveraging, samples: Sequence[Any], replies: Sequence[An
         except MessageError as error:
             averaging.reject(client, error)
     return [array.item() for array in (averaging.next_model(MODEL) or {}).values()]
+
+
+def test_refuses_an_aggregator_that_needs_a_validation_loss() -> None:
+    with pytest.raises(ConfigError, match="needs a validation loss"):
+        weighted("validated-weights", f=1)
 
 
 def test_if_all_agree_that_is_the_result() -> None:

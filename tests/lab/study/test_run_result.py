@@ -20,6 +20,7 @@ ON_DEVICES = {"data": "devices", "test": "test.csv"}
         ({"data": "letters"}, None, "letters-train-images-idx3-ubyte", True),
         ({"kind": "linear-regression", "arrays": "a.npz"}, None, "a.npz", True),
         (ON_DEVICES, "{device}.csv", "test.csv", True),
+        ({"data": "a.csv", "validation": "validation.csv"}, None, "validation.csv", True),
         (ON_DEVICES, "{device}.csv", "4.csv", True),
         (ON_DEVICES, "sites.py:site_{device}", "sites.py", True),
         ({"data": "."}, None, "notes.txt", False),
