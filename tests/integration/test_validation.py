@@ -143,6 +143,13 @@ def test_skips_a_round_without_a_finite_loss_and_keeps_the_scores() -> None:
     assert (closed.state.aggregator_state["states"] == before.aggregator_state["states"]).all()
 
 
+def test_names_a_site_whose_norm_overflows() -> None:
+    run = comlad.run(experiment('attack={kind="constant",value=1e308}'), progress=False)
+
+    assert run.metrics["accuracy"] > 0.8
+    assert run.summary["warnings"][0].startswith("check device 4: its updates are")
+
+
 def test_uses_the_feature_scales_that_devices_report() -> None:
     for device in range(5):
         write_samples(f"site-{device}", seed=10 + device)

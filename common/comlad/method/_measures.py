@@ -32,6 +32,8 @@ _SAMPLED_VALUES = 2**18
 _MAX_RUN_FACTOR = 64
 # In fewer dimensions, even healthy updates often point in opposite directions.
 _MIN_DIRECTION_COLUMNS = 256
+# This replaces a norm that overflows, which would otherwise not be recorded and not be noticed.
+_MAX_NORM = np.finfo(np.float64).max / 2
 
 
 class Measures(NamedTuple):
@@ -100,7 +102,7 @@ def _measure_sample(
 ) -> Measures:
     """Measure everything except the distances. `aggregate_at` returns some columns of g."""
     if not np.isfinite(row_norms).all():
-        return Measures(norms=row_norms.tolist())
+        return Measures(norms=np.minimum(row_norms, _MAX_NORM).tolist())
     columns, block = _sample_columns(vectors, context)
     aggregate = aggregate_at(columns).astype(np.float64, copy=False)
 
