@@ -203,6 +203,8 @@ class _PodFiles:
         for name, table in tables.items():
             if name != "script":  # a path in [script] is only a string to comlad
                 tables[name] = self._relocated(table)
+        # The file is updated below. It is added now, so that it counts toward the size limit.
+        self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
 
         self.command = list(experiment.devices.command or ())
         added = [self._copy(path) for path in extra]
@@ -222,7 +224,7 @@ class _PodFiles:
             self._copy(path)
         if validation is not None:
             tables["problem"]["validation"] = self._relocated(validation)
-        self._add("experiment.toml", tomli_w.dumps(tables).encode())
+            self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
 
     def _relocated(self, value: Any) -> Any:
         """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
@@ -256,13 +258,10 @@ class _PodFiles:
         except OSError as error:
             raise unreadable_file_error(path, error) from error
 
-        self._add(path.name, contents)
-        return f"./{path.name}"
-
-    def _add(self, name: str, contents: bytes) -> None:
-        if self.copied.setdefault(name, contents) != contents:
-            message = f"rename {name}: the experiment already has a different file with that name"
+        if self.copied.setdefault(path.name, contents) != contents:
+            message = f"rename {path}: the experiment already has a different file with that name"
             raise ConfigError(message, code="conflict")
+        return f"./{path.name}"
 
 
 def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int], out: Path) -> str:
