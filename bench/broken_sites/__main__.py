@@ -21,13 +21,14 @@ from comlad.errors import RoundError
 
 _PAGE = Path(__file__).resolve().parents[2] / "docs/results/broken-sites.md"
 _ROUNDS = 20
-# The number of seeds for each fault. The thresholds were chosen on the seeds from 1000 on.
+_FIRST_SEED = 2000  # the thresholds were chosen on lower seeds
+# The number of seeds for each fault.
 _SEED_COUNTS = dict(zip(("", *FAULTS), (240, 180, 90, 60, 40), strict=True))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.broken_sites", description=__doc__)
-    parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--first-seed", type=int, default=_FIRST_SEED)
     parser.add_argument("--seeds", type=int, help="run at most this many seeds, and only print")
     parser.add_argument("--log", type=Path, help="write each run's result to this .jsonl file")
     options = parser.parse_args()
@@ -46,7 +47,7 @@ def main() -> None:
         table = markdown(rows(results))
         page = with_table(page, title, table)
         print(f"{title}\n\n{table}\n")
-    if options.seeds is None and options.first_seed == 0:
+    if options.seeds is None and options.first_seed == _FIRST_SEED:
         _PAGE.write_text(page, "utf-8")
 
 

@@ -30,14 +30,14 @@ _MAX_LOSS_DEVIATIONS = 4.0
 # Directions are judged only for sites with this many measurements in the early rounds.
 _MIN_EARLY_COUNT = 10
 # The least amount by which an opposed site's agreement is below that of every other site.
-_MIN_AGREEMENT_GAP = 0.03
+_MIN_AGREEMENT_GAP = 0.05
 # The model is learning a site's data if its loss has fallen below this fraction of the initial one.
 _LEARNED_LOSS_RATIO = 0.5
 # The highest loss, as a multiple of the site's initial loss. An honest site's loss can rise if the
 # aggregator ignores it. The lower limit applies within a margin of the lowest agreement.
 _MAX_LOSS_RATIO = 2.5
-_MAX_DISAGREEING_LOSS_RATIO = 1.2
-_AGREEMENT_MARGIN = 0.15
+_MAX_DISAGREEING_LOSS_RATIO = 1.5
+_AGREEMENT_MARGIN = 0.1
 # An ignored site has less than this fraction of its expected influence.
 _MIN_INFLUENCE = 0.2
 # An aggregator such as Krum can miss a site by chance, but hardly after this many chances.

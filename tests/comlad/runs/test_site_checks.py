@@ -169,11 +169,11 @@ class TestDirections:
 
     def test_name_a_site_whose_loss_alone_has_risen(self) -> None:
         line = self.line(alignment=0.4)
-        risen = self.with_losses(line, 1, 1, 1, 1, 3)
+        risen = self.with_losses(line, 1, 1, 1, 1, 4)
 
         (warning,) = table_of(risen, restarts=True).warnings()
-        assert warning.startswith("check device 4: its loss rose from 2 to 3")
-        assert concerns(self.with_losses(line, 3, 1, 1, 1, 1)) == {}  # device 0 agrees
+        assert warning.startswith("check device 4: its loss rose from 2 to 4")
+        assert concerns(self.with_losses(line, 4, 1, 1, 1, 1)) == {}  # device 0 agrees
         assert concerns(self.with_losses(line, 9, 1, 1, 1, 1)) == {0: "worse"}
         assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
 
