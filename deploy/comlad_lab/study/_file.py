@@ -464,7 +464,7 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
         families = [name for name in REGISTRIES if name != "preaggregators"]
         require_known(f"[axis.{axis}] every", family, families)
         table_name = family.removesuffix("s")  # "attacks" are configured in [attack]
-        expanded = {kind: {table_name: {"kind": kind}} for kind in REGISTRIES[family].kinds()}
+        expanded = {kind: {table_name: {"kind": kind}} for kind in _kinds_of(family)}
         labels = {label: change for label, change in labels.items() if label != "every"}
 
     for label, change in labels.items():
@@ -477,6 +477,16 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
                 message = f"{place} cannot set {reserved}: the study sets it for each run"
                 raise ConfigError(message, key=f"axis.{axis}", code="conflict")
     return {**expanded, **labels}
+
+
+def _kinds_of(family: str) -> list[str]:
+    """The kinds in a family, except the built-in ones that need [problem] validation."""
+    registry = REGISTRIES[family]
+    return [
+        kind
+        for kind in registry.kinds()
+        if not getattr(registry.builtin.get(kind), "uses_validation", False)
+    ]
 
 
 def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:
