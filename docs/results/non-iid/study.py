@@ -1,4 +1,4 @@
-"""Compute the missing runs of the study, and append them to results.csv. Needs Linux or macOS.
+"""Compute the missing runs of the study, and append them to a CSV file. Needs Linux or macOS.
 
 The runs are ordered by seed, so an interrupted study has complete results for its first seeds.
 """
@@ -132,11 +132,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, nargs="+", default=range(5))
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
-    parser.add_argument("--out", type=Path, default=HERE / "results.csv")
+    parser.add_argument("--out", type=Path, default=Path("out/non-iid.csv"))
     options = parser.parse_args()
     logging.disable(logging.WARNING)  # most runs warn that they cap the sample counts
 
     if not options.out.exists():
+        options.out.parent.mkdir(parents=True, exist_ok=True)
         options.out.write_text(",".join([*Run._fields, *METRICS]) + "\n")
     rows = csv.reader(options.out.read_text().splitlines()[1:])
     finished = {Run.parse(row[: len(Run._fields)]) for row in rows}
