@@ -21,7 +21,7 @@ from comlad.errors import RoundError
 
 _PAGE = Path(__file__).resolve().parents[2] / "docs/results/broken-sites.md"
 _ROUNDS = 20
-_FIRST_SEED = 2000  # the thresholds were chosen on lower seeds
+_FIRST_SEED = 3000  # the thresholds were chosen on lower seeds
 # The number of seeds for each fault.
 _SEED_COUNTS = dict(zip(("", *FAULTS), (240, 180, 90, 60, 40), strict=True))
 

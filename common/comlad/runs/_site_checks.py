@@ -17,6 +17,8 @@ Kind = Literal["large", "small", "loss", "opposed", "worse", "ignored"]
 # The limits of the relative norm of a site with the median number of samples.
 _MAX_NORM = 4.0
 _MIN_NORM = 0.02
+# Scripts that report no sample counts may differ in size, so their upper limit is higher.
+_UNKNOWN_SIZE_ALLOWANCE = 1.5
 # Near convergence, most updates shrink, and a site with harder data stands out. The upper limit is
 # therefore higher for a site whose norm is below a fraction of the initial median.
 _SHRUNK_FRACTION = 0.75
@@ -33,9 +35,10 @@ _MIN_EARLY_COUNT = 10
 _MIN_AGREEMENT_GAP = 0.05
 # The model is learning a site's data if its loss has fallen below this fraction of the initial one.
 _LEARNED_LOSS_RATIO = 0.5
-# The highest loss, as a multiple of the site's initial loss. An honest site's loss can rise if the
-# aggregator ignores it. The lower limit applies within a margin of the lowest agreement.
+# An honest site's loss can rise too, so a risen loss needs a second sign. These are the highest
+# multiples of the initial loss with a large relative norm, and with nearly the lowest agreement.
 _MAX_LOSS_RATIO = 2.5
+_LARGE_NORM = 2.0
 _MAX_DISAGREEING_LOSS_RATIO = 1.5
 _AGREEMENT_MARGIN = 0.1
 # An ignored site has less than this fraction of its expected influence.
@@ -77,7 +80,9 @@ def find_concerns(
     concerns: dict[int, Concern] = {}
     if not experiment.get("privacy"):  # otherwise the updates are mostly noise
         concerns.update(_high_initial_losses(updates.initial_losses, sites))
-        concerns.update(_unusual_norms(sites, samples, updates.initial_norm or 0))
+        uses_scripts = experiment.get("problem", {}).get("kind") == "external"
+        initial_norm = updates.initial_norm or 0
+        concerns.update(_unusual_norms(sites, samples, initial_norm, uses_scripts=uses_scripts))
         # If a broken site dominates the aggregate, a healthy one can seem opposed. The same
         # holds for Krum, whose aggregate is a single update.
         if not concerns and aggregator.get("kind") != "krum":
@@ -93,7 +98,11 @@ def find_concerns(
 
 
 def _unusual_norms(
-    sites: Mapping[int, SiteUpdates], samples: Mapping[int, int | None], initial_norm: float
+    sites: Mapping[int, SiteUpdates],
+    samples: Mapping[int, int | None],
+    initial_norm: float,
+    *,
+    uses_scripts: bool,
 ) -> Iterator[tuple[int, Concern]]:
     counts = [count for count in samples.values() if count]
     median_count = median(counts) if counts else 1
@@ -103,6 +112,8 @@ def _unusual_norms(
         # A larger site may take proportionally more steps. A smaller one has noisier gradients.
         size = (samples[device] or median_count) / median_count
         allowance = max(size, size**-0.5)
+        if uses_scripts and not counts:
+            allowance = _UNKNOWN_SIZE_ALLOWANCE
         has_shrunk = site.last_norm < _SHRUNK_FRACTION * initial_norm
         upper_limit = allowance * (_MAX_SHRUNK_NORM if has_shrunk else _MAX_NORM)
         lower_limit = _MIN_NORM * min(size, size**-0.5)
@@ -174,9 +185,10 @@ def _site_with_risen_loss(
         return
     worst = max(ratios, key=ratios.__getitem__)
     disagrees = agreements[worst] < min(agreements.values()) + _AGREEMENT_MARGIN
+    is_large = (sites[worst].norm or 0) > _LARGE_NORM
     limit = _MAX_DISAGREEING_LOSS_RATIO if disagrees else _MAX_LOSS_RATIO
 
-    if ratios[worst] > limit:
+    if (disagrees or is_large) and ratios[worst] > limit:
         evidence = (
             f"its loss rose from {updates.initial_losses[worst]:.3g} to "
             f"{updates.early_losses[worst]:.3g} in the early rounds, while that of most sites fell"

@@ -110,6 +110,13 @@ class TestNorms:
         assert concerns([with_samples(line, 10, 1000, 1000, 1000, 30_000)] * 5) == {}
         assert concerns([with_samples(line, *[1000] * 5)] * 5) == {0: "small", 4: "large"}
 
+    def test_allow_for_scripts_of_unknown_size(self) -> None:
+        scripts = {"problem": {"kind": "external"}}
+        line = measured([1, 1, 1, 5, 7])
+
+        assert concerns([line] * 5, scripts) == {4: "large"}
+        assert concerns([with_samples(line, *[9] * 5)] * 5, scripts) == {3: "large", 4: "large"}
+
     def test_allow_for_a_site_that_converges_more_slowly(self) -> None:
         assert concerns([measured()] + [measured([0.01] * 4 + [0.1])] * 9) == {}
         assert concerns([measured()] + [measured([0.01] * 4 + [0.5])] * 9) == {4: "large"}
@@ -173,9 +180,15 @@ class TestDirections:
 
         (warning,) = table_of(risen, restarts=True).warnings()
         assert warning.startswith("check device 4: its loss rose from 2 to 4")
-        assert concerns(self.with_losses(line, 4, 1, 1, 1, 1)) == {}  # device 0 agrees
-        assert concerns(self.with_losses(line, 9, 1, 1, 1, 1)) == {0: "worse"}
         assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
+
+    def test_name_an_agreeing_site_only_if_its_loss_and_its_updates_are_large(self) -> None:
+        ordinary = self.line(alignment=0.4)
+        large = ordinary | {"replies": ordinary["replies"] | {"norm": [3, 1, 1, 1, 1]}}
+
+        assert concerns(self.with_losses(large, 9, 1, 1, 1, 1)) == {0: "worse"}
+        assert concerns(self.with_losses(large, 4, 1, 1, 1, 1)) == {}
+        assert concerns(self.with_losses(ordinary, 9, 1, 1, 1, 1)) == {}
 
 
 class TestIgnoredSites:
