@@ -36,7 +36,9 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
     # The trial starts the sites, in place of the command for a real site.
     trial, _, *steps = code_blocks(PAGE, "sh")
     steps.insert(steps.index(block_with("sh", "--request")), "mv changed.toml experiment.toml\n")
-    script = "".join([trial, *steps, "kill $(jobs -p)\nwait\n"]).replace("0.0.0.0", "127.0.0.1")
+    wide_terminal = "export COLUMNS=120\n"  # a narrow one splits the table of sites
+    script = "".join([wide_terminal, trial, *steps, "kill $(jobs -p)\nwait\n"])
+    script = script.replace("0.0.0.0", "127.0.0.1")
 
     with follow(tmp_path, ".", script, int(free_address().rpartition(":")[2])) as process:
         output, log = process.communicate(timeout=5 * PATIENCE_S)

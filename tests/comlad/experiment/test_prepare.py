@@ -62,6 +62,17 @@ def derived(directory: Path, family: str, kind: str, body: str) -> dict[str, Any
     return REGISTRIES[family].with_defaults({"kind": kind}, REQUIRED) | {"kind": f"{path}:Own"}
 
 
+def problem_with_validation(directory: Path) -> dict[str, Any]:
+    """Write random training and validation samples, and return the table of their problem."""
+    rng = np.random.default_rng(0)
+    table = {"kind": "softmax-regression"}
+    for key in ("data", "validation"):
+        path = directory / f"{key}.npz"
+        np.savez(path, features=rng.normal(size=(90, 19)), labels=np.arange(90) % 2)
+        table[key] = str(path)
+    return table
+
+
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("parts")
@@ -85,6 +96,8 @@ def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> 
                 changes = with_estimator(kind) | changes
         elif kind in BACKDOORS:
             changes["problem"] = {"kind": "softmax-regression"}
+        elif kind == "validated-weights":
+            changes["problem"] = problem_with_validation(directory)
         elif kind == "streaming-sgd":
             changes |= {"compressor": {"kind": "round-robin", "keep": 10}}
             changes |= {"estimator": {"kind": "ef14"}}
