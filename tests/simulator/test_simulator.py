@@ -13,7 +13,11 @@ _SAMPLE = range(60)
 # The rarest bug needs far fewer seeds.
 _MAX_SEEDS = 3000
 # The search for a rare bug starts at a seed that has found it, which saves minutes.
-_FIRST_SEEDS = {"ban-for-missing-state": 579}
+_FIRST_SEEDS = {
+    "ban-for-missing-state": 579,
+    "result-of-older-model": 520,
+    "resume-waits-for-everybody": 208,
+}
 
 
 @pytest.mark.parametrize("seed", _SAMPLE)
