@@ -35,7 +35,7 @@ def mean_around_coefficients(
 
 
 def _smallest_copies(block: Floats, weights: Weights | None, count: int) -> Floats:
-    """How many copies of each value are among the `count` smallest of its column."""
+    """Count each value's copies among the `count` smallest values of its column; shape (n, w)."""
     if count == 0:
         return np.zeros(block.shape)
     threshold = order_statistic(block.T, weights, count - 1)

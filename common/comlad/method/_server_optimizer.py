@@ -90,7 +90,18 @@ class ServerOptimizer:
         round: int,
         state: StepState,
     ) -> Vector | None:
-        """The model that a step would produce; None if it is not finite. Nothing is modified."""
+        """Compute the model that a step would produce, without modifying any argument.
+
+        Args:
+            model: The current model x_t, shape (Q,).
+            aggregate: A candidate aggregate, shape (Q,), or the shape of `columns` if given.
+            columns: The coordinates of `aggregate`, or None for all.
+            round: The round, which determines the learning rate.
+            state: The optimizer's state after the previous step.
+
+        Returns:
+            The new model, in the shape and type of `model`; None if it is not finite.
+        """
         if columns is not None and not self.is_plain:  # momentum moves the other coordinates too
             dense = np.zeros_like(model)
             dense[columns] = aggregate

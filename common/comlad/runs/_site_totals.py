@@ -131,8 +131,7 @@ class SiteTotals:
             totals.failures[device] = LatestFailure(*failure)
         for device, seconds in table.get("utilization", ()):
             totals.utilization[device] = Utilization(*seconds)
-        if "updates" in table:  # the checkpoints of earlier versions lack it
-            totals.updates = UpdateTotals.from_json(table["updates"])
+        totals.updates = UpdateTotals.from_json(table["updates"])
         return totals
 
     def _add_step(

@@ -27,7 +27,7 @@ def serve(listener):
             os.environ.update(json.loads(connection.makefile().readline()))
             train.main()
             connection.sendall(b"finished")
-        except Exception:
+        except Exception:  # os._exit would hide it; the client then exits with status 1
             traceback.print_exc()
         finally:
             os._exit(0)
