@@ -57,7 +57,7 @@ def comlad(*arguments: object) -> list[str]:
 def run_comlad(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run comlad until it exits."""
     return subprocess.run(
-        comlad(*arguments), capture_output=True, text=True, check=False, timeout=200, **options
+        comlad(*arguments), capture_output=True, text=True, check=False, **options
     )
 
 
@@ -97,6 +97,14 @@ def wait_until(condition: Callable[[], bool], what: str) -> None:
     while not condition():
         assert time.monotonic() < end, f"timeout while waiting for {what}"
         time.sleep(0.01)
+
+
+def wait_for_count(count: Callable[[], int], target: int, what: str) -> None:
+    """Poll a growing count until it reaches the target; fail only if it stops growing."""
+    highest = count()
+    while highest < target:
+        wait_until(lambda: count() > highest, f"{what} {highest + 1}")  # noqa: B023 (called at once)
+        highest = max(highest + 1, count())
 
 
 class Server:

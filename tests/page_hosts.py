@@ -70,6 +70,6 @@ def follow(hosts: Path, place: str, block: str, port: int) -> Iterator[subproces
 
 def complete(process: subprocess.Popen[str]) -> str:
     """Wait until the process has succeeded, and return its output."""
-    output, errors = process.communicate(timeout=100)
+    output, errors = process.communicate()  # the test's own timeout ends a page that hangs
     assert process.returncode == 0, errors
     return output

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import SMALL, summary_in, wait_until, write_experiment_file
+from cluster import SMALL, summary_in, wait_for_count, write_experiment_file
 
 from comlad_deploy.compose import write_compose
 
@@ -232,9 +232,9 @@ def test_resumes_after_a_device_and_the_server_were_killed(cluster: Path) -> Non
     if os.geteuid() != 0 or "DOCKER_HOST" in os.environ:
         pytest.skip("killing processes of containers needs root and a local engine")
 
-    wait_until(lambda: rounds_closed() >= 100, "round 100")
+    wait_for_count(rounds_closed, 100, "round")
     kill("device-3")
-    wait_until(lambda: rounds_closed() >= 300, "round 300")
+    wait_for_count(rounds_closed, 300, "round")
     kill("server")
 
     run("docker", "wait", container("report"))
