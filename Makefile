@@ -229,7 +229,7 @@ overlap: $(VENV)/.torch
 	$(BIN)/python docs/results/overlap/distilgpt2.py
 
 non-iid: $(VENV)/.torch
-	OMP_NUM_THREADS=1 $(BIN)/python docs/results/non-iid/study.py --out out/non-iid.csv
+	OMP_NUM_THREADS=1 PYTHONPATH=. $(BIN)/python docs/results/non-iid/study.py --out out/non-iid.csv
 	cp out/non-iid.csv docs/results/non-iid/results.csv
 	$(BIN)/python docs/results/non-iid/report.py
 

@@ -11,10 +11,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import comlad
-from bench.broken_sites import fork_server, tables
-from bench.broken_sites.scenarios import AGGREGATORS, FAULTS, Scenario, initial_model
+from bench import fork_server
+from bench.broken_sites import script, tables
+from bench.broken_sites.scenarios import AGGREGATORS, FAULTS, Scenario, dataset, initial_model
 from bench.broken_sites.tables import Result
 from bench.harness import markdown, with_table
 from comlad.errors import RoundError
@@ -53,9 +55,16 @@ def main() -> None:
 
 def _run_all(scenarios: list[Scenario]) -> Iterator[Result]:
     logging.disable(logging.WARNING)
-    with TemporaryDirectory() as name, fork_server.serving(Path(name, "socket"), scenarios):
+    for scenario in scenarios:
+        dataset(scenario.task)  # the forks inherit the cached data
+
+    with TemporaryDirectory() as name, fork_server.serving(Path(name, "socket"), _train):
         for scenario in scenarios:
             yield _run(scenario, Path(name))
+
+
+def _train(fields: list[Any]) -> None:
+    script.train(Scenario(*fields))
 
 
 def _run(scenario: Scenario, directory: Path) -> Result:

@@ -6,16 +6,14 @@ The runs are ordered by seed, so an interrupted study has complete results for i
 import argparse
 import csv
 import logging
-import multiprocessing
 import os
-import socket
-import sys
 from contextlib import contextmanager
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-import forked
+import train
+from bench import fork_server
 from tasks import RUN_VARIABLE, TASKS, Run, federation
 
 import comlad
@@ -106,18 +104,10 @@ def forking_command(directory):
     """Yield a command that behaves like `python train.py`, but starts faster."""
     for name, task in TASKS.items():  # the forks inherit the libraries and the images
         task.network(0).gradient(*federation(name, "plain", 0).server)
-    _ = comlad.join
 
-    path = str(directory / "socket")
-    with socket.socket(socket.AF_UNIX) as listener:
-        listener.bind(path)
-        listener.listen()
-        process = multiprocessing.get_context("fork").Process(target=forked.serve, args=[listener])
-        process.start()
-    try:
-        yield [sys.executable, "-IS", str(HERE / "forked.py"), path]
-    finally:
-        process.terminate()
+    address = directory / "socket"
+    with fork_server.serving(address, train.main):
+        yield fork_server.command(address)
 
 
 def compute(run, command, directory):
