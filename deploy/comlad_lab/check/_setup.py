@@ -19,9 +19,11 @@ _DEFAULT_ROUNDS = 100
 _CHECKED_ROUNDS = 4
 # These settings affect neither the script nor its messages. They may refer to files that only the
 # server has, or require more devices than --devices says.
-_IGNORED_KEYS = ("aggregator", "attack", "evaluation", "network", "start_from")
+_IGNORED_KEYS = ("attack", "evaluation", "network", "start_from")
 _IGNORED_PROBLEM_KEYS = ("evaluate", "validation")
 _USED_DEVICE_KEYS = ("count", "command", "directory")
+# For the same reason, this replaces the aggregator of the experiment or of its preset.
+SITE_AGGREGATOR: Tables = {"aggregator": {"kind": "mean"}}
 
 
 @dataclass(frozen=True)
@@ -117,10 +119,7 @@ def _site_tables(tables: Tables) -> Tables:
     problem = used.get("problem")
     if isinstance(problem, dict):
         used["problem"] = {key: problem[key] for key in problem if key not in _IGNORED_PROBLEM_KEYS}
-    preset = used.get("preset")
-    if preset in ("validated-fedavg", {"kind": "validated-fedavg"}):
-        used["preset"] = "fedavg"  # the same for a site, but without the server's validation
-    return used
+    return used | SITE_AGGREGATOR
 
 
 def _device_from_environment() -> int:

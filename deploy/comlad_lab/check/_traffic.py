@@ -11,7 +11,7 @@ from comlad.experiment import PRESETS, prepare, read_experiment
 from comlad.lazy import LazyVector
 from comlad.method import ScriptResult, ScriptUpdate, TrainedModel
 from comlad.session import Simulation
-from comlad_lab.check._setup import Setup, Tables
+from comlad_lab.check._setup import SITE_AGGREGATOR, Setup, Tables
 
 _OWN_SETTINGS = "your experiment"
 # The tables that determine the size of the messages.
@@ -32,11 +32,9 @@ def measure_traffic(setup: Setup, initial: Path, update: ScriptResult) -> list[T
     """Return the traffic with each preset, and with the user's own settings if there are any."""
     problem = {"kind": "external", "initial": str(initial)}
     devices = {"count": 1, "command": list(setup.command)}  # the command is not started
-    run = {"rounds": _ROUNDS, "devices": devices, "problem": problem}
+    run = {"rounds": _ROUNDS, "devices": devices, "problem": problem, **SITE_AGGREGATOR}
     rows = []
     for preset in PRESETS.builtin:
-        if preset == "validated-fedavg":  # its messages are those of fedavg
-            continue
         up, down = _count_bytes(run | {"preset": preset}, setup.tables_directory, update)
         rows.append(Traffic(preset, up, down))
 
