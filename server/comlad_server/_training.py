@@ -15,7 +15,8 @@ from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, with_reported_scales
 from comlad.method import TrainedModel
 from comlad.process.memory import is_large
-from comlad.session import ClosedRound, OpenRound, Session
+from comlad.rounds import Outcome, ServerState
+from comlad.session import ClosedRound, OpenRound, RoundStep, Session
 from comlad_server._connections import Connections
 from comlad_server._events import Observer
 from comlad_server._features import server_hooks
@@ -145,7 +146,7 @@ class TrainingRun:
         may_close = await self._waiter.wait()
         if not may_close:
             return False
-        if self._session.validates:  # the user's evaluation and validation may share one module
+        if self._session.step_may_block:  # it may share a module with the user's evaluation
             await self._recorder.record_all()
         await self._recorder.record_finished_evaluation()
         return not self._session.is_over
@@ -220,28 +221,22 @@ class TrainingRun:
         opened.held_out = dict(claims.held_out)
         opened.reports = claims.take_reports()
 
-        closed = await self._step(opened)
+        step = self._session.begin_closing(opened)
+        connections.traffic.end_round()
+        connections.close()
+        stepped, outcome = await self._run_step(step)
+        closed = self._session.finish_closing(opened, stepped, outcome)
+
         self._worker.closed(closed)
         connections.slow.note_expired_replies(closed)
         connections.unused.round_closed(closed, connections.dispatcher.elapsed)
         return closed
 
-    async def _step(self, opened: OpenRound) -> ClosedRound:
-        """Close the round. Validation losses take long, so they are computed in a thread."""
-        session = self._session
-        if not session.validates:
-            closed = session.close_round(opened)
-            self._stop_receiving()
-            return closed
-
-        step = session.begin_closing(opened)
-        self._stop_receiving()
-        stepped, outcome = await asyncio.to_thread(step)
-        return session.finish_closing(opened, stepped, outcome)
-
-    def _stop_receiving(self) -> None:
-        self.connections.traffic.end_round()
-        self.connections.close()
+    async def _run_step(self, step: RoundStep) -> tuple[ServerState, Outcome]:
+        """Run a step that may block in a thread, so that the connections stay responsive."""
+        if self._session.step_may_block:
+            return await asyncio.to_thread(step)
+        return step()
 
     def stop(self, reason: str) -> None:
         """End the run before its next round."""

@@ -56,7 +56,7 @@ def test_evaluates_a_large_model_in_a_thread(
 def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     prepared: PreparedRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    close_round = Session.close_round
+    finish_closing = Session.finish_closing
     changed = Condition()
     closed = 0
     evaluations = 0
@@ -66,7 +66,7 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
         with changed:
             closed += 1
             changed.notify()
-        return close_round(*arguments, **options)
+        return finish_closing(*arguments, **options)
 
     def evaluate(model: NDArray[np.float64]) -> Mapping[str, float]:
         nonlocal evaluations
@@ -76,7 +76,7 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
             evaluations += 1
         return prepared.objective.evaluate(model)
 
-    monkeypatch.setattr(Session, "close_round", observed)
+    monkeypatch.setattr(Session, "finish_closing", observed)
     monkeypatch.setattr(_recorder, "_LONG_EVALUATION_S", 0.0)
 
     with suppress(RoundError):  # of the run that diverges

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from comlad.blocks import blocks
 from comlad.estimators import Vector
 from comlad.method._aggregator import Skipped
+from comlad.process.memory import patched
 from comlad.process.patches import Patch
 from comlad.steps import Adam, Sgd, Step, StepState
 
@@ -100,25 +101,19 @@ class ServerOptimizer:
             state: The optimizer's state after the previous step.
 
         Returns:
-            The new model, in the shape and type of `model`; None if it is not finite.
+            The new model, in the shape and type of `model`; None if the step would be skipped.
         """
         if columns is not None and not self.is_plain:  # momentum moves the other coordinates too
             dense = np.zeros_like(model)
             dense[columns] = aggregate
             return self.preview(model, dense, None, round=round, state=state)
 
-        values = model if columns is None else model[columns]
-        if columns is not None:
-            state = {name: vector[columns] for name, vector in state.items()}
-        new_values, _ = self.step(values, aggregate.astype(model.dtype), round, state)
-        if not is_finite(new_values):
+        stepped = self(model, aggregate, columns, round=round, state=state, may_overwrite=False)
+        if isinstance(stepped, Skipped):
             return None
-        if columns is None:
-            return new_values.astype(model.dtype, copy=False)
-
-        new_model = model.copy()
-        new_model[columns] = new_values
-        return new_model
+        if isinstance(stepped.model, Patch):  # only the main thread may build a patch of the model
+            return patched(model, *stepped.model.changes)
+        return stepped.model
 
 
 def is_finite(array: Vector) -> bool:

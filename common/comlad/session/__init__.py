@@ -4,7 +4,7 @@ Read `_session.py` first: both engines drive a `Session`. `Simulation` adds in-p
 """
 
 from comlad.session._arrivals import ArrivalSource, RecordedArrivals
-from comlad.session._rounds import ClosedRound, OpenRound
+from comlad.session._rounds import ClosedRound, OpenRound, RoundStep
 from comlad.session._selection import Best
 from comlad.session._session import Job, Session
 from comlad.session._simulation import Simulation
@@ -18,6 +18,7 @@ __all__ = [
     "Job",
     "OpenRound",
     "RecordedArrivals",
+    "RoundStep",
     "Session",
     "Simulation",
     "SiteNotes",

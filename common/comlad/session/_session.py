@@ -205,8 +205,8 @@ class Session:
         return self.failure is not None or self.state.round >= self.rounds or self._stops_early
 
     @property
-    def validates(self) -> bool:
-        """True if the step of a round computes validation losses, and may therefore take long."""
+    def step_may_block(self) -> bool:
+        """True if the step of a round evaluates models, which may call the user's code."""
         return self._job.validation_loss is not None
 
     @property
