@@ -4,7 +4,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -17,7 +17,6 @@ import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.attacks import Attack
-from comlad.audit import CommittedStates, needs_commitments
 from comlad.config import format_ids
 from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError, MessageError, Status
@@ -33,7 +32,6 @@ from comlad.rounds import (
     DeviceStates,
     LastAccepted,
     Secrets,
-    StateHistory,
     StateRequest,
     device_messages,
     next_assignment,
@@ -61,8 +59,8 @@ from comlad.wire import (
 )
 from comlad_device._ahead import TrainedAhead, TrainingAhead
 from comlad_device._downloads import Datasets, FinalModelRequest
+from comlad_device._kept_states import KeptStates
 from comlad_device._ledger import Ledger
-from comlad_device._needs import resource_warnings
 from comlad_device._own_data import OwnData
 from comlad_device._pacing import Slowdown, within_budget
 from comlad_device._pending_reply import Computed, PendingReply
@@ -73,7 +71,6 @@ from comlad_device._rpc import (
     fetch_estimator_state,
     report_lost_final_state,
 )
-from comlad_device._state_files import StateFiles, open_state_files
 from comlad_device._unused import UnusedLog
 from comlad_device._utilization import UtilizationMeter
 from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
@@ -84,10 +81,6 @@ logger = logging.getLogger(__name__)
 # A process that already has the final model tries for this long to reach the server again, to
 # confirm that it has received the model.
 _CONFIRM_TIMEOUT_S = 30.0
-_LOST_STATE_WARNING = (
-    "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
-    "earlier process saved that state, restart with the same --state directory"
-)
 _LOST_SCRIPT_STATE_WARNING = (
     "device %d has lost its state after round %d, so its script continues from a fresh state; "
     "restarts must use the same --state directory, and the same state= and keep_local"
@@ -173,17 +166,15 @@ class Client:
     _ahead: TrainingAhead = field(default_factory=TrainingAhead)
     _utilization: UtilizationMeter = field(default_factory=UtilizationMeter)
     _unused: UnusedLog = field(default_factory=UnusedLog)
-    _checkpoints: Collection[int] = ()  # the rounds from which the server can resume
     _own_data: OwnData | None = None
     _arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
     _model: ModelCopy | None = None  # only with a compressed downlink
     # With a ledger, the group is kept. It caches its last reply, so resending costs no privacy.
     _protected_group: DeviceGroup | None = None
-    _history: StateHistory = field(default_factory=StateHistory)
-    _history_signature = ""  # that of the script whose states are in `_history`
-    _files: StateFiles | None = None
-    _has_loaded_states: bool = False  # true after the first attempt to load this run's state files
-    _committed: CommittedStates | None = None  # only if audits need the devices' states
+    _states: KeptStates = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._states = KeptStates(self.state)
 
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
@@ -198,7 +189,7 @@ class Client:
             self.final = FinalModelRequest()
 
         with ExitStack() as stack:
-            stack.callback(self._close_files)
+            stack.callback(self._states.close)
             stack.callback(self._unused.flush)
             if self.ledger is not None:
                 stack.callback(self.ledger.settle)
@@ -220,7 +211,7 @@ class Client:
             self._last_run = pb.FinishedRun(run_id=self.run_id, rounds=rounds)
             if self.ledger is not None:
                 self.ledger.finish()
-            self._release_states()
+            self._states.release(may_continue=self.script is not None or self.keeps_running)
         return rounds
 
     @property
@@ -354,7 +345,7 @@ class Client:
                         download_log = TransferLog("downloading the model", total, done)
                     download_log.advance(done - download_log.done)
                 case pb.Checkpoints(rounds=rounds):
-                    self._checkpoints = tuple(rounds)
+                    self._states.checkpoints = tuple(rounds)
                 case pb.StateRequest():
                     await self._upload_state(stream, event)
                 case pb.Unused():
@@ -380,7 +371,7 @@ class Client:
     def _handle_rejection(self, rejection: pb.Rejection) -> None:
         self._unused.rejected(rejection)
         if rejection.status == Status.ABORTED:  # the server does not recognize the state
-            self._history = StateHistory()
+            self._states.forget()
             raise _UnknownStateError(rejection.reason)
 
     async def _answer(self, stream: TrainStream, joined: _Joined, assignment: Assignment) -> None:
@@ -420,7 +411,7 @@ class Client:
         device = group.devices[0]
         replies = map(LastAccepted, offer.last_accepted, offer.state_checksums)
         accepted = next(replies, None)
-        state = self._history.final_state(device, accepted, group.method.state)
+        state = self._states.history.final_state(device, accepted, group.method.state)
         self.script.continue_from(state)
 
         next_round = offer.rounds if accepted is None else accepted.next_round
@@ -430,18 +421,10 @@ class Client:
 
     async def _upload_state(self, stream: TrainStream, request: pb.StateRequest) -> None:
         """Send the state that an audit asks for, or continue an interrupted upload."""
-        if self._committed is None:
+        if not self._states.is_audited:
             return
-        device = request.device_id
-        state = self._committed.find(device, request.sha256)
-        if state is None:  # an earlier process may have saved it
-            self._committed.restore(device, self._history.estimator_states(device))
-            state = self._committed.find(device, request.sha256)
-        if state is None:
-            logger.warning(_LOST_STATE_WARNING, device)
-
-        chunks = state_chunks(StateRequest(device, request.sha256), state, request.offset)
-        await stream.write(chunks)
+        wanted = StateRequest(request.device_id, request.sha256)
+        await stream.write(state_chunks(wanted, self._states.find(wanted), request.offset))
 
     async def _resume(
         self, stream: TrainStream, connector: Connector, joined: _Joined, offer: pb.Resume
@@ -504,14 +487,7 @@ class Client:
             arrays = own_data.arrays
             group = welcome.group(arrays, self.attack, self.secrets, self.attack_options)
 
-        self._discard_unfit_states()
-        if not self._has_loaded_states:
-            self._load_states(welcome)
-            directory = None if self._files is None else self._files.directory
-            for warning in resource_warnings(group.method, len(welcome.devices), directory):
-                logger.warning("%s", warning)
-        if self._files is not None:
-            group = replace(group, store=self._files.store)
+        group = self._states.load(welcome, group, self._script_signature)
         if self.reports:
             group = _with_evaluator(group, welcome, own_data)
 
@@ -529,8 +505,7 @@ class Client:
         """Forget the previous stream's round, then decode and check the Welcome."""
         self._joined = None
         self._assignment = None
-        self._history.forget_recovered()
-        self._checkpoints = ()
+        self._states.begin_stream()
 
         welcome = decode_welcome(sent, self.devices, self.code)
         check_privacy(
@@ -629,13 +604,8 @@ class Client:
         if self.final is not None:
             self.final.check_run(run.run_id)
             self.final.reset()
-        self._history = StateHistory()
         self._utilization = UtilizationMeter()
-        self._close_files()
-
-        self._committed = None
-        if run.audited and needs_commitments(run.device_state):
-            self._committed = CommittedStates(run.estimator)
+        self._states.begin_run(run)
 
     def _forget_derived_values(self) -> None:
         """Discard everything that was computed from the settings of an earlier Welcome."""
@@ -644,35 +614,6 @@ class Client:
         self._model = None
         self._protected_group = None
 
-    def _discard_unfit_states(self) -> None:
-        """Forget the states if they do not fit the current script; they then count as lost."""
-        if self._script_signature != self._history_signature:
-            self._close_files()
-            self._history = StateHistory()
-            self._history_signature = self._script_signature
-
-    def _load_states(self, run: Welcome) -> None:
-        """Continue from the states that an earlier process has saved, if any."""
-        self._has_loaded_states = True
-        self._files = open_state_files(self.state, run, self._script_signature)
-        if self._files is not None:
-            self._history = self._files.load()
-
-    def _release_states(self) -> None:
-        """Free the disk after the run, except for states that an extension may need."""
-        if self._files is None:
-            return
-        if self.script is not None or self.keeps_running:
-            self._files.mark_finished(self._history)
-        elif self.state == "auto":
-            self._files.delete()
-
-    def _close_files(self) -> None:
-        if self._files is not None:
-            self._files.close()
-        self._files = None
-        self._has_loaded_states = False
-
     async def _states_before(
         self, stream: TrainStream, group: DeviceGroup, assignment: Assignment
     ) -> DeviceStates | None:
@@ -680,7 +621,8 @@ class Client:
 
         The result is None if the round closes before a lost state has been downloaded.
         """
-        states, lost = self._history.states_before(assignment, group.devices, group.method.state)
+        history = self._states.history
+        states, lost = history.states_before(assignment, group.devices, group.method.state)
         lost = tuple(slot for slot in lost if group.method.lacks_state(group.devices[slot], {}))
         if not lost:
             return states
@@ -693,11 +635,11 @@ class Client:
             if state is None:
                 return None
             accepted = assignment.last_accepted[slot]
-            self._history.recover(device, accepted, state)
+            history.recover(device, accepted, state)
             if self.script is not None:
                 logger.warning(_LOST_SCRIPT_STATE_WARNING, device, accepted.next_round - 1)
 
-        states, _ = self._history.states_before(assignment, group.devices, group.method.state)
+        states, _ = history.states_before(assignment, group.devices, group.method.state)
         return states
 
     def _train_ahead(
@@ -709,7 +651,7 @@ class Client:
             return None
 
         local = group.method.local
-        states = self._history.latest
+        states = self._states.history.latest
         started = time.monotonic()
         steps = local.settings.steps_in_budget(self.slowdown.step_seconds)
         with self.slowdown.computing(steps):
@@ -760,23 +702,7 @@ class Client:
                 self._replace_script(error)
                 payloads, after = device_messages(group, limited, before)
 
-        # Save before sending: the server may accept the reply even if the write fails here.
-        if self._files is not None:
-            after = self._files.stored(before, after)
-        self._history.add(
-            assignment,
-            group.devices,
-            group.method.state,
-            before,
-            after,
-            checkpoints=self._checkpoints,
-            payloads=payloads,
-        )
-        if self._files is not None and after:
-            self._files.save(self._history)
-
-        if self._committed:  # attach the digests of the states, for audits
-            payloads = self._committed(group.devices, payloads, before, after)
+        payloads = self._states.add(assignment, group, before, after, payloads)
         if local.evaluator is None:
             return Computed(payloads)
 
