@@ -72,7 +72,7 @@ class _Meter:
         self.cpu_seconds.append(seconds)
 
         self.shared_bytes = _status_bytes(os.getpid(), "RssShmem")
-        state_files = Path(os.environ["XDG_STATE_HOME"]).rglob("*.npy")
+        state_files = Path(os.environ["XDG_STATE_HOME"]).glob("*/*/*")
         self.state_bytes = max(self.state_bytes, sum(file.stat().st_size for file in state_files))
         if number == 0:
             self.end_phase("start")

@@ -27,10 +27,17 @@ def writing(path: Path | None, key: str = "--out") -> Iterator[None]:
 
 
 @contextmanager
-def open_synced(path: Path) -> Iterator[BinaryIO]:
-    """Open a new file, and flush it to disk at the end of the block."""
-    with path.open("w+b") as file:
+def open_synced(path: Path, *, in_place: bool = False) -> Iterator[BinaryIO]:
+    """Open a file for new contents, and flush it to disk at the end of the block.
+
+    With `in_place`, an existing file is overwritten without freeing its disk space first. It then
+    ends at the position where the block has stopped writing.
+    """
+    is_overwritten = in_place and path.exists()
+    with path.open("r+b" if is_overwritten else "w+b") as file:
         yield file
+        if is_overwritten:
+            file.truncate()
         file.flush()
         os.fsync(file.fileno())
 

@@ -18,7 +18,7 @@ _OVERLAP_MODELS = 3
 _REPLY_COPIES = 2
 # Built-in training needs two versions of the global model, a local model and its gradient.
 _TRAINING_MODELS = 4
-# The versions of a device's state on disk: three rounds, two checkpoints and one draft.
+# The versions of a device's state on disk: three rounds, two checkpoints and the spare file.
 _SAVED_STATES = 6
 
 

@@ -5,6 +5,9 @@ replaced after those files are complete, and before the reply is sent. Large vec
 memory-mapped, so the states of earlier rounds use no memory. A lazy vector is written block by
 block, so it is never in memory as a whole.
 
+A large file that is no longer listed or mapped becomes the spare file, and the next large vector
+overwrites it. That takes less CPU time than allocating the pages of a new file.
+
 The state of a script outlives its run, because the run may be extended. Each new run therefore
 deletes the oldest states of earlier runs once they take too much space.
 """
@@ -14,6 +17,7 @@ import logging
 import os
 import shutil
 import time
+import weakref
 from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -36,6 +40,7 @@ from comlad.wire import Welcome
 logger = logging.getLogger(__name__)
 
 _INDEX_FILE = "history.json"
+_SPARE_FILE = "spare"
 _FINISHED_FILE = "finished"  # exists from the end of a run until its next round, if any
 # The space for the states of earlier runs. Each run counts with a minimum, to limit their number.
 _EARLIER_RUNS_BYTES = 2**32
@@ -110,6 +115,8 @@ class StateFiles:
             raise ConfigError(message, key="--state", code="unavailable") from error
         self._vectors: dict[str, NDArray[Any]] = {}  # by file name
         self._names: dict[int, str] = {}  # file names, by id() of the vector
+        # The memory maps by file name. Every view of a mapped vector keeps its entry alive.
+        self._mappings = weakref.WeakValueDictionary[str, object]()
         self._has_failed = False
         logger.info("saving the devices' state in %s", self.directory)
 
@@ -162,7 +169,7 @@ class StateFiles:
 
     def save(self, history: StateHistory) -> None:
         """Write a history, and delete the vectors that it no longer refers to."""
-        used = {_INDEX_FILE}
+        used = {_INDEX_FILE, _SPARE_FILE}
 
         def name_of(vector: NDArray[Any]) -> str:
             name = self._write(vector)
@@ -184,8 +191,14 @@ class StateFiles:
         self._delete_unused(used)
 
     def _delete_unused(self, used: set[str]) -> None:
+        mapped = set(self._mappings)
         self._vectors = {name: vector for name, vector in self._vectors.items() if name in used}
         self._names = {id(vector): name for name, vector in self._vectors.items()}
+        unmapped = mapped.difference(self._mappings, used)
+        with suppress(OSError):
+            if unmapped and _SPARE_FILE in used:
+                (self.directory / unmapped.pop()).replace(self.directory / _SPARE_FILE)
+
         with suppress(OSError):
             for path in self.directory.iterdir():
                 if path.name not in used:
@@ -198,6 +211,7 @@ class StateFiles:
             if _size_of(self.directory) > _LARGE_RUN_BYTES:
                 history.forget_checkpoints()
                 self.save(history)
+            (self.directory / _SPARE_FILE).unlink(missing_ok=True)
             (self.directory / _FINISHED_FILE).touch()
 
     def delete(self) -> None:
@@ -208,20 +222,25 @@ class StateFiles:
 
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""
-        name = self._names.get(id(vector))
-        if name is None:
-            name = f"{os.urandom(16).hex()}-{_checksum(vector)}.npy"
-            with open_synced(self.directory / name) as file:
-                np.save(file, vector, allow_pickle=False)
+        if id(vector) in self._names:
+            return self._names[id(vector)]
+        if vector.ndim == 1 and vector.nbytes > _MAPPED_BYTES:
+            return self._write_blocks(LazyVector.of(np.ascontiguousarray(vector)))
+
+        name = f"{os.urandom(16).hex()}-{_checksum(vector)}.npy"
+        with open_synced(self.directory / name) as file:
+            np.save(file, vector, allow_pickle=False)
         return name
 
     def _write_blocks(self, vector: LazyVector) -> str:
-        """Write the same file as `_write`. If this fails, `save` deletes the draft."""
+        """Write a large vector as `np.save` would. If this fails, `save` deletes the draft."""
         stem = os.urandom(16).hex()
         draft = self.directory / f"{stem}.draft"
         header = {"descr": vector.dtype.str, "fortran_order": False, "shape": (len(vector),)}
         checksum = xxh3_64()
-        with open_synced(draft) as file:
+        with suppress(FileNotFoundError):
+            (self.directory / _SPARE_FILE).replace(draft)
+        with open_synced(draft, in_place=True) as file:
             np.lib.format.write_array_header_1_0(file, header)
             for _, values in vector.blocks():
                 file.write(values.data)
@@ -235,7 +254,10 @@ class StateFiles:
         if name not in self._vectors:
             path = self.directory / name
             is_large = path.stat().st_size > _MAPPED_BYTES
-            vector = np.asarray(np.load(path, mmap_mode="r" if is_large else None))
+            loaded = np.load(path, mmap_mode="r" if is_large else None)
+            if is_large:
+                self._mappings[name] = loaded.base
+            vector = np.asarray(loaded)
             self._vectors[name] = vector
             self._names[id(vector)] = name
         return self._vectors[name]

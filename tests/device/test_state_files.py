@@ -17,7 +17,7 @@ from samples import exchanging, first_plan
 
 from comlad.experiment import prepare, read_experiment
 from comlad.lazy import LazyVector
-from comlad.rounds import DeviceState, LastAccepted, device_messages
+from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
 from comlad_device import _state_files
 from comlad_device._state_files import StateFiles
 
@@ -181,3 +181,54 @@ def test_stores_a_lazy_vector(is_disk_full: bool, tmp_path: Path, monkeypatch: A
     assert np.array_equal(stored, error)
     assert len([*tmp_path.glob("*/*")]) == (0 if is_disk_full else 2)
     assert is_disk_full or np.array_equal(loaded["error"], error)
+
+
+def save_only(files: StateFiles, vector: np.ndarray) -> np.ndarray:
+    """Store a vector, make it the only saved state, and return its memory map."""
+    stored = files.store(LazyVector.of(vector))
+    after = {0: DeviceState({"error": stored}, {})}
+    assignment = first_plan(PREPARED).assignment_for([0])
+    history = StateHistory()
+    history.add(assignment, [0], PREPARED.method.state, {}, after, payloads=[None])
+    files.save(history)
+    return stored
+
+
+def test_overwrites_a_file_that_is_no_longer_used(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    shorter = np.arange(10.0)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        save_only(files, np.ones(1000))
+        (first,) = tmp_path.glob("*/*.npy")
+        os.link(first, tmp_path / "first")
+        save_only(files, np.zeros(1000))
+        save_only(files, shorter)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        loaded = files.load().final_state(0, None, PREPARED.method.state)
+
+    (last,) = tmp_path.glob("*/*.npy")
+    assert last.samefile(tmp_path / "first")
+    assert last.stat().st_size < 1000
+    assert np.array_equal(loaded["error"], shorter)
+
+
+def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        view = save_only(files, np.ones(1000))[10:20]
+        for value in (2.0, 3.0, 4.0):
+            save_only(files, np.full(1000, value))
+
+    assert view.tolist() == [1.0] * 10
+
+
+def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    replies(tmp_path, range(9))
+    assert any(tmp_path.glob("*/spare"))
+
+    finish(tmp_path, "a run")
+
+    assert not any(tmp_path.glob("*/spare"))
