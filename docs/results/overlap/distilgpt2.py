@@ -23,7 +23,7 @@ STEPS_PER_ROUND = 2
 RUNS = {"without overlap": "false", "with overlap": "true"}
 CAPTION = (
     "All 82 million weights, with robust-low-bandwidth. One of three sites flips the sign of its "
-    "updates. Simulated links of 10 Mbit/s, and 1.4 s per step. One seed."
+    "updates. Emulated links of 4 Mbit/s; all processes share two CPU cores. One seed."
 )
 
 
@@ -62,20 +62,22 @@ def write_data() -> None:
 
 def train(directory: Path, overlap: str) -> None:
     command = [str(Path(sys.executable).with_name("comlad")), "run", str(HERE / "distilgpt2.toml")]
-    command += ["--engine", "inprocess", "--set", f"devices.overlap={overlap}"]
+    command += ["--set", f"devices.overlap={overlap}"]
     subprocess.run([*command, "--out", str(directory), "--overwrite"], check=True)
 
 
 def read_curve(directory: Path) -> Iterator[dict[str, Any]]:
-    """Yield the held-out loss of each evaluated model, with its steps and its simulated time."""
+    """Yield the held-out loss of each evaluated model, with its steps and the elapsed time."""
     summary = json.loads((directory / "summary.json").read_text())
     yield _point(steps=0, seconds=0.0, loss=summary["initial"]["metrics"]["held_out_loss"])
 
+    seconds = 0.0
     for line in (directory / "rounds.jsonl").read_text().splitlines():
         record = json.loads(line)
+        seconds += record["seconds"]
         if "metrics" in record:
             steps = STEPS_PER_ROUND * (record["round"] + 1)
-            yield _point(steps, record["simulated_seconds"], record["metrics"]["held_out_loss"])
+            yield _point(steps, seconds, record["metrics"]["held_out_loss"])
 
 
 def _point(steps: int, seconds: float, loss: float) -> dict[str, Any]:
@@ -83,7 +85,7 @@ def _point(steps: int, seconds: float, loss: float) -> dict[str, Any]:
 
 
 def plot(rows: list[dict[str, Any]], path: Path) -> None:
-    axis_labels = {"seconds": "simulated seconds", "steps": "local steps per site"}
+    axis_labels = {"seconds": "seconds", "steps": "local steps per site"}
     with drawing(width=8, height=3) as figure:
         panels = figure.subplots(1, 2, sharey=True)
         for axes, (column, axis_label) in zip(panels, axis_labels.items(), strict=True):
