@@ -5,8 +5,8 @@ replaced after those files are complete, and before the reply is sent. Large vec
 memory-mapped, so the states of earlier rounds use no memory. A lazy vector is written block by
 block, so it is never in memory as a whole.
 
-A large file that is no longer listed or mapped becomes the spare file, and the next large vector
-overwrites it. That takes less CPU time than allocating the pages of a new file.
+Overwriting a file takes less CPU time than creating one. One obsolete file is therefore kept as a
+spare for the next large vector. A file that is still memory-mapped is never reused.
 
 The state of a script outlives its run, because the run may be extended. Each new run therefore
 deletes the oldest states of earlier runs once they take too much space.
@@ -194,9 +194,11 @@ class StateFiles:
         mapped = set(self._mappings)
         self._vectors = {name: vector for name, vector in self._vectors.items() if name in used}
         self._names = {id(vector): name for name, vector in self._vectors.items()}
+        # Dropping a vector closes its memory map, unless a reader still holds a view of it.
         unmapped = mapped.difference(self._mappings, used)
-        with suppress(OSError):
-            if unmapped and _SPARE_FILE in used:
+        keeps_spare = _SPARE_FILE in used  # false after a failed write, to free the disk
+        if unmapped and keeps_spare:
+            with suppress(OSError):
                 (self.directory / unmapped.pop()).replace(self.directory / _SPARE_FILE)
 
         with suppress(OSError):
