@@ -14,6 +14,7 @@ CONSTRAINTS ?= constraints.txt
 INSTALL := -m pip install --quiet $(addprefix --constraint ,$(CONSTRAINTS))
 TESTS ?= tests
 SEEDS ?= 20000
+COMMIT ?= HEAD
 # Many long tests wait for other processes, so they use more workers than CI has cores.
 LONG_WORKERS ?= 4
 # Buf publishes its program on npm. Pass BUF=buf if you have installed it another way.
@@ -22,7 +23,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks non-iid privacy reproduction robustness stragglers tables clean \
-  constraints coverage dist hooks broken-sites overlap proto-baseline reference simulate
+  constraints coverage dist hooks broken-sites overlap proto-baseline reference same-results simulate
 .PHONY: install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
@@ -45,6 +46,7 @@ help:
 	@echo "make proto-baseline  accept the current .proto files as the baseline of make check"
 	@echo "make dist    build and check the wheel and the sdist in dist/"
 	@echo "make docs    build the documentation site in out/site/html/index.html"
+	@echo "make same-results  compare models and bytes with COMMIT=HEAD, bit for bit: two minutes"
 	@echo "make fuzz    send a million mutated messages: two minutes"
 	@echo "make simulate      run SEEDS=20000 seeds of the fault simulator, or replay SEED=N"
 	@echo "make robustness    write docs/results/robustness: ten minutes"
@@ -74,8 +76,8 @@ cluster-demo:
 	deploy/compose/demo.sh
 
 test: $(VENV)/.dev
-	@echo "not included: make long-test, and make cluster-test, which needs Docker"
-	$(BIN)/pytest -n 2 --dist worksteal
+	$(BIN)/pytest --quiet -n 2 --dist worksteal
+	@echo "make help lists the slower tests, which were not run."
 
 long-test: $(VENV)/.dev $(VENV)-oldest/.numpy
 	OLDEST_PYTHON=$(abspath $(VENV)-oldest/bin/python) \
@@ -183,6 +185,9 @@ docs: $(VENV)/.lab $(VENV)-docs/.installed
 	@! grep -rhoE '<(script|link|img)[^>]*(src|href)="?(https?:)?//[^ >]*' --include='*.html' out/site/html || \
 	  { echo "pages must not load external resources"; exit 1; }
 	@echo "open out/site/html/index.html"
+
+same-results: $(VENV)/.dev
+	$(BIN)/python tests/same_results.py $(COMMIT)
 
 fuzz: $(VENV)/.dev
 	$(BIN)/python tests/fuzz.py

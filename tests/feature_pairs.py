@@ -1,28 +1,7 @@
-"""Run every feature alone and in every pair, and record the model and the byte totals.
+"""A small experiment, and the features that can be added to it, alone or in pairs."""
 
-    python tests/feature_pairs.py    # rewrites tests/recorded/feature_pairs.json
-
-A changed digest changes the results of users' experiments. Understand the difference before you
-record it, and explain it in the commit message.
-"""
-
-import hashlib
-import json
 from collections.abc import Iterator
 from itertools import combinations
-from pathlib import Path
-from typing import Any
-
-import numpy as np
-from threadpoolctl import threadpool_limits
-
-from comlad.config import with_assignments
-from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment
-from comlad.runs import Participation, model_sha256
-from comlad.session import Simulation
-
-RECORDING = Path(__file__).parent / "recorded" / "feature_pairs.json"
 
 BASE = {
     "rounds": 6,
@@ -74,13 +53,17 @@ FEATURES = {
     "krum": ['aggregator={kind="krum"}'],
     "centered-clipping": ['aggregator={kind="centered-clipping"}'],
     "bucketing": ['aggregator={kind="median", before=[{kind="bucketing"}]}'],
-    "omniscient": ['attack={kind="alie"}'],
+    "omniscient": ['attack={kind="alie", z=1.5}'],
     "label-flip": ['attack={kind="label-flip"}'],
     "stateful-attack": ['attack={kind="replay", delay=2}'],
     "rejected-replies": ['attack={kind="non-finite"}'],
     "redraw": ["devices.byzantine=1", "devices.redraw=true"],
     "partial-participation": ["devices.per_round=7"],
-    "missing-replies": [],
+    "missing-replies": [
+        "network.compute_s=1",
+        "network.groups.honest={devices=0, absences=[{from_s=1.5, for_s=1.2}]}",
+        "network.groups.byzantine={devices=4, absences=[{from_s=2.5, for_s=0.2}]}",
+    ],
     "skipped-rounds": ["devices.quorum=9", 'devices.too_few="skip"'],
     "weights": ['problem.weights="samples"', "problem.sizes=[90,40,50,60,70,80,30,100,55]"],
     "audit": ["audit={per_round=3, closing=2}"],
@@ -95,56 +78,22 @@ FEATURES = {
     # From 2^18 parameters on, replies are aggregated without a matrix.
     "large-model": ['problem={kind="quadratic", dimension=270000}', "rounds=4"],
 }
-# The devices whose replies are missing in each round of "missing-replies".
-_MISSING = {1: {0}, 2: {0, 4}, 3: {7}}
 
 
-def pairs() -> Iterator[tuple[str, ...]]:
-    """Yield each feature alone, then each pair whose features set different keys."""
-    yield from combinations(FEATURES, 1)
-    for pair in combinations(FEATURES, 2):
-        first, second = ({each.partition("=")[0] for each in FEATURES[name]} for name in pair)
-        if first.isdisjoint(second):
-            yield pair
+def pairs() -> Iterator[tuple[str, str]]:
+    """Yield each pair of features that set different keys."""
+    for first, second in combinations(FEATURES, 2):
+        if _keys(first).isdisjoint(_keys(second)):
+            yield first, second
 
 
-def run(features: tuple[str, ...]) -> list[Any] | None:
-    """The model's digest and norm, and the byte totals of a run; None if it is refused.
-
-    The totals are the payload and message bytes of the uplink, then those of the downlink.
-    """
+def assignments_of(*features: str) -> list[str]:
+    """The --set assignments that add features to `BASE`."""
     assignments = [each for name in features for each in FEATURES[name]]
-    recorded = None
-    if "missing-replies" in features:
-        recorded = [Participation(frozenset(_MISSING.get(round, ()))) for round in range(20)]
     if _OPTIMIZER in assignments:  # as in the presets
         assignments.append('attack.replaces="message"')
-    try:
-        prepared = prepare(read_experiment(with_assignments(BASE, assignments)))
-        simulation = Simulation(prepared, per_process=2, participation=recorded)
-        while not simulation.session.is_over:
-            simulation.record(simulation.run_round())
-    except ConfigError:
-        return None
-    model = simulation.session.state.model
-    sent = simulation.session.totals.bytes
-    totals = [sent[way][layer] for way in ("up", "down") for layer in ("payload", "message")]
-    return [model_sha256(model)[:16], float(np.linalg.norm(model)), *totals]
+    return assignments
 
 
-def arithmetic() -> str:
-    """The digest of operations whose rounding depends on the processor and the libraries."""
-    matrix = np.random.default_rng(0).normal(0, 1, (60, 70))
-    results = matrix @ matrix.T, matrix.T @ matrix[:, 0], np.exp(matrix), np.log1p(matrix**2)
-    return hashlib.sha256(b"".join(result.tobytes() for result in results)).hexdigest()
-
-
-def main() -> None:
-    with threadpool_limits(1):
-        table = {"arithmetic": arithmetic()} | {" + ".join(each): run(each) for each in pairs()}
-    lines = [f"{json.dumps(name)}: {json.dumps(result)}" for name, result in table.items()]
-    RECORDING.write_text("{\n" + ",\n".join(lines) + "\n}\n")
-
-
-if __name__ == "__main__":
-    main()
+def _keys(feature: str) -> set[str]:
+    return {assignment.partition("=")[0] for assignment in FEATURES[feature]}

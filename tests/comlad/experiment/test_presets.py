@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 import tomli_w
 from expected_errors import raises
-from feature_pairs import RECORDING, arithmetic
 from samples import draws, exchanging, fresh_rng, small
 from simulated_rounds import simulate
 
@@ -22,8 +21,6 @@ from comlad.experiment import (
     run_warnings,
     write_experiment,
 )
-from comlad.runs import model_sha256
-from comlad.session import Simulation
 from comlad_lab.cli import main
 from comlad_lab.study import Changes
 
@@ -79,44 +76,6 @@ class TestOneKeyChangesOneThing:
         tables = DIGITS | {"problem": problem, "step": {"learning_rate": 1}, "audit": {}}
 
         assert '[audit] sets problem.device = "cpu"' in describe_filled_in(read_experiment(tables))
-
-
-# The model digest and the uplink and downlink payload bytes after four rounds. The published
-# fine-tuning results were computed with the same settings.
-RECORDED = {
-    "": ("4571b53184a520f8", 160, 270),
-    "preset.bits=16 preset.bits_per_parameter=2 preset.decay=0.5 preset.chunk=50": (
-        ("bd8d225ca1944152", 997, 2765)
-    ),
-    f"{ATTACK}sign-flip": ("c2ff16406c1e1ff9", 160, 270),
-    "step.momentum=0.5": ("45513a9714dfb605", 160, 680),
-    "audit.per_round=2 audit.closing=1": ("4571b53184a520f8", 1440, 270),
-    f"{ROBUST} devices.tolerate=1": ("c5482350d0bb4e51", 160, 680),
-    f"{ROBUST} {ATTACK}alie": ("60a713d1bbbd6bba", 160, 680),
-    f"{ROBUST} preset.bits=4 preset.bits_per_parameter=1 preset.downlink_bits=32": (
-        ("0f9bc091dae91da1", 560, 14380)
-    ),
-    "preset=diloco": ("fb8bb675f94c90be", 16000, 32000),
-    f"preset=diloco {ATTACK}ipm": ("153d16323654057e", 16000, 32000),
-    "preset=diloco preset.bits=2 step.momentum=0": ("0067b6cbda1b5c66", 1080, 810),
-    "preset=diloco preset.bits=16 step.kind=adam step.learning_rate=0.01": (
-        ("95d1c605f3fdd0fe", 8000, 6000)
-    ),
-}
-
-
-@pytest.mark.parametrize("settings", RECORDED)
-def test_gives_the_recorded_result(settings: str) -> None:
-    simulation = Simulation(prepare(read_experiment(exchanging(*settings.split(), rounds=4))))
-    while not simulation.session.is_over:
-        simulation.record(simulation.run_round())
-
-    digest, *payload = RECORDED[settings]
-    sent = simulation.session.totals.bytes
-    assert [sent["up"]["payload"], sent["down"]["payload"]] == pytest.approx(payload, rel=0.02)
-    if arithmetic() in RECORDING.read_text():  # the digests are those of one processor type
-        assert model_sha256(simulation.session.state.model)[:16] == digest
-        assert [sent["up"]["payload"], sent["down"]["payload"]] == payload
 
 
 @pytest.mark.parametrize("local", ["local.learning_rate=0.1", SGD])
