@@ -19,7 +19,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from threadpoolctl import threadpool_limits
+from threadpoolctl import threadpool_info, threadpool_limits
 
 import comlad
 from comlad.audit import Auditor, Case, Verdict, Verifier, has_same_arithmetic
@@ -32,8 +32,10 @@ from comlad.session import Simulation
 
 __all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_different_host"]
 
+# A simulated host must round differently from this one, even if this one lacks AVX too.
+_IS_NEHALEM = any(library.get("architecture") == "Nehalem" for library in threadpool_info())
 WITHOUT_AVX = {
-    "OPENBLAS_CORETYPE": "Nehalem",
+    "OPENBLAS_CORETYPE": "Katmai" if _IS_NEHALEM else "Nehalem",
     "ATEN_CPU_CAPABILITY": "default",
     "ONEDNN_MAX_CPU_ISA": "SSE41",
 }

@@ -57,7 +57,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
             with server.devices([0], range(1, 8)), devices(server.address, 8):
                 summary = server.finish()
         assert list(summary["mismatched_builds"]) == ["8"]
-        assert "(Nehalem)" in summary["mismatched_builds"]["8"]
+        assert f"({WITHOUT_AVX['OPENBLAS_CORETYPE']})" in summary["mismatched_builds"]["8"]
         difference = np.load(server.out / "model.npy") - usual.model
         return server, float(np.linalg.norm(difference) / np.linalg.norm(usual.model))
 

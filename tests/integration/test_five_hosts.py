@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from audit_trials import WITHOUT_AVX
 from cluster import PATIENCE_S, read_rounds, write_experiment_file
 from parity import run_simulated
 from system_hosts import Host, installed
@@ -82,7 +83,7 @@ def hosts(network: Emulator, tmp_path: Path) -> Iterator[list[Host]]:
         ):
             host.set_clock(offset)
         for device, kernels in {
-            0: "Nehalem",
+            0: WITHOUT_AVX["OPENBLAS_CORETYPE"],
             1: "Sandybridge",
             2: "Prescott",
             4: "Prescott",
