@@ -4,7 +4,7 @@ import gc
 import os
 import signal
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -24,6 +24,10 @@ sys.dont_write_bytecode = False
 signal.signal(signal.SIGINT, signal.default_int_handler)
 if sys.platform != "win32":
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
+
+_NEEDS_TORCH = "NOT TESTED: neural networks. make torch-test installs PyTorch and peft"
+# The number of reasons for skips that the summary lists.
+_SKIP_REASONS = 5
 
 
 def pytest_collection() -> None:
@@ -52,9 +56,26 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip tests that need PyTorch where it is missing; the summary has one line for all."""
+    """Skip tests that need PyTorch where it is missing."""
     if item.get_closest_marker("torch") and not all(map(find_spec, ("torch", "peft"))):
-        pytest.skip("NOT TESTED: neural networks. make torch-test installs PyTorch and peft")
+        pytest.skip(_NEEDS_TORCH)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Give the most common reasons for skips, one line each, unless -rs lists every skip."""
+    if terminalreporter.hasopt("s"):
+        return
+
+    counts = Counter[str]()
+    for report in terminalreporter.stats.get("skipped", ()):
+        _, _, message = report.longrepr
+        reason = message.removeprefix("Skipped: ")
+        counts[_NEEDS_TORCH if reason.startswith("could not import 'torch'") else reason] += 1
+
+    for reason, count in counts.most_common(_SKIP_REASONS):
+        terminalreporter.line(f"{count:5} skipped: {reason}")
+    if len(counts) > _SKIP_REASONS:
+        terminalreporter.line("To list all skipped tests, set PYTEST_ADDOPTS=-rs.")
 
 
 @pytest.fixture(scope="session", autouse=True)
