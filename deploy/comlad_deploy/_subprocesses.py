@@ -5,13 +5,19 @@ import os
 import re
 import signal
 import sys
-from asyncio.subprocess import DEVNULL, PIPE, Process
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Mapping
 from contextlib import suppress
 
+from comlad_deploy.fork_server import ForkedProcess, ForkServer
 from comlad_device import ATTACK_FAILED
 from comlad_server.side_process import process_environment
 
+Process = asyncio.subprocess.Process | ForkedProcess
+
+# The start of a command that runs a module. Python's option -P keeps the working directory out of
+# `sys.path`, so that the new process resolves plugins in the same way as this one.
+RUN_MODULE = (sys.executable, "-P", "-m")
 # A process has this many seconds to exit after SIGTERM before it is killed.
 _GRACE_S = 10.0
 # Matches a log line below the level ERROR, which starts with a date and a time.
@@ -19,7 +25,12 @@ _LOG_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 
 
 async def start(
-    command: list[str], *, stdout: int, cwd: str | None, variables: Mapping[str, str]
+    command: list[str],
+    *,
+    stdout: int,
+    cwd: str | None,
+    variables: Mapping[str, str],
+    fork_server: ForkServer | None = None,
 ) -> Process:
     """Start a process in a new session, with a pipe as its stderr.
 
@@ -28,7 +39,18 @@ async def start(
         stdout: A file descriptor, `PIPE` or `DEVNULL`.
         cwd: The working directory, or None for the current one.
         variables: Additional environment variables.
+        fork_server: Starts the process if possible, which requires a command that begins with
+            `RUN_MODULE`, the current directory, and `PIPE` or `DEVNULL`.
     """
+    runs_module = tuple(command[: len(RUN_MODULE)]) == RUN_MODULE
+    if fork_server is not None and runs_module and cwd is None and stdout in (PIPE, DEVNULL):
+        module, *arguments = command[len(RUN_MODULE) :]
+        process = await fork_server.start(
+            module, arguments, variables=variables, has_stdout=stdout == PIPE
+        )
+        if process is not None:
+            return process
+
     return await asyncio.create_subprocess_exec(
         *command,
         stdin=DEVNULL,

@@ -10,7 +10,6 @@ import json
 import logging
 import shutil
 import signal
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -30,7 +29,9 @@ from comlad.process.watchdog import watchdog
 from comlad.rounds import process_groups
 from comlad.runs import RunReader, read_summary, skipped_too_many
 from comlad_deploy import _subprocesses
+from comlad_deploy._subprocesses import RUN_MODULE, Process
 from comlad_deploy.emulation import Emulator, emulate, summarize
+from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import SCRIPT_FAILED, SHARES_GROUP
 from comlad_server.audit_files import read_findings
@@ -43,7 +44,6 @@ _DEVICE_EXIT_WAIT_S = 3.0
 
 # A callback that receives each event of a run, such as {"event": "round", ...}.
 Watch = Callable[[dict[str, Any]], None]
-_Process = asyncio.subprocess.Process
 # The device IDs of each process.
 _Groups = tuple[tuple[int, ...], ...]
 
@@ -67,6 +67,7 @@ async def run_processes(
     state: Path | None = None,
     keys: Path | None = None,
     strict: bool = False,
+    fork_server: ForkServer | None = None,
 ) -> dict[str, Any]:
     """Run an experiment, and return the contents of summary.json.
 
@@ -82,6 +83,8 @@ async def run_processes(
         state: The directory in which devices save optimizer or audited state (default: not saved).
         keys: The directory of `comlad keys`; enables mutual TLS.
         strict: End the run if a training script fails, even if enough devices remain.
+        fork_server: Starts the server and the devices much faster than new interpreters would.
+            Scripts, external attacks and processes behind emulated links do not use it.
 
     Raises:
         ProcessError: The server or a device process failed.
@@ -102,6 +105,7 @@ async def run_processes(
             keys=keys,
             failures=failures,
             watchdog_variables=watchdog_variables,
+            fork_server=fork_server,
         )
         try:
             # If the server refuses to start, `directory` must remain unchanged.
@@ -166,6 +170,7 @@ class _Cluster:
         keys: Path | None,
         failures: ScriptFailures,
         watchdog_variables: dict[str, str],
+        fork_server: ForkServer | None,
     ) -> None:
         self._directory = directory
         self._watch = watch
@@ -173,9 +178,10 @@ class _Cluster:
         self._keys = keys
         self._failures = failures
         self._watchdog_variables = watchdog_variables
+        self._fork_server = fork_server
         self.first_round = 0  # greater than 0 if the run was resumed
         self._has_started = False
-        self._processes: list[_Process] = []  # the server, then the devices
+        self._processes: list[Process] = []  # the server, then the devices
         # Each task ends when its process exits. Its result is the reason for ending the run, or
         # None if the run can continue.
         self._exits: dict[_DeviceCommand, asyncio.Task[str | None]] = {}
@@ -193,7 +199,9 @@ class _Cluster:
             command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
 
         variables = self._watchdog_variables | {"COMLAD_STARTS_SCRIPTS": "1"}
-        server = await _subprocesses.start(command, stdout=PIPE, cwd=None, variables=variables)
+        server = await _subprocesses.start(
+            command, stdout=PIPE, cwd=None, variables=variables, fork_server=self._fork_server
+        )
         self._processes.append(server)
         failure = _subprocesses.wait_for_failure(
             server, name="the server", program="comlad-server", has_script=False
@@ -230,7 +238,11 @@ class _Cluster:
 
         try:
             process = await _subprocesses.start(
-                command, stdout=output, cwd=directory, variables=variables
+                command,
+                stdout=output,
+                cwd=directory,
+                variables=variables,
+                fork_server=self._fork_server,
             )
         except OSError as error:
             if error.errno == errno.EMFILE:
@@ -358,7 +370,7 @@ class _Cluster:
                 return reason
         return None
 
-    async def _device_failure(self, device: _DeviceCommand, process: _Process) -> str | None:
+    async def _device_failure(self, device: _DeviceCommand, process: Process) -> str | None:
         """Wait for a device process to exit, and return the reason if that must end the run."""
         has_script = device.script is not None
         with ExitStack() as stack:
@@ -498,15 +510,11 @@ def server_command(experiment: Path, out: Path, options: Sequence[str]) -> list[
 
 
 def module_command(module: str, *options: str) -> list[str]:
-    """Return the command line that runs a comlad module at this process's log level.
-
-    Python's option -P keeps the working directory out of `sys.path`, so that the new process
-    resolves plugins in the same way as this one.
-    """
+    """Return the command line that runs a comlad module at this process's log level."""
     if logger.isEnabledFor(logging.DEBUG):
         level = "debug"
     elif logger.isEnabledFor(logging.INFO):
         level = "info"
     else:
         level = "error"
-    return [sys.executable, "-P", "-m", module, "--log-level", level, *options]
+    return [*RUN_MODULE, module, "--log-level", level, *options]

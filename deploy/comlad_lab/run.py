@@ -16,6 +16,7 @@ from comlad.experiment import PreparedRun, run_warnings, with_device_data
 from comlad.rounds import process_groups
 from comlad.runs import Participation, RoundRecord
 from comlad.session import Simulation
+from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.processes import Watch, run_processes
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
@@ -61,6 +62,7 @@ class RunSettings:
         dashboard: Whether to serve the dashboard on localhost. The "dashboard" event has its URL.
         strict: Whether to end the run if the training script of any device fails.
         participation: For a replay, the devices that took part in each recorded round.
+        fork_server: Starts the processes of the run; see `run_processes`.
     """
 
     engine: Engine = "inprocess"
@@ -75,6 +77,7 @@ class RunSettings:
     dashboard: bool = False
     strict: bool = False
     participation: Sequence[Participation] | None = None
+    fork_server: ForkServer | None = None
 
 
 def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) -> PreparedRun:
@@ -188,6 +191,7 @@ def _run_networked(
         state=directory.absolute() / DEVICE_STATES if settings.checkpoint_every != 0 else None,
         keys=settings.keys,
         strict=settings.strict,
+        fork_server=settings.fork_server,
     )
     with dashboard_stack:
         summary = run_until_signal(work)

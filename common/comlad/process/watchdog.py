@@ -111,6 +111,21 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
         time.sleep(_POLL_S)
 
 
+def end_descendants() -> None:
+    """Send SIGTERM to the descendants of this process, and SIGKILL after a grace period."""
+    import psutil
+
+    descendants = psutil.Process().children(recursive=True)
+    for process in descendants:
+        with suppress(psutil.Error):
+            process.terminate()
+
+    _, running = psutil.wait_procs(descendants, timeout=_GRACE_S)
+    for process in running:
+        with suppress(psutil.Error):
+            process.kill()
+
+
 def kill_descendants(pid: int) -> None:
     """Kill all descendants of a process, including those that run in their own session."""
     import psutil

@@ -1,5 +1,6 @@
 """Compute the runs of a study in local worker processes or on a Dask cluster."""
 
+import atexit
 import math
 import multiprocessing
 import os
@@ -11,6 +12,7 @@ from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, 
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from threading import Event, Lock, Thread, local
@@ -28,6 +30,7 @@ from comlad.process.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.process.threads import usable_cores
 from comlad.process.watchdog import watchdog
 from comlad.session import Simulation
+from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.scripts import running_scripts
 from comlad_deploy.supervisor import run_server
 from comlad_lab.interrupts import interrupt_on_signals, run_until_signal
@@ -89,17 +92,17 @@ Submit = Callable[[RunJob], "Future[RunResult]"]
 _MAIN_MODULE_LOCK = Lock()
 
 
-def compute(job: RunJob) -> RunResult:
+def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised."""
     try:
-        return _compute_or_raise(job)
+        return _compute_or_raise(job, fork_server)
     except ComladError as error:
         return RunResult(failure=str(error))
     except Exception as error:  # for example from a custom aggregator
         return RunResult(failure=describe_exception(error))
 
 
-def _compute_or_raise(job: RunJob) -> RunResult:
+def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     experiment, simulator = read_variant(job.tables, job.directory, job.engine)
     key = result_key(
         experiment,
@@ -112,9 +115,11 @@ def _compute_or_raise(job: RunJob) -> RunResult:
     if key != job.key:
         return RunResult(failure="an input file or comlad itself changed since the study began")
 
+    if fork_server and job.engine == "processes" and job.sites is None and not experiment.network:
+        fork_server.warm_up()  # while this process loads the data
     prepared = job.prepare()
     if job.engine == "processes":
-        result = _run_networked(prepared, job)
+        result = _run_networked(prepared, job, fork_server)
     else:
         result = _run_in_process(prepared, simulator)
 
@@ -176,12 +181,15 @@ def _simulate(prepared: PreparedRun) -> RunResult:
     return evaluations.result(session.summary("inprocess", 0.0, versions()))
 
 
-def _run_networked(prepared: PreparedRun, job: RunJob) -> RunResult:
+def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
         if job.sites is None:
             # Overwriting is safe: a job runs only if it has no stored result.
-            run_prepared(prepared, directory, RunSettings("processes", overwrite=True, strict=True))
+            settings = RunSettings(
+                "processes", overwrite=True, strict=True, fork_server=fork_server
+            )
+            run_prepared(prepared, directory, settings)
         else:
             run_until_signal(run_server(prepared.experiment, directory, job.sites.options()))
         _, result = read_run(directory)
@@ -230,7 +238,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
         for _attempt in range(2):
             try:
                 with _hiding_main_module():  # the first job of a pool starts its process
-                    future: Future[RunResult] = per_thread.pool.submit(compute, job)
+                    future: Future[RunResult] = per_thread.pool.submit(_compute_in_worker, job)
                 return future.result()
             except BrokenProcessPool:
                 if is_terminated.is_set():
@@ -283,6 +291,19 @@ def _set_up_worker(cores: Sequence[int]) -> None:
     skip_collection_at_exit()
     keep_freed_memory()
     Thread(target=_exit_with_parent, args=(multiprocessing.parent_process(),), daemon=True).start()
+
+
+def _compute_in_worker(job: RunJob) -> RunResult:
+    """The entry point in a local worker process."""
+    return compute(job, _fork_server_of_worker())
+
+
+@cache
+def _fork_server_of_worker() -> ForkServer:
+    """The fork server for all runs of this worker."""
+    fork_server = ForkServer()
+    atexit.register(fork_server.close)
+    return fork_server
 
 
 def _exit_with_parent(parent: multiprocessing.Process) -> None:

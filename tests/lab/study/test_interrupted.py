@@ -116,7 +116,7 @@ def test_servers_and_devices_end_too(tmp_path: Path) -> None:
 
         def devices() -> list[psutil.Process]:
             found = parent.children(recursive=True)
-            return [child for child in found if "comlad_device" in " ".join(child.cmdline())]
+            return [child for child in found if child.name() == "comlad_device"]
 
         wait_until(lambda: len(devices()) > 0, "a device")
         descendants = parent.children(recursive=True)
