@@ -10,7 +10,7 @@ from cluster import running, wait_until
 
 from comlad_deploy.namespaces import command_in
 
-__all__ = ["Host", "installed", "library"]
+__all__ = ["Host", "installed", "library", "unshared"]
 
 
 def installed(program: str) -> str:
@@ -23,6 +23,18 @@ def library(name: str) -> Path:
     """The path of a shared library on Debian; skips the test if it is missing."""
     path = next(Path("/usr/lib").glob(f"*/{name}"), None)
     return path or pytest.skip(f"NOT TESTED HERE: {name} is not installed")
+
+
+def unshared(setup: str, argument: object, *options: str) -> list[str]:
+    """A command prefix that runs the shell code `setup`, with $0, in a new mount namespace.
+
+    The `options` of unshare select further namespaces. Skips the test if the system forbids them.
+    """
+    unshare = [installed("unshare"), "--map-root-user", "--mount", *options]
+    prefix = [*unshare, "sh", "-ec", f'{setup}; exec "$@"', str(argument)]
+    if subprocess.run([*prefix, "true"], capture_output=True, check=False).returncode != 0:
+        pytest.skip("NOT TESTED HERE: this system forbids user namespaces")
+    return prefix
 
 
 # In a mount namespace of its own; $0 is the directory of the host.

@@ -23,7 +23,8 @@ from pathlib import Path
 from comlad.config import NonNegativeInt, PositiveFloat, Validated, read_fields
 from comlad.errors import ConfigError, ErrorCode
 from comlad.privacy import check_guarantee, epsilon_of, mu_of
-from comlad.process.portability import lock, sync_directory
+from comlad.process.locks import LocksUnavailableError, lock
+from comlad.process.portability import sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -89,6 +90,10 @@ class Ledger:
                 on_error.enter_context(lock(path))
             except BlockingIOError as error:
                 raise self._error("is in use by a different process", "unavailable") from error
+            except LocksUnavailableError as error:  # two processes could each spend the budget
+                problem = f"the file system of the ledger {path} has no locks ({error.strerror})"
+                message = f"{problem}; move the ledger to a local disk, and pass it to --ledger"
+                raise ConfigError(message, key="--ledger", code="unavailable") from error
             self._entries = self._read()
             sync_directory(path.resolve().parent)
             self._open_files = on_error.pop_all()

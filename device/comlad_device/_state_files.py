@@ -33,7 +33,7 @@ from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
 from comlad.files import open_synced, replacing
 from comlad.lazy import LazyVector
-from comlad.process.portability import lock
+from comlad.process.locks import lock, lock_if_supported
 from comlad.rounds import DeviceState, DeviceStates, StateHistory
 from comlad.wire import Welcome
 
@@ -109,7 +109,7 @@ class StateFiles:
             _delete_earlier_runs(parent)
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # states can leak data
         try:
-            self._lock = lock(self.directory)
+            self._lock = lock_if_supported(self.directory)
         except BlockingIOError as error:
             message = f"another process uses the devices' state in {parent}; change --state"
             raise ConfigError(message, key="--state", code="unavailable") from error

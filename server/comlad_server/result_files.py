@@ -20,7 +20,7 @@ from comlad.experiment import Experiment, PreparedRun, write_experiment
 from comlad.files import replacing, writing
 from comlad.model_files import BEST, EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
-from comlad.process.portability import lock
+from comlad.process.locks import lock_if_supported
 from comlad.rounds import describe_build
 from comlad.runs import RoundRecord
 from comlad.session import Session, Snapshot
@@ -288,7 +288,7 @@ def _count_rounds(path: Path) -> int:
 def _lock_directory(directory: Path, stack: ExitStack) -> None:
     """Keep other runs out of the directory until the stack closes."""
     try:
-        stack.enter_context(lock(directory / "rounds.jsonl"))
+        stack.enter_context(lock_if_supported(directory / "rounds.jsonl"))
     except BlockingIOError as error:
         message = f"another run is writing to {directory}; choose a different --out"
         raise ConfigError(message, key="--out", code="unavailable") from error

@@ -1,3 +1,4 @@
+import errno
 import json
 import os
 from contextlib import closing
@@ -6,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from expected_errors import raises
+from refusals import refusing
 
 from comlad.errors import ErrorCode
 from comlad.privacy import Privacy
@@ -92,6 +94,16 @@ def test_is_locked_under_any_name(file: Path) -> None:
 
     with closing(Ledger(file, 8, 1e-5)), raises("unavailable", "--ledger"):
         spend(link, 1)
+
+
+def test_refuses_a_file_system_without_locks(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fcntl.flock", refusing(errno.ENOLCK))
+    monkeypatch.setattr("fcntl.fcntl", refusing(errno.ENOLCK))
+
+    with raises("unavailable", "--ledger") as caught:
+        spend(file, 1)
+
+    assert "local disk" in str(caught.value)
 
 
 @pytest.mark.parametrize(

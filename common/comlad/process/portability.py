@@ -3,7 +3,6 @@
 import io
 import os
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 
 from comlad.errors import ConfigError
@@ -17,27 +16,6 @@ def require_posix(feature: str, fix: str) -> None:
     if not hasattr(os, "killpg"):
         message = f"{feature} requires Linux, macOS or WSL; {fix}"
         raise ConfigError(message, code="unavailable")
-
-
-def lock(path: Path) -> ExitStack:
-    """Lock an existing path until the result is closed; raises BlockingIOError if it is locked."""
-    with ExitStack() as stack:
-        try:
-            import fcntl
-        except ImportError:
-            from filelock import FileLock, Timeout
-
-            # A separate file, because a lock on Windows also blocks readers.
-            lock_file = f"{path.resolve()}.lock"
-            try:
-                stack.enter_context(FileLock(lock_file, timeout=0, thread_local=False))
-            except Timeout as error:
-                raise BlockingIOError(str(error)) from error
-        else:
-            descriptor = os.open(path, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        return stack.pop_all()
 
 
 def sync_directory(directory: Path) -> None:

@@ -10,6 +10,7 @@ from typing import Any, BinaryIO
 from comlad.config import error_context, read_fields, read_toml, unreadable_file_error
 from comlad.coordinator import Devices
 from comlad.errors import ConfigError, RoundError
+from comlad.process.locks import is_locked
 from comlad.runs._metrics import metrics_from_json, site_metrics
 from comlad.runs._records import RoundRecord, check_renamed_keys
 from comlad.runs._sites import SiteTable
@@ -27,7 +28,8 @@ class RunReader:
         self.totals = Totals(0)
         self._position = 0  # in rounds.jsonl, after the last line that was read
         self._last_line = b""
-        self._has_writer = False  # a running process holds the lock on rounds.jsonl
+        # Whether a running process holds the lock on rounds.jsonl; None if that is unknown.
+        self._has_writer: bool | None = False
 
     def read(self) -> Iterator[RoundRecord]:
         """Add each new, completely written round to `totals`, and yield it.
@@ -42,7 +44,7 @@ class RunReader:
         file = self.directory / "rounds.jsonl"
         with translate_read_errors(file), file.open("rb") as lines:
             # The order matters: a run writes its last round, then its summary, and then unlocks.
-            self._has_writer = _is_locked(file)
+            self._has_writer = is_locked(file)
             previous_summary = self.summary
             self.summary = read_summary(self.directory)
             self.experiment = read_toml(self.directory / "experiment.toml")
@@ -127,7 +129,10 @@ class RunReader:
             reason = self.summary.get("stopped", "")
         name = str(self.experiment["name"])
         rounds = self.experiment["rounds"]
-        if reason:
+        if self.summary is None and self._has_writer is None:
+            state = RunState.UNKNOWN
+            reason = "this system cannot tell whether the run is still training"
+        elif reason:
             metrics = self.totals.metrics
             has_diverged = "loss" in metrics and metrics["loss"] is None  # NaN or infinite
             state = RunState.FAILED if has_diverged else RunState.STOPPED
@@ -144,7 +149,7 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
     """The contents of a run's summary.json; None if the run has not ended.
 
     A server writes a provisional summary before it delivers the final model. A running server is
-    about to replace that summary, so it is returned only if the server was killed.
+    about to replace that summary, so it is returned only if the server is known to be killed.
 
     Raises:
         ConfigError: The file is invalid, or has a key that has been renamed.
@@ -155,7 +160,9 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
         return summary
 
     rounds_file = directory / "rounds.jsonl"
-    if rounds_file.exists() and _is_locked(rounds_file):
+    with translate_read_errors(rounds_file):
+        may_be_running = rounds_file.exists() and is_locked(rounds_file) is not False
+    if may_be_running:
         return None
     return _parse_summary(file)  # the server may have replaced it just before it unlocked
 
@@ -237,15 +244,3 @@ def _without_device_bytes(line: bytes) -> bytes:
     before, _, rest = line.partition(b', "devices": {')
     _, _, after = rest.partition(b"}}")
     return before + after
-
-
-def _is_locked(file: Path) -> bool:
-    """Return True if a running process has locked the file, or if /proc is unavailable."""
-    inode = file.stat().st_ino
-    try:
-        locks = Path("/proc/locks").read_text("ascii").splitlines()
-    except OSError:
-        return True
-    # Example: "1: FLOCK  ADVISORY  WRITE 4711 08:01:1234567 0 EOF".
-    file_ids = [lock.split()[-3] for lock in locks]  # each is MAJOR:MINOR:INODE
-    return any(file_id.endswith(f":{inode}") for file_id in file_ids)

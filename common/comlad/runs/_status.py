@@ -21,6 +21,7 @@ class RunState(StrEnum):
     FINISHED = "finished"
     STOPPED = "stopped"  # ended early; can be resumed
     FAILED = "failed"  # ended early; cannot be resumed
+    UNKNOWN = "unknown"  # training or killed; the reader cannot test the lock on the run's files
 
 
 class DeviceStatus(NamedTuple):
@@ -97,7 +98,7 @@ class RunStatus(NamedTuple):
         devices = [
             _device_status(totals, site, caught=caught.get(site.device, "")) for site in sites.rows
         ]
-        is_over = state not in (RunState.WAITING, RunState.TRAINING)
+        is_over = state not in (RunState.WAITING, RunState.TRAINING, RunState.UNKNOWN)
         return cls(
             name=printable(name),
             state=state,

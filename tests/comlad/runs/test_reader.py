@@ -1,12 +1,28 @@
+import errno
 import fcntl
 import json
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from expected_errors import raises
+from refusals import refusing
 from run_files import RunFiles
+from system_hosts import unshared
 
+from comlad.process.locks import lock
 from comlad.runs import RunReader, RunStatus, read_participation, read_summary
+
+# Prints the state of a run, and whether it has a final summary, for each line of input.
+READER = """
+import pathlib, sys
+from comlad.runs import RunReader
+reader = RunReader(pathlib.Path(sys.argv[1]))
+for _ in sys.stdin:
+    list(reader.read())
+    print(reader.status().state, reader.summary is not None, flush=True)
+"""
 
 
 def status_of(reader: RunReader) -> RunStatus:
@@ -46,13 +62,50 @@ def test_knows_how_a_run_ended(tmp_path: Path) -> None:
         return (status := status_of(reader)).state, status.reason
 
     assert state() == ("stopped", "the run was killed")
-    with (tmp_path / "rounds.jsonl").open("rb") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+    with lock(tmp_path / "rounds.jsonl"):
         assert state() == ("training", "")
     run.finish(stopped="diverged")
     assert state() == ("stopped", "diverged")
     run.finish()
     assert state() == ("finished", "")
+
+
+@pytest.mark.long
+def test_sees_a_live_run_from_a_container_with_a_read_only_mount(tmp_path: Path) -> None:
+    run = RunFiles(tmp_path)
+    container = unshared(
+        'mount --bind -o ro "$0" "$0"', tmp_path, "--pid", "--fork", "--mount-proc"
+    )
+    command = [*container, sys.executable, "-c", READER, str(tmp_path)]
+
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as reader:
+
+        def answer() -> str:
+            assert reader.stdout is not None
+            print(file=reader.stdin, flush=True)
+            return str(reader.stdout.readline().strip())
+
+        assert answer() == "stopped False"
+        with lock(tmp_path / "rounds.jsonl"):
+            assert answer() == "training False"
+            run.finish(provisional=True)
+            assert answer() == "training False"
+        assert answer() == "finished True"
+
+
+def test_does_not_guess_if_the_lock_cannot_be_tested(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = RunFiles(tmp_path)
+    monkeypatch.setattr(fcntl, "fcntl", refusing(errno.EINVAL))
+
+    assert status_of(RunReader(tmp_path)).state == "unknown"
+    run.finish(provisional=True)
+    assert status_of(RunReader(tmp_path)).state == "unknown"
+    run.finish()
+    assert status_of(RunReader(tmp_path)).state == "finished"
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """The dashboard in a real browser: it shows what the files of the runs say."""
 
-import fcntl
 import re
 import threading
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from browser import Browser, needs_chromium, open_browser
 from run_events import STALE_ROUNDS
 from run_files import RunFiles
 
+from comlad.process.locks import lock
 from comlad_server.dashboard import write_dashboard
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
@@ -322,8 +322,7 @@ def test_compares_runs_in_letters_and_colours(run: RunFiles, browser: Browser) -
 @pytest.mark.long
 def test_turns_to_the_next_run_of_a_study(run: RunFiles, browser: Browser) -> None:
     root = run.directory.parent
-    with served(root) as url, (run.directory / "rounds.jsonl").open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)  # as a run in progress
+    with served(root) as url, lock(run.directory / "rounds.jsonl"):  # as a run in progress
         browser.open(url)
         following = RunFiles(root / "following")
         following.configure(name="the following run")

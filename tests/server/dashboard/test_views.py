@@ -1,4 +1,3 @@
-import fcntl
 import itertools
 import json
 import threading
@@ -13,6 +12,7 @@ from run_events import experiment_of
 from run_files import RunFiles
 
 from comlad.experiment import prepare
+from comlad.process.locks import lock
 from comlad_lab.run import RunSettings, run_prepared
 from comlad_server.dashboard import _views
 from comlad_server.dashboard._views import Views
@@ -56,8 +56,7 @@ def test_list_notices_that_a_run_was_killed(
     monkeypatch.setattr(_views, "_INTERVAL_S", 0.0)
     views, _ = views_of(tmp_path)
     run = RunFiles(tmp_path / "run")
-    with (run.directory / "rounds.jsonl").open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)  # as a run in progress
+    with lock(run.directory / "rounds.jsonl"):  # as a run in progress
         (before,) = json.loads(views.list())
 
     wait_until(lambda: json.loads(views.list())[0]["state"] != before["state"], "its new state")

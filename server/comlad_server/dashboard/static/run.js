@@ -7,6 +7,7 @@ const STATES = {
   finished: '✓ Finished',
   stopped: '■ Stopped',
   failed: '✕ Failed',
+  unknown: '? Unknown',
 };
 const isOver = (state) => ['finished', 'stopped', 'failed'].includes(state);
 
