@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from comlad.errors import ConfigError
-from comlad.process.portability import sync_directory
+from comlad.process.portability import if_supported, sync_directory, sync_file
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +39,7 @@ def open_synced(path: Path, *, in_place: bool = False) -> Iterator[BinaryIO]:
         if is_overwritten:
             file.truncate()
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 @contextmanager
@@ -94,8 +94,9 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.chmod(draft, mode)
-            os.fsync(descriptor)
+            with if_supported():
+                os.chmod(draft, mode)
+            sync_file(descriptor)
         Path(draft).replace(path)
     finally:
         Path(draft).unlink(missing_ok=True)

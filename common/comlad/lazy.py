@@ -9,6 +9,7 @@ Every coordinate is computed independently, so the size of the blocks never chan
 
 import mmap
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -104,5 +105,6 @@ def _read_mapped(vector: NDArray[Any], file: mmap.mmap, block: slice) -> NDArray
     # The kernel maps neighboring pages too, so the range has a margin on both sides.
     start = max(first_window - 1, 0) * _WINDOW_BYTES
     end = (last_window + 2) * _WINDOW_BYTES
-    file.madvise(mmap.MADV_DONTNEED, start, end - start)
+    with suppress(OSError):  # the pages then stay mapped
+        file.madvise(mmap.MADV_DONTNEED, start, end - start)
     return values

@@ -12,6 +12,7 @@ import tomli_w
 from comlad.estimators import Vector
 from comlad.files import replacing
 from comlad.problems import PROBLEMS, Objective, Problem
+from comlad.process.portability import if_supported
 from comlad.tensor_files import write_tensors
 
 __all__ = ["BEST", "EXPORTED", "write_model_directory", "write_network"]
@@ -72,6 +73,7 @@ def write_network(export: Path, objective: Objective, model: Vector, mode_of: Pa
     """
     if objective.export(model, export):
         for weights in export.glob("*.safetensors"):  # these are created with mode 600
-            shutil.copymode(mode_of, weights)
+            with if_supported():
+                shutil.copymode(mode_of, weights)
     elif arrays := objective.named_arrays(model):
         write_tensors(export.with_name("model.safetensors"), arrays)

@@ -27,6 +27,7 @@ _RESTRICTIONS = {
     "user.max_user_namespaces": ("0", "10000"),
 }
 _SYSCTLS = Path("/proc/sys")
+_STATUS = Path("/proc/self/status")
 
 # The script disables IPv6, because neighbor discovery would add to the byte counts. `cat` then
 # keeps the namespace alive until its input closes. Finally, the loop sends SIGTERM so that a server
@@ -58,6 +59,8 @@ def check_requirements() -> None:
     for program, package in _PACKAGE_BY_PROGRAM.items():
         if not _find_program(program):
             raise _unavailable(f"the program {program} is missing; install the package {package}")
+    if not _STATUS.exists():
+        raise _unavailable("it requires /proc; mount that file system, or remove [network]")
 
     probe = [*_unshare_command(), _find_program("ip"), "link", "add", "type", "veth"]
     result = subprocess.run(probe, capture_output=True, check=False)
@@ -124,7 +127,7 @@ def _unshare_command() -> list[str]:
 
 
 def _is_privileged() -> bool:
-    status = Path("/proc/self/status").read_text("ascii", "replace")
+    status = _STATUS.read_text("ascii", "replace")
     effective_hex = status.partition("CapEff:")[2].split()[0]
     return int(effective_hex, 16) & _CAPABILITIES == _CAPABILITIES
 

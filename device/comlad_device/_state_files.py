@@ -34,6 +34,7 @@ from comlad.estimators import StateVectors
 from comlad.files import open_synced, replacing
 from comlad.lazy import LazyVector
 from comlad.process.locks import lock, lock_if_supported
+from comlad.process.memory import load_mapped
 from comlad.rounds import DeviceState, DeviceStates, StateHistory
 from comlad.wire import Welcome
 
@@ -256,8 +257,8 @@ class StateFiles:
         if name not in self._vectors:
             path = self.directory / name
             is_large = path.stat().st_size > _MAPPED_BYTES
-            loaded = np.load(path, mmap_mode="r" if is_large else None)
-            if is_large:
+            loaded = load_mapped(path) if is_large else np.load(path)
+            if isinstance(loaded, np.memmap):
                 self._mappings[name] = loaded.base
             vector = np.asarray(loaded)
             self._vectors[name] = vector

@@ -16,6 +16,7 @@ from comlad.experiment import PreparedRun, with_earlier_scales
 from comlad.method import TrainedModel
 from comlad.model_files import BEST
 from comlad.problems import NO_BUFFERS
+from comlad.process.memory import load_mapped
 from comlad.process.signals import exit_in_time, handle_signals
 from comlad.process.tcp import AcceptedConnections, CongestionControl
 from comlad.runs import RunReader, Totals, check_skipped_rounds
@@ -207,7 +208,7 @@ def _connections_for_finished_run(
 def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:
     """The model in a directory of results; None if it cannot be read."""
     try:
-        model = np.load(directory / "model.npy", mmap_mode="r")
+        model = load_mapped(directory / "model.npy")
         path = directory / "buffers.npy"
         buffers = np.load(path) if path.exists() else NO_BUFFERS
     except (OSError, ValueError):

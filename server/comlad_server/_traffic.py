@@ -11,12 +11,13 @@ bytes they retransmitted. The server caps a device's claim at the bytes received
 """
 
 import asyncio
+import logging
 import socket
 import sys
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -28,6 +29,8 @@ from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, Total
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import Observer
 from comlad_server._stream import Stream
+
+logger = logging.getLogger(__name__)
 
 # The interval at which connections without a stream are counted.
 _SWEEP_INTERVAL_S = 1.0
@@ -341,12 +344,18 @@ class LinkCounter:
     def __init__(self) -> None:
         if sys.platform != "linux":
             raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
-        self._last_counters = _read_counters()
+        self._is_available = True
+        try:
+            self._last_counters = _read_counters()
+        except OSError as error:
+            logger.warning("ignoring --count-link, because the counters are unreadable: %s", error)
+            self._is_available = False
+            self._last_counters = {}
         self._devices: dict[str, tuple[int, ...]] = {}  # the device ids by interface name
 
     def add(self, stream: Stream) -> None:
         """Find a stream's interface; it has none if the peer is local or the address is unknown."""
-        if not stream.tcp:
+        if not stream.tcp or not self._is_available:
             return
         name = _find_interface(*stream.tcp.addresses)
         if not name:
@@ -372,13 +381,19 @@ class LinkCounter:
 
         names = {stream.interface for stream in streams if stream.interface}
         names -= {stream.interface for stream in others}
-        counters = _read_counters() if names else {}
+        counters: dict[str, Traffic] = {}
+        if names:
+            with suppress(OSError):
+                counters = _read_counters()
         for name in sorted(names):
+            if name not in counters:  # the interface was removed, or cannot be read
+                yield self._devices[name], None
+                continue
             before = self._last_counters.get(name, _NO_TRAFFIC)
-            after = counters.get(name, _NO_TRAFFIC)
+            after = counters[name]
             self._last_counters[name] = after
             increases = [new - old for old, new in zip(before, after, strict=True)]
-            if min(increases) < 0:  # the interface was removed, so its last traffic is unknown
+            if min(increases) < 0:  # the interface was replaced, so its last traffic is unknown
                 yield self._devices[name], None
             else:
                 yield self._devices[name], Traffic(*increases)
@@ -400,8 +415,13 @@ def _find_interface(address: str, peer: str) -> str | None:
     """
     import psutil
 
+    try:
+        addresses = psutil.net_if_addrs()
+    except OSError:  # a sandbox may forbid netlink sockets
+        return None
+
     interfaces: dict[str, set[str]] = {}  # by local address
-    for label, entries in psutil.net_if_addrs().items():
+    for label, entries in addresses.items():
         name = label.partition(":")[0]  # eth0:label is eth0
         for entry in entries:
             if entry.family in (socket.AF_INET, socket.AF_INET6):

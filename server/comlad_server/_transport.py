@@ -6,6 +6,7 @@ Tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores unknown opt
 import logging
 import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -173,8 +174,10 @@ def connection_limit(prepared: PreparedRun) -> int:
     needed_files = _FILES_PER_CONNECTION * wanted_connections + _RESERVED_FILES
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != resource.RLIM_INFINITY and soft < needed_files:
-        soft = needed_files if hard == resource.RLIM_INFINITY else min(needed_files, hard)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        raised = needed_files if hard == resource.RLIM_INFINITY else min(needed_files, hard)
+        with suppress(OSError, ValueError):  # a sandbox may forbid it, which raises ValueError
+            resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
+            soft = raised
     if soft == resource.RLIM_INFINITY or soft >= needed_files:
         return wanted_connections
 

@@ -20,6 +20,7 @@ from comlad.experiment import (
 )
 from comlad.model_files import BEST, EXPORTED
 from comlad.problems import Pretrained
+from comlad.process.memory import load_mapped
 from comlad.runs import read_summary
 from comlad_server.checkpoint_files import ROUND_PATTERN, list_checkpoints
 from comlad_server.checkpoints import Checkpoint, find_checkpoint
@@ -87,7 +88,7 @@ def _check_evaluated_model(directory: Path, experiment: Experiment) -> None:
     path = directory / "model.npy"
     if experiment.rounds > 0 or not experiment.start_from or not path.exists():
         return
-    evaluated = np.load(path, mmap_mode="r")
+    evaluated = load_mapped(path)
     if not np.array_equal(evaluated, read_start(experiment.start_from, dtype=evaluated.dtype)):
         problem = f"{directory} contains the evaluation of an earlier model"
         message = f"{problem} from {experiment.start_from}; choose a different --out"

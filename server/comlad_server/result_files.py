@@ -21,6 +21,7 @@ from comlad.files import replacing, writing
 from comlad.model_files import BEST, EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
 from comlad.process.locks import lock_if_supported
+from comlad.process.portability import sync_file
 from comlad.rounds import describe_build
 from comlad.runs import RoundRecord
 from comlad.session import Session, Snapshot
@@ -166,7 +167,7 @@ class Results(AbstractContextManager["Results"]):
 
     def sync(self) -> None:
         """Flush rounds.jsonl to the disk."""
-        os.fsync(self._rounds_file.fileno())
+        sync_file(self._rounds_file.fileno())
 
     def finish_run(
         self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]

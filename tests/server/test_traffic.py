@@ -102,6 +102,19 @@ class TestLinkCounter:
 
         assert list(links.count([only], [])) == [((0,), None)]
 
+    @pytest.mark.parametrize("is_readable_at_first", [False, True])
+    def test_does_not_know_the_traffic_if_the_counters_were_unreadable(
+        self, counters: Counters, monkeypatch: pytest.MonkeyPatch, is_readable_at_first: bool
+    ) -> None:
+        counters.carry("eth0", 100, 900)
+        readings = (
+            [{}, PermissionError()] if is_readable_at_first else [PermissionError(), counters]
+        )
+        monkeypatch.setattr(_traffic, "_read_counters", Mock(side_effect=readings))
+        only = stream("eth0", 0)
+
+        assert list(counter_of(only).count([only], [])) == [((0,), None)]
+
     def test_does_not_know_the_traffic_of_an_unknown_connection(self) -> None:
         only = Stream((0,), write)
 

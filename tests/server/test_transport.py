@@ -8,6 +8,7 @@ import shutil
 from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cluster import SMALL
@@ -233,3 +234,13 @@ def test_ends_a_run_only_if_its_processes_need_more_connections(
             server.finish()
 
     assert "2 connections" in str(caught.value)
+
+
+@pytest.mark.parametrize("error", [ValueError, PermissionError])
+def test_keeps_the_open_file_limit_if_raising_it_is_forbidden(
+    monkeypatch: pytest.MonkeyPatch, error: type[Exception]
+) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
+    monkeypatch.setattr(resource, "setrlimit", Mock(side_effect=error))
+
+    assert connection_limit(small()) == 448

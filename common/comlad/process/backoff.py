@@ -13,7 +13,9 @@ from statistics import median_low
 
 from comlad.process.tcp import TcpCounter, TcpInfo
 
-_TCP_RTO_MAX_MS = 44  # from include/uapi/linux/tcp.h; Python does not export it
+# From include/uapi/linux/tcp.h; not every build of Python exports them.
+_TCP_USER_TIMEOUT = 18
+_TCP_RTO_MAX_MS = 44
 # The range that the kernel accepts.
 _MIN_LIMIT_MS = 1_000
 _MAX_LIMIT_MS = 120_000
@@ -51,7 +53,7 @@ async def keep_backoff_limited(tcp: TcpCounter) -> None:
         while True:
             # Without a user timeout, the kernel gives up after 15 attempts, which would then take
             # only 15 s. gRPC sets the user timeout to --max-outage.
-            user_timeout_ms = tcp.socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT)
+            user_timeout_ms = tcp.socket.getsockopt(socket.IPPROTO_TCP, _TCP_USER_TIMEOUT)
             if user_timeout_ms > 0:
                 limit_ms = limit.update(tcp.read())
                 tcp.socket.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, limit_ms)

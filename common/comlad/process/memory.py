@@ -234,7 +234,19 @@ def release(view: NDArray[Any] | memoryview) -> None:
         return
     file = _file_of(view)
     if file is not None:
-        file.madvise(mmap.MADV_DONTNEED)
+        with suppress(AttributeError, OSError):  # the pages then stay mapped
+            file.madvise(mmap.MADV_DONTNEED)
+
+
+def load_mapped(path: Path) -> NDArray[Any]:
+    """Map a .npy file read-only, or read it into memory if its file system cannot map files."""
+    array: NDArray[Any]
+    try:
+        array = np.load(path, mmap_mode="r")
+    except OSError:
+        array = np.load(path)
+        array.flags.writeable = False
+    return array
 
 
 def _file_of(view: object) -> mmap.mmap | None:

@@ -1,11 +1,24 @@
-"""Operations that differ on systems without the POSIX interfaces, such as Windows."""
+"""Operations that some systems lack, such as Windows, sandboxes and network file systems."""
 
+import errno
 import io
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from comlad.errors import ConfigError
+
+# The ways in which a file system or a sandbox refuses an operation that it does not offer.
+_UNSUPPORTED = {
+    errno.EACCES,
+    errno.EINVAL,
+    errno.ENOSYS,
+    errno.ENOTSUP,
+    errno.EOPNOTSUPP,
+    errno.EPERM,
+}
 
 
 def require_posix(feature: str, fix: str) -> None:
@@ -18,9 +31,30 @@ def require_posix(feature: str, fix: str) -> None:
         raise ConfigError(message, code="unavailable")
 
 
+@contextmanager
+def if_supported() -> Iterator[None]:
+    """Skip the rest of the block if the system does not offer one of its operations.
+
+    Other errors, such as those of a full or broken disk, are raised.
+    """
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+
+
+def sync_file(descriptor: int) -> None:
+    """Flush a file to disk, if its file system can do that."""
+    with if_supported():
+        os.fsync(descriptor)
+
+
 def sync_directory(directory: Path) -> None:
-    """Flush the entries of a directory to disk, if the system can open directories."""
-    if hasattr(os, "O_DIRECTORY"):
+    """Flush the entries of a directory to disk, if its file system can do that."""
+    if not hasattr(os, "O_DIRECTORY"):
+        return
+    with if_supported():
         descriptor = os.open(directory, os.O_RDONLY)
         try:
             os.fsync(descriptor)

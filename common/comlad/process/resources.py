@@ -35,7 +35,7 @@ _CGROUP_V1 = _CgroupFiles(
 def memory_warnings(process: str, needed: int, fix: str) -> list[str]:
     """Warn if a process, such as "the server", needs more bytes of memory than it can get."""
     available = available_memory()
-    if needed <= available:
+    if available is None or needed <= available:
         return []
     return [
         f"{process} needs up to about {_size(needed)} of memory, but only {_size(available)} "
@@ -48,7 +48,10 @@ def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[
     try:
         directory = directory.absolute()
         existing = next(path for path in (directory, *directory.parents) if path.exists())
-        available = shutil.disk_usage(existing).free
+        usage = shutil.disk_usage(existing)
+        if usage.total == 0:  # the file system does not report its size
+            return []
+        available = usage.free
         if needed > available:  # a resumed run replaces its earlier files
             available += sum(file.stat().st_size for file in directory.rglob("*.np[yz]"))
     except OSError:  # writing to the directory reports this
@@ -61,12 +64,16 @@ def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[
     ]
 
 
-def available_memory(root: Path = Path("/")) -> int:
+def available_memory(root: Path = Path("/")) -> int | None:
     """The bytes that this process can still allocate, within the limits of its cgroups.
 
-    Containers, systemd and Slurm set such limits. `root` is the root of the file system.
+    Containers, systemd and Slurm set such limits. `root` is the root of the file system. The result
+    is None if the system reports neither its memory nor a limit.
     """
-    return min([psutil.virtual_memory().available, *_cgroup_headrooms(root)])
+    limits = list(_cgroup_headrooms(root))
+    with suppress(OSError):  # a sandbox may hide /proc/meminfo
+        limits.append(psutil.virtual_memory().available)
+    return min(limits, default=None)
 
 
 def _cgroup_headrooms(root: Path) -> Iterator[int]:

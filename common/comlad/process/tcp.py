@@ -25,6 +25,13 @@ from comlad.errors import ConfigError
 
 Address = tuple[str, int]
 
+# From include/uapi/linux/tcp.h. A build of Python exports only the options that its C headers had,
+# so conda-forge's lacks TCP_NOTSENT_LOWAT.
+_TCP_INFO = 11
+_TCP_CONGESTION = 13
+_TCP_NOTSENT_LOWAT = 25
+_SO_PROTOCOL = getattr(socket, "SO_PROTOCOL", 38)  # a few rare architectures use a different number
+
 # This extracts the fields of `TcpInfo` from the struct tcp_info of Linux 4.19 and later, and skips
 # the other fields (include/uapi/linux/tcp.h).
 _TCP_INFO_LAYOUT = struct.Struct("B51xI12xI48xQQ8xII48xQQ")
@@ -83,12 +90,19 @@ class TcpCounter:
     Attributes:
         addresses: The IP addresses of this host and of the peer.
         is_remote: True if the peer is on a different host.
+
+    Raises:
+        OSError: The kernel does not provide the counters.
     """
 
     def __init__(self, connection: socket.socket, on_close: Callable[[], None]) -> None:
         self.socket = connection
         self._on_close = on_close
-        self._info = self.read()
+        self._info = _read_info(connection)
+        # A sandbox may fill the fields that it does not implement with zeros. Linux itself never
+        # reports a minimum round-trip time of 0 for a connection.
+        if self._info.min_rtt_us == 0 and self._info.received == 0:
+            raise OSError("the kernel does not count bytes")
 
         local_host = normalize_address(connection.getsockname()[0])
         peer_host, _ = _peer_of(connection)
@@ -98,10 +112,7 @@ class TcpCounter:
     def read(self) -> TcpInfo:
         """The current counters, or the final ones after `close`."""
         if self.socket.fileno() >= 0:
-            info = self.socket.getsockopt(
-                socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_LAYOUT.size
-            )
-            self._info = TcpInfo(*_TCP_INFO_LAYOUT.unpack(info))
+            self._info = _read_info(self.socket)
         return self._info
 
     def transferred(self) -> int:
@@ -144,8 +155,7 @@ class ConnectionIndex:
         for _ in self._search_steps(address):
             descriptor = self._descriptors.pop(address, None)
             if descriptor is not None:
-                # struct.error: the kernel is too old to have these counters.
-                with suppress(OSError, struct.error):
+                with suppress(OSError):
                     return self._open_counter(descriptor, address)
         return None
 
@@ -163,7 +173,7 @@ class ConnectionIndex:
             is_duplicate = any(descriptor == counter.socket.fileno() for counter in counters)
             for host, peer_port in self._descriptors:
                 if peer_port == port and not is_duplicate:
-                    with suppress(OSError, struct.error):
+                    with suppress(OSError):
                         counters.append(self._open_counter(descriptor, (host, port)))
         if not counters:
             return None
@@ -302,19 +312,16 @@ class AcceptedConnections:
         return [connection for connection in self._known.values() if connection is not None]
 
     def received_bytes(self, connection: AcceptedConnection) -> int:
-        """The bytes that have arrived on a connection; 0 if it has closed."""
+        """The bytes that have arrived on a connection; 0 if it has closed, or has no counters."""
         descriptor = self._descriptors[connection.inode]
         try:
             # Reading from a reused descriptor is harmless, so this needs no duplicate.
             borrowed = socket.socket(socket.AF_INET6, socket.SOCK_STREAM, 0, descriptor)
             try:
-                info = borrowed.getsockopt(
-                    socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_LAYOUT.size
-                )
+                return _read_info(borrowed).received
             finally:
                 borrowed.detach()
-            return TcpInfo(*_TCP_INFO_LAYOUT.unpack(info)).received
-        except (OSError, struct.error):
+        except OSError:
             return 0
 
     def close(self, connection: AcceptedConnection) -> None:
@@ -324,8 +331,17 @@ class AcceptedConnections:
         with suppress(OSError), _duplicate(descriptor, connection.inode) as duplicate:
             # Discard unsent data, so that a peer that does not read cannot keep it in the kernel.
             linger_for_zero_seconds = struct.pack("ii", 1, 0)
-            duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_for_zero_seconds)
+            with suppress(OSError):
+                duplicate.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_for_zero_seconds)
             duplicate.shutdown(socket.SHUT_RDWR)
+
+
+def _read_info(connection: socket.socket) -> TcpInfo:
+    """The counters of a connection; raises OSError if the kernel does not provide them."""
+    data = connection.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_LAYOUT.size)
+    if len(data) < _TCP_INFO_LAYOUT.size:
+        raise OSError("the kernel is too old to count bytes")
+    return TcpInfo(*_TCP_INFO_LAYOUT.unpack(data))
 
 
 @contextmanager
@@ -355,7 +371,7 @@ def _open_descriptors() -> list[int]:
 
 def _peer_of(connection: socket.socket) -> Address:
     """The address of the peer; raises OSError unless the socket is a TCP connection."""
-    if connection.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) != socket.IPPROTO_TCP:
+    if connection.getsockopt(socket.SOL_SOCKET, _SO_PROTOCOL) != socket.IPPROTO_TCP:
         raise ConnectionError("the socket does not use TCP")
     host, port, *_ = connection.getpeername()
     return normalize_address(host), port
@@ -407,8 +423,8 @@ class CongestionControl:
         if tcp is not None:
             is_far = tcp.is_remote and tcp.read().min_rtt_us >= _LAN_RTT_US
             if is_far:
-                option = socket.TCP_NOTSENT_LOWAT
-                tcp.socket.setsockopt(socket.IPPROTO_TCP, option, _MAX_UNSENT_BYTES)
+                with suppress(OSError):  # the limit only shortens delays
+                    tcp.socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
         if self._choice == SYSTEM or (self._choice == AUTO and not is_far):
             return None
 
@@ -427,7 +443,7 @@ def _set_algorithm(name: str, connection: socket.socket | None) -> str | None:
         return "only Linux lets a program choose the algorithm; use a Linux host"
     try:
         if connection is not None:  # None means that the connection has closed or is shared
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name.encode())
+            connection.setsockopt(socket.IPPROTO_TCP, _TCP_CONGESTION, name.encode())
     except OSError as error:
         if error.errno == errno.EPERM:
             return "it is not allowed; add it to the sysctl net.ipv4.tcp_allowed_congestion_control"

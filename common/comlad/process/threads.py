@@ -4,7 +4,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 
 # Once comlad has changed PyTorch's thread count, this list contains the original count.
@@ -67,6 +67,6 @@ def available_cores() -> int:
 
 def usable_cores() -> list[int]:
     """The sorted IDs of the cores on which this process may run."""
-    if hasattr(os, "sched_getaffinity"):  # missing on macOS
+    with suppress(AttributeError, OSError):  # macOS lacks it, and a sandbox may forbid it
         return sorted(os.sched_getaffinity(0))
     return list(range(os.cpu_count() or 1))

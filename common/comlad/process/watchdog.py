@@ -130,7 +130,7 @@ def kill_descendants(pid: int) -> None:
     """Kill all descendants of a process, including those that run in their own session."""
     import psutil
 
-    with suppress(psutil.Error):
+    with suppress(psutil.Error, OSError):  # OSError: /proc is unavailable
         for process in psutil.Process(pid).children(recursive=True):
             with suppress(psutil.Error):
                 process.kill()
@@ -145,9 +145,14 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
     """The running processes that are marked or `known`, and their descendants."""
     import psutil
 
+    try:
+        processes = list(psutil.process_iter(["environ", "ppid", "status"]))
+    except OSError:  # /proc is unavailable
+        return set()
+
     matches = []
     children: dict[int, list[psutil.Process]] = {}  # maps a PID to the children of that process
-    for process in psutil.process_iter(["environ", "ppid", "status"]):
+    for process in processes:
         if process.info["status"] == psutil.STATUS_ZOMBIE:
             continue
         children.setdefault(process.info["ppid"], []).append(process)

@@ -262,10 +262,9 @@ def _open_packet_socket(interface: str) -> socket.socket:
     # A veth leaves checksums unfinished. The virtio header passes that fact on to the receiver.
     port.setsockopt(_SOL_PACKET, _PACKET_VNET_HDR, 1)
     port.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
-    port.setsockopt(
-        socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES
-    )  # up to net.core.rmem_max
-    with suppress(PermissionError):
+    with suppress(OSError):  # packets that overflow a smaller buffer are counted as overruns
+        # The first option is capped at net.core.rmem_max, and the second one requires root.
+        port.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BUFFER_BYTES)
         port.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _SOCKET_BUFFER_BYTES)
     port.bind((interface, _ETH_P_IP))
     return port
@@ -279,7 +278,8 @@ def main() -> None:
     import resource
 
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    with suppress(OSError, ValueError):  # the present limit is enough for a few hundred links
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
     with Connection(0) as control, suppress(EOFError, ConnectionError):
         links, server_link, seed = control.recv()

@@ -1,6 +1,7 @@
 """Compute the runs of a study in local worker processes or on a Dask cluster."""
 
 import atexit
+import logging
 import math
 import multiprocessing
 import os
@@ -10,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -39,6 +40,8 @@ from comlad_lab.study._run_result import Evaluations, RunResult, read_run, resul
 from comlad_lab.study._simulator import Simulator, read_variant
 from comlad_lab.study._sites import WaitingSites
 from comlad_server.result_files import versions
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +219,12 @@ def worker_processes(count: int) -> Iterator[Submit]:
 
     The processes are terminated immediately if the block raises an exception.
     """
+    if not _has_semaphores():
+        logger.warning("computing one run at a time, because worker processes need /dev/shm")
+        with _worker_thread() as submit:
+            yield submit
+        return
+
     cores = usable_cores()
     is_terminated = Event()
     core_shares = iter([_core_share(cores, worker, count) for worker in range(count)])
@@ -264,6 +273,25 @@ def worker_processes(count: int) -> Iterator[Submit]:
             threads.shutdown(cancel_futures=True)
 
 
+def _has_semaphores() -> bool:
+    """Return True if the system has the named semaphores that a process pool needs."""
+    try:
+        multiprocessing.get_context("spawn").Lock()
+    except (ImportError, OSError):
+        return False
+    return True
+
+
+@contextmanager
+def _worker_thread() -> Iterator[Submit]:
+    """Compute jobs one after another in this process. Leaving waits for the current job."""
+    thread = ThreadPoolExecutor(1)
+    try:
+        yield lambda job: thread.submit(compute, job)
+    finally:
+        thread.shutdown(cancel_futures=True)
+
+
 def _core_share(cores: Sequence[int], worker: int, workers: int) -> Sequence[int]:
     """The cores of one worker; if there are more workers than cores, workers share them."""
     if worker < len(cores):
@@ -285,7 +313,7 @@ def _hiding_main_module() -> Iterator[None]:
 
 def _set_up_worker(cores: Sequence[int]) -> None:
     """Pin the worker to cores, make it exit with its parent, and leave Ctrl-C to the parent."""
-    if hasattr(os, "sched_setaffinity"):  # Linux only
+    with suppress(AttributeError, OSError):  # only Linux has it, and a sandbox may forbid it
         os.sched_setaffinity(0, cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     skip_collection_at_exit()

@@ -141,7 +141,10 @@ class ScriptChannel:
 def listen() -> tuple[Listener, str]:
     """Create a local socket or pipe, and an invitation with its secret key, host and address."""
     key = os.urandom(16)
-    listener = Listener(authkey=key)
+    try:
+        listener = Listener(authkey=key)
+    except OSError:  # TMPDIR is too long for a socket's path, or its file system has no sockets
+        listener = Listener(("127.0.0.1", 0), authkey=key)
     return listener, f"{key.hex()} {local_host()} {json.dumps(listener.address)}"
 
 

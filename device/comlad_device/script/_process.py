@@ -70,6 +70,7 @@ class ScriptProcess:
         self.reports = FailureReports()
         self.version = ""  # known after `join_options`
         self._listener, invitation = listen()
+        self._can_pass_files = isinstance(self._listener.address, str)  # a TCP socket cannot
         self._channel: ScriptChannel | None = None
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
@@ -140,7 +141,7 @@ class ScriptProcess:
 
         self._welcome = fields
         self._facts = facts
-        if self._channel is not None:
+        if self._channel is not None and self._can_pass_files:
             with suppress(OSError):  # `_read` notices that the script has left
                 self._channel.share(objective.dimension, objective.layout.dtype)
         self._send_with_facts("welcome", **fields, device=device)

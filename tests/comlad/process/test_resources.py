@@ -1,6 +1,9 @@
+import errno
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
+from refusals import refusing
 
 from comlad.process.resources import available_memory, disk_warnings, memory_warnings
 
@@ -39,3 +42,15 @@ def test_warns_only_about_needs_that_do_not_fit(tmp_path: Path) -> None:
     assert f"of disk space in {directory}" in disk
     assert memory_warnings("the server", 1, fix="") == []
     assert disk_warnings("the server", 1, directory, fix="") == []
+
+
+def test_does_not_warn_about_sizes_that_the_system_hides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("psutil.virtual_memory", refusing(errno.ENOENT))
+    monkeypatch.setattr("comlad.process.resources._cgroup_headrooms", lambda _: [])
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=0, free=0))
+
+    assert available_memory() is None
+    assert memory_warnings("the server", 10**18, fix="") == []
+    assert disk_warnings("the server", 10**18, tmp_path, fix="") == []

@@ -170,6 +170,18 @@ def test_selects_the_algorithm(choice: str, is_remote: bool, algorithm: bytes | 
     assert tcp.algorithm == algorithm
 
 
+def test_limits_unsent_data_even_if_python_lacks_the_option(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)  # as in conda-forge's builds
+    tcp = connection()
+    tcp.socket = host.connect().client
+
+    CongestionControl("system").apply(tcp, "192.0.2.1:1")
+
+    assert tcp.socket.getsockopt(socket.IPPROTO_TCP, 25) == 2**16
+
+
 def test_leaves_a_lan_connection_alone() -> None:
     tcp = connection(rtt_us=200)
 
