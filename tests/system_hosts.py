@@ -1,6 +1,7 @@
 """Hosts with their own name service and clock, built from system programs."""
 
 import shutil
+import socket
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -10,7 +11,7 @@ from cluster import running, wait_until
 
 from comlad_deploy.namespaces import command_in
 
-__all__ = ["Host", "installed", "library", "unshared"]
+__all__ = ["Host", "installed", "library", "resolve_names", "unshared"]
 
 
 def installed(program: str) -> str:
@@ -23,6 +24,19 @@ def library(name: str) -> Path:
     """The path of a shared library on Debian; skips the test if it is missing."""
     path = next(Path("/usr/lib").glob(f"*/{name}"), None)
     return path or pytest.skip(f"NOT TESTED HERE: {name} is not installed")
+
+
+def resolve_names(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
+    """Make `socket.getaddrinfo` in this process resolve every host to these IP addresses."""
+
+    def getaddrinfo(_host: str, port: int | None, *_arguments: int, **_options: int) -> object:
+        entries = []
+        for address in addresses:
+            family = socket.AF_INET6 if ":" in address else socket.AF_INET
+            entries.append((family, socket.SOCK_STREAM, 0, "", (address, port or 0)))
+        return entries
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
 def unshared(setup: str, argument: object, *options: str) -> list[str]:

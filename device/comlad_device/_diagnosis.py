@@ -8,16 +8,19 @@ import asyncio
 import logging
 import socket
 import ssl
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum, auto
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import EXPIRY_WARNING_S, SERVER_NAME, TlsCredentials, read_keys, split_address
 from comlad.errors import ConfigError
+from comlad.process.addresses import is_accidental_loopback, wildcard_for
+from comlad.process.tcp import normalize_address
 from comlad_device._proxy import Proxy
 
 logger = logging.getLogger(__name__)
@@ -25,6 +28,7 @@ logger = logging.getLogger(__name__)
 _TIMEOUT_S = 3.0
 _DAY_S = 86400.0
 _NUMERIC = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
+_REFUSED = "connection refused"
 
 # OpenSSL's X509_V_ERR_* codes, grouped by the advice that they need.
 _WRONG_DATES = (9, 10)
@@ -113,7 +117,20 @@ def _try_addresses(server: str, keys: TlsCredentials | None, proxy: Proxy | None
         failures.append(Failure(failure.cause, failure.reason + place))
 
     cause = max(failure.cause for failure in failures)
-    return Failure(cause, ", ".join(failure.reason for failure in failures))
+    reason = ", ".join(failure.reason for failure in failures)
+    if proxy is None and _REFUSED in reason:
+        reason += _loopback_hint(server, addresses)
+    return Failure(cause, reason)
+
+
+def _loopback_hint(server: str, addresses: Sequence[str]) -> str:
+    """Advice for a refused connection, in case either side uses loopback by accident."""
+    host, port = split_address(server)
+    if is_accidental_loopback(host, addresses):
+        return " (a loopback address; if the server is on a different host, use its IP address)"
+    if any(ip_address(normalize_address(address)).is_loopback for address in addresses):
+        return ""
+    return f" (if the server is running, check that it listens on {wildcard_for(addresses)}:{port})"
 
 
 def _try_handshake(
@@ -143,7 +160,9 @@ def _explain_connection(error: OSError) -> Failure:
             return Failure(Cause.ROUTE, "connection closed immediately")
         case TimeoutError():
             return Failure(Cause.ABSENT, "no answer")
-        case OSError(strerror=str(text)):  # from the system, such as "Connection refused"
+        case ConnectionRefusedError(strerror=str()):
+            return Failure(Cause.ABSENT, _REFUSED)
+        case OSError(strerror=str(text)):  # from the system, such as "No route to host"
             return Failure(Cause.ABSENT, text.lower())
     return Failure(Cause.ROUTE, str(error))  # from a proxy
 

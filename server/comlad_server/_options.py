@@ -1,5 +1,6 @@
 """The command-line options of comlad-server."""
 
+import logging
 import math
 from argparse import ArgumentParser
 from dataclasses import dataclass
@@ -7,6 +8,7 @@ from pathlib import Path
 
 from comlad.config import OptionParser, add_change_options, check_address, require
 from comlad.errors import ConfigError
+from comlad.process.addresses import loopback_problem
 from comlad.process.grpc_settings import (
     KEEPALIVE_S,
     MAX_OUTAGE_S,
@@ -15,6 +17,8 @@ from comlad.process.grpc_settings import (
 )
 from comlad.process.logs import add_log_options
 from comlad.process.tcp import AUTO, add_congestion_option
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,3 +175,9 @@ def cannot_listen(option: str, address: str) -> ConfigError:
     """Return the error to raise if the address that `option` names cannot be bound."""
     message = f"cannot listen on {address} ({option}): the port is in use or the host is not local"
     return ConfigError(message, key=option, code="unavailable")
+
+
+def warn_if_unreachable(option: str, address: str) -> None:
+    """Warn if the address that `option` names is a loopback address by accident."""
+    if problem := loopback_problem(option, address):
+        logger.warning("%s", problem)

@@ -16,9 +16,10 @@ from comlad.config import SERVER_IDENTITY, TlsCredentials, is_loopback, read_key
 from comlad.datasets import columns_without_scales, is_on_devices
 from comlad.errors import ConfigError
 from comlad.experiment import PreparedRun
+from comlad.process.addresses import loopback_problem
 from comlad.process.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.wire import transport_bound
-from comlad_server._options import ServerOptions, cannot_listen
+from comlad_server._options import ServerOptions, cannot_listen, warn_if_unreachable
 from comlad_server._slots import SPARE_CONNECTIONS
 from comlad_server.certificates import check_keys, check_validity_period, file_times
 
@@ -53,6 +54,7 @@ def listen(
     except RuntimeError as error:
         raise cannot_listen("--listen", address) from error
 
+    warn_if_unreachable("--listen", address)
     host = address.rpartition(":")[0]
     return server, f"{host}:{port}"
 
@@ -67,6 +69,9 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
     if is_loopback(listen):
         return "plaintext on loopback"
     if not insecure:
+        if problem := loopback_problem("--listen", listen):
+            message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
+            raise ConfigError(message, key="--keys", code="missing")
         message = (
             f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
             "every host on the network is trusted"

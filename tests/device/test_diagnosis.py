@@ -1,6 +1,7 @@
 """Explanations of failed connections."""
 
 import asyncio
+import errno
 import shutil
 import socket
 from collections.abc import Iterator
@@ -12,6 +13,8 @@ from pathlib import Path
 import grpc
 import pytest
 from expected_errors import raises
+from refusals import refusing
+from system_hosts import resolve_names
 
 from comlad.config import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
@@ -137,6 +140,30 @@ def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -
         found = explain_failure(f"127.0.0.1:{silent.getsockname()[1]}", None)
 
     assert found == Failure(Cause.ABSENT, "no answer")
+
+
+@pytest.mark.parametrize(
+    ("host", "resolved", "hint"),
+    [
+        ("server", "127.0.1.1", "a loopback address; if the server is on a different host"),
+        ("server", "::1", "a loopback address"),
+        ("127.0.1.1", "127.0.1.1", "a loopback address"),
+        ("server", "192.0.2.7", "listens on 0.0.0.0:1"),
+        ("server", "2001:db8::7", "listens on [::]:1"),
+        ("localhost", "127.0.0.1", None),
+    ],
+)
+def test_suspects_loopback_if_a_connection_is_refused(
+    host: str, resolved: str, hint: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    resolve_names(monkeypatch, resolved)
+    monkeypatch.setattr(socket, "create_connection", refusing(errno.ECONNREFUSED))
+
+    failure = explain_failure(f"{host}:1", None)
+
+    assert failure is not None
+    assert failure.cause is Cause.ABSENT
+    assert hint in failure.reason if hint else "(" not in failure.reason
 
 
 def test_calls_a_malformed_name_unknown() -> None:

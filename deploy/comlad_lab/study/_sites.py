@@ -12,6 +12,7 @@ from pathlib import Path
 from comlad.config import check_address, is_loopback, split_address
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
+from comlad.process.addresses import loopback_problem
 
 _UNEQUAL_SITES_WARNING = (
     "a run continues without absent sites, so variants may be trained on different data; "
@@ -47,6 +48,9 @@ class WaitingSites:
             message = "--insecure cannot be combined with --keys"
             raise ConfigError(message, key="--insecure", code="conflict")
         if self.keys is None and not self.insecure and not is_loopback(self.listen):
+            if problem := loopback_problem("--listen", self.listen):
+                message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local sites only"
+                raise ConfigError(message, key="--keys", code="missing")
             problem = f"other hosts can reach {self.listen}"
             fix = "pass --keys DIR to enable TLS, or --insecure if every host is trusted"
             raise ConfigError(f"{problem}; {fix}", key="--keys", code="missing")

@@ -15,7 +15,7 @@ def show_runs(directory: Path, listen: str | None, in_browser: bool) -> None:
     """Serve the dashboard for all runs under a directory until Ctrl-C; `listen` is HOST:PORT."""
     if not directory.is_dir():
         raise ConfigError(f"{directory} is not a directory", code="unreadable")
-    dashboard = local_dashboard() if listen is None else Dashboard(listen)
+    dashboard = local_dashboard() if listen is None else Dashboard(listen, option="--listen")
     with suppress(KeyboardInterrupt), dashboard.served(None, directory):
         print(f"dashboard: {dashboard.url} (press Ctrl-C to stop)", flush=True)
         if in_browser:

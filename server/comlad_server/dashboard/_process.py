@@ -22,8 +22,9 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import SERVER_IDENTITY, check_address, is_loopback, read_keys, split_address
+from comlad.process.addresses import advertised_host, url_host
 from comlad.process.portability import require_posix
-from comlad_server._options import cannot_listen
+from comlad_server._options import cannot_listen, warn_if_unreachable
 from comlad_server.side_process import SideProcess
 
 logger = logging.getLogger(__name__)
@@ -47,15 +48,23 @@ class Dashboard:
         address: The HOST:PORT to listen on.
         keys: The server's certificate directory. It enables TLS if requests need a token.
         is_public: Serve without a token and without TLS, as on a loopback address.
+        option: The command-line option that has set the address, for messages.
 
     Raises:
         ConfigError: The address is invalid or cannot be bound.
     """
 
-    def __init__(self, address: str, keys: Path | None = None, is_public: bool = False) -> None:
+    def __init__(
+        self,
+        address: str,
+        keys: Path | None = None,
+        is_public: bool = False,
+        option: str = "--dashboard",
+    ) -> None:
         self.check_platform()
-        check_address("--dashboard", address)
-        self._listener = listening(address)
+        check_address(option, address)
+        self._listener = listening(address, option)
+        warn_if_unreachable(option, address)
 
         host = address.rpartition(":")[0]
         port = self._listener.getsockname()[1]
@@ -67,8 +76,10 @@ class Dashboard:
         if keys is not None and not is_unrestricted:
             self._keys = read_keys(keys, SERVER_IDENTITY).directory
 
-        if host in _WILDCARDS or (is_unrestricted and not is_localhost_or_ip(host)):
-            host = "localhost" if is_unrestricted else socket.gethostname()
+        if host in _WILDCARDS:
+            host = "localhost" if is_unrestricted else advertised_host(self._listener.family)
+        elif is_unrestricted and not is_localhost_or_ip(host):
+            host = url_host(self._listener)  # without a token, requests for a name are refused
         scheme = "http" if self._keys is None else "https"
         query = f"?token={token}" if token else ""
         self.url = f"{scheme}://{host}:{port}/{query}"
@@ -208,14 +219,14 @@ class RunLink:
         return self._state
 
 
-def listening(address: str) -> socket.socket:
+def listening(address: str, option: str = "--dashboard") -> socket.socket:
     """Create a socket that listens on HOST:PORT, or raise ConfigError."""
     host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host, port), family=family, backlog=128)
     except OSError as error:
-        raise cannot_listen("--dashboard", address) from error
+        raise cannot_listen(option, address) from error
 
 
 def is_localhost_or_ip(host: str) -> bool:

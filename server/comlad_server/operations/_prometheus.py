@@ -12,7 +12,7 @@ from prometheus_client.registry import Collector
 
 from comlad.config import check_address, split_address
 from comlad.runs import SITE_PREFIX, DeviceStatus, RunStatus
-from comlad_server._options import cannot_listen
+from comlad_server._options import cannot_listen, warn_if_unreachable
 from comlad_server.operations._http import BoundedServer
 from comlad_server.operations._tracker import StatusTracker
 
@@ -42,6 +42,7 @@ def serve_metrics(
         server = BoundedServer(host, port)
     except OSError as error:
         raise cannot_listen("--metrics", address) from error
+    warn_if_unreachable("--metrics", address)
 
     metrics = make_wsgi_app(registry)
 
