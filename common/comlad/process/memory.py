@@ -240,13 +240,13 @@ def release(view: NDArray[Any] | memoryview) -> None:
 
 def load_mapped(path: Path) -> NDArray[Any]:
     """Map a .npy file read-only, or read it into memory if its file system cannot map files."""
-    array: NDArray[Any]
-    try:
-        array = np.load(path, mmap_mode="r")
-    except OSError:
-        array = np.load(path)
-        array.flags.writeable = False
-    return array
+    with suppress(OSError):
+        mapped: NDArray[Any] = np.load(path, mmap_mode="r")
+        return mapped
+
+    copy: NDArray[Any] = np.load(path)
+    copy.flags.writeable = False
+    return copy
 
 
 def _file_of(view: object) -> mmap.mmap | None:

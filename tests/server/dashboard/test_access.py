@@ -102,7 +102,7 @@ def test_the_url_has_a_token_unless_the_address_is_loopback_or_public(
 ) -> None:
     own = keys / "server" if options.pop("keys", False) else None
 
-    dashboard = Dashboard(address, own, **options)
+    dashboard = Dashboard(address, own, is_public=options.get("is_public", False))
     dashboard.end()
 
     assert dashboard.url.startswith(start)
