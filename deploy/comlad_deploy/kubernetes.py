@@ -15,7 +15,12 @@ import tomli_w
 from comlad.config import format_ids, is_reference, read_toml, require, unreadable_file_error
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_experiment_file, write_experiment
+from comlad.experiment import (
+    Experiment,
+    describe_default_defense,
+    read_experiment_file,
+    write_experiment,
+)
 from comlad.files import write_generated_file
 from comlad.problems import NeuralNetwork
 from comlad.rounds import process_groups
@@ -275,6 +280,9 @@ def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int]
         f"  kubectl apply -f {directory}/namespace.yaml",
         f"  sh {directory}/secrets.sh keys | kubectl apply --server-side -f -",
     ]
+
+    if defense := describe_default_defense(deployment.experiment):
+        lines.insert(0, defense)
 
     uploads = sorted(files.on_volume)
     if deployment.data_entry:

@@ -24,6 +24,7 @@ from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
     PreparedRun,
     changed_tables,
+    describe_default_defense,
     describe_filled_in,
     prepare,
     read_experiment,
@@ -125,6 +126,8 @@ def run(
     if progress:
         for line in describe_filled_in(prepared.experiment):
             print(line, file=sys.stderr)
+    elif defense := describe_default_defense(prepared.experiment):
+        print(defense, file=sys.stderr)
 
     name = prepared.experiment.name
     with (

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -9,7 +10,7 @@ from typing import Any
 
 from comlad.config import error_context, require
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment_file
+from comlad.experiment import describe_default_defense, prepare, read_experiment_file
 from comlad.problems import NeuralNetwork
 from comlad.runs import check_skipped_rounds
 from comlad_lab.progress import progress
@@ -70,6 +71,8 @@ def run_file(
     if not as_json:
         for line in prepared.describe():
             print(line, flush=True)
+    elif defense := describe_default_defense(experiment):
+        print(defense, file=sys.stderr)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts

@@ -24,6 +24,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from comlad.aggregation import PREAGGREGATORS, Aggregation
 from comlad.attacks import Schedule
 from comlad.experiment import ExternalAttack
+from comlad.experiment._defense import robust_aggregator
 from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
 from comlad.network import PROFILES, Network, Outage
 from comlad.network._table import _Group, _ServerKeys, _TraceFile
@@ -96,6 +97,11 @@ _NESTED = {cls: name for name, cls in PLAIN.items()} | {
 }
 # These tables only occur as values of other keys, so they have no header such as [outage].
 _INLINE_TABLES = ("outage", "trace")
+_DEFAULT_AGGREGATOR = (
+    'If f > 0 (see `devices.tolerate`), the default kind is `"trimmed-mean"`, with '
+    '`before = [{ kind = "nnm" }]`. If f = 0, or with audits or DRACO, it is `"mean"`. See '
+    "[The default defense](../concepts/choosing-a-defense.md#the-default-defense)."
+)
 # The rest of the experiment provides these parameters of an attack.
 _DERIVED = "f", "tolerate", "aggregator"
 _CUSTOM = {"pattern": r"\.py:\w+$", "description": "A custom class, as FILE.py:CLASS."}
@@ -163,6 +169,8 @@ def _root() -> Schema:
         for name, (_, kind) in _COMPONENTS.items()
         if kind
     }
+    # The default aggregator depends on f. Its keys include those of the mean.
+    default_kinds["aggregator"]["then"] = _strict("aggregator", robust_aggregator()["kind"])
     root["if"] = {"required": ["preset"]}
     root["else"] = {
         "properties": {"step": {"required": ["learning_rate"]}},
@@ -379,6 +387,8 @@ def _kind_sections(name: str, definitions: Schema) -> Iterator[str]:
     kinds, default = FAMILIES[name]
     if name == "attack":
         yield "Set either `kind` or `command`.\n"
+    elif name == "aggregator":
+        yield f"{_DEFAULT_AGGREGATOR}\n"
     elif default:
         yield f'The default kind is `"{default}"`.\n'
     else:

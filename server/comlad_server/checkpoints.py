@@ -19,6 +19,7 @@ from comlad.experiment import (
     Experiment,
     PreparedRun,
     check_membership_change,
+    describe_default_defense,
     fixed_settings,
     python_files,
     with_earlier_scales,
@@ -329,7 +330,7 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     snapshot = Snapshot(header["round"], arrays, header["summary"])
     earlier = header["experiment"]
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
-    _check_settings({**earlier, "devices": devices}, settings)
+    _check_settings({**earlier, "devices": devices}, settings, experiment)
     for file, digest in _file_digests(experiment).items():
         if header.get("files", {}).get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
@@ -355,7 +356,9 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     return checkpoint, header["data_crc32"]
 
 
-def _check_settings(earlier: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+def _check_settings(
+    earlier: Mapping[str, Any], current: Mapping[str, Any], experiment: Experiment
+) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
     # `rounds` is checked last: it is a fixed setting only with [privacy], so adding or removing
     # that table should be reported instead.
@@ -380,10 +383,16 @@ def _check_settings(earlier: Mapping[str, Any], current: Mapping[str, Any]) -> N
         old_text = "unset" if old is None else repr(old)
         new_text = "unset" if new is None else repr(new)
         problem = f"was written with {label} = {old_text}, but it is now {new_text}"
-        raise ConfigError(f"{problem}; {_changed_setting_hint(key, old)}", key=key, code="mismatch")
+        hint = _changed_setting_hint(key, old, experiment)
+        raise ConfigError(f"{problem}; {hint}", key=key, code="mismatch")
 
 
-def _changed_setting_hint(key: str, old: Any) -> str:
+def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
+    if key == "aggregator.kind" and old == "mean" and describe_default_defense(experiment):
+        return (
+            'the mean is no longer the default for f > 0, so set aggregator.kind = "mean" to '
+            "continue without a defense, or choose a different --out"
+        )
     if key == "rounds":
         return (
             "the privacy guarantee depends on the number of rounds, so start a new run with "

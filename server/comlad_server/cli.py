@@ -11,7 +11,14 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import ConfigError, RoundError, describe_exception
-from comlad.experiment import Experiment, PreparedRun, prepare, read_experiment_file, run_warnings
+from comlad.experiment import (
+    Experiment,
+    PreparedRun,
+    describe_default_defense,
+    prepare,
+    read_experiment_file,
+    run_warnings,
+)
 from comlad.files import writing
 from comlad.privacy import SIMULATED
 from comlad.process.allocator import (
@@ -129,9 +136,16 @@ def _log_experiment(prepared: PreparedRun) -> None:
     if prepared.experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
         logger.warning("comlad-server ignores [network]; use comlad run to emulate its links")
 
+    # Like the device table, the default defense is shown regardless of --log-level.
+    defense_logger = logger.getChild("defense")
+    defense_logger.setLevel(logging.INFO)
+    defense = describe_default_defense(prepared.experiment)
     for line in prepared.describe():
-        level = logging.WARNING if line.endswith(SIMULATED) else logging.INFO
-        logger.log(level, "%s", line)
+        if line == defense:
+            defense_logger.info("%s", line)
+        else:
+            level = logging.WARNING if line.endswith(SIMULATED) else logging.INFO
+            logger.log(level, "%s", line)
 
 
 def _configure_memory(prepared: PreparedRun, spool: Path | None) -> None:

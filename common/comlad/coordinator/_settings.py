@@ -47,7 +47,8 @@ class Devices(Validated):
             (default: `byzantine`, ignoring an override that sets it to 0). With sample weights, a
             fraction refers to the samples, and an integer assumes that the devices with the most
             samples attack. With `per_round`, f is lowered to a number of attackers that fewer than
-            one in 10⁶ rounds exceeds, and stays below half of `per_round`.
+            one in 10⁶ rounds exceeds, and stays below half of `per_round`. Without audits or
+            DRACO, f > 0 makes NNM with the trimmed mean the default aggregator.
         deadline_s: The number of seconds after which a round closes even if replies are missing. By
             default, a round waits for each device until its download, computation or upload has
             made no progress for 60 s. If f is 0 and there is no grace period, it waits for as long

@@ -21,6 +21,7 @@ from comlad.experiment._start import model_file, read_start, read_start_buffers
 from comlad.experiment._toml_tables import (
     changed_tables,
     code_directories,
+    describe_default_defense,
     describe_filled_in,
     fixed_settings,
     is_experiment_key,
@@ -46,6 +47,7 @@ __all__ = [
     "check_compatibility",
     "check_membership_change",
     "code_directories",
+    "describe_default_defense",
     "describe_filled_in",
     "experiment_warnings",
     "fixed_settings",

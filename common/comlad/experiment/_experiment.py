@@ -16,6 +16,11 @@ from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
 from comlad.estimators import Estimator
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility, has_validation
+from comlad.experiment._defense import (
+    is_unbounded_mean,
+    naming_default_defense,
+    needs_robust_aggregator,
+)
 from comlad.method import Downlink, Local, Sampling, ScriptSettings, StateLayout
 from comlad.network import Network
 from comlad.privacy import Privacy
@@ -75,7 +80,7 @@ class Experiment:
     attack_options: AttackOptions = field(default_factory=AttackOptions)  # shared by all kinds
     network: Network | None = None
     script: ScriptSettings = field(default_factory=ScriptSettings)
-    # A preset, [audit] and coding.load each change the defaults of other keys. This maps each such
+    # A preset, f, [audit] and coding.load each change the defaults of other keys. This maps each
     # source to the dotted names of those keys. It is used only in messages.
     filled_in: Mapping[str, Sequence[str]] = field(default_factory=dict, compare=False, repr=False)
 
@@ -153,6 +158,13 @@ class Experiment:
     def has_validation(self) -> bool:
         """True if the server has validation samples."""
         return has_validation(self.problem)
+
+    @property
+    def is_undefended(self) -> bool:
+        """True if f > 0, but nothing limits the effect of an attacker's update on the model."""
+        is_audited = self.audit is not None
+        needs_defense = needs_robust_aggregator(self.devices, self.coding, is_audited=is_audited)
+        return needs_defense and is_unbounded_mean(self.aggregator)
 
     @property
     def trigger(self) -> Trigger | None:
@@ -280,7 +292,8 @@ class Experiment:
         if weights_by_samples(self.problem):
             with error_context("[aggregator]"):
                 aggregator.check_weighted()
-            self.weighting({}).check(aggregator, key)
+            with naming_default_defense(self.filled_in):
+                self.weighting({}).check(aggregator, key)
         elif devices.tolerate and not devices.tolerated:
             hint = f"this fraction of {devices.count} devices rounds down to 0"
             raise invalid_value_error(key, devices.tolerate, "must cover at least one device", hint)

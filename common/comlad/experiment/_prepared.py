@@ -12,6 +12,7 @@ from comlad.coding import possible_subsets
 from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.datasets import select_subsets, weights_by_samples
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
+from comlad.experiment._defense import naming_default_defense
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
 from comlad.experiment._features.audits import reassigns_subsets
@@ -247,7 +248,8 @@ class PreparedRun(LoadedRun):
         weighting = self.experiment.weighting(self.samples)
         aggregation = self.experiment.aggregator
         check_remaining_weight(self.experiment, self.samples)
-        weighting.check(aggregation, "[devices] tolerate")
+        with naming_default_defense(self.experiment.filled_in):
+            weighting.check(aggregation, "[devices] tolerate")
         return weighting.warnings(aggregation)
 
     def check_features(self) -> None:

@@ -14,6 +14,7 @@ from comlad.config import Registry, error_context, invalid_value_error, require
 from comlad.coordinator import Devices
 from comlad.datasets import SampleData
 from comlad.errors import ConfigError
+from comlad.experiment._defense import expects_attackers, robust_aggregator
 from comlad.method import Local
 from comlad.problems import External, Problem
 
@@ -57,6 +58,9 @@ class FedAvg:
     McMahan et al., AISTATS 2017, arXiv 1602.05629. Set [local] steps, and either [local]
     learning_rate or [local] optimizer. Updates are dense. They are weighted by sample count if the
     problem has the key `weights` and each device keeps its own subset.
+
+    The mean withstands no attacker. With f > 0, this preset therefore requires [aggregator] kind,
+    unless audits or DRACO defend the run.
     """
 
     needs_optimizer: ClassVar[bool] = False
@@ -254,10 +258,10 @@ def with_preset(preset: Preset, name: str, settings: UserSettings) -> tuple[Tabl
         message = f"{name} requires a local optimizer; set local.optimizer = {example}"
         raise ConfigError(message, key="local.optimizer", code="missing")
     with error_context("[preset]"):
-        return _fill_in(settings.tables, preset.defaults(settings))
+        return fill_in(settings.tables, preset.defaults(settings))
 
 
-def _fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
+def fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str]]:
     """Add defaults to nested tables; also return the dotted keys that were added.
 
     A table in which the user has set `kind` gets neither the default kind nor its parameters.
@@ -269,7 +273,7 @@ def _fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[st
         if isinstance(default, dict) and isinstance(value, Mapping):
             overrides_kind = "kind" in value and "kind" in default
             if default and not overrides_kind:
-                result[key], inner_keys = _fill_in(value, default)
+                result[key], inner_keys = fill_in(value, default)
                 added += [f"{key}.{inner_key}" for inner_key in inner_keys]
         elif key == "compressor" and isinstance(value, Mapping) and "kind" not in value:
             # The default is a list of stages. The user's keys go to the sparsifier.
@@ -286,10 +290,7 @@ def _with_common_defaults(
     preset: _CompressingPreset, settings: UserSettings, method: Table
 ) -> Table:
     """Combine the tables of a preset's `method` with the defaults that these presets share."""
-    aggregator: Table = {"kind": "mean"}
-    if settings.devices.tolerate or settings.devices.tolerated:
-        aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
-
+    aggregator = robust_aggregator() if expects_attackers(settings.devices) else {"kind": "mean"}
     step = _sgd_step(settings, method["step"])
     has_attack = "kind" in settings.tables.get("attack", {})
     chose_estimator = "kind" in settings.tables.get("estimator", {})

@@ -32,8 +32,14 @@ from comlad.config import (
 from comlad.coordinator import Devices
 from comlad.errors import ConfigError, ErrorCode
 from comlad.estimators import ESTIMATORS
+from comlad.experiment._defense import (
+    DEFAULT_DEFENSE,
+    needs_robust_aggregator,
+    robust_aggregator,
+    unnamed_aggregator_error,
+)
 from comlad.experiment._experiment import Experiment, ExternalAttack
-from comlad.experiment._presets import PRESETS, Table, UserSettings, with_preset
+from comlad.experiment._presets import PRESETS, Table, UserSettings, fill_in, with_preset
 from comlad.method import Downlink, Local, Sampling, ScriptSettings
 from comlad.network import Network
 from comlad.privacy import Privacy
@@ -43,7 +49,7 @@ from comlad.runs import Evaluation
 from comlad.steps import STEPS
 
 # Maps each table that has a `kind` to its registry and its default kind. The default is None if the
-# user must choose one.
+# user must choose one. With f > 0, `_with_defaults` may choose a different aggregator.
 _COMPONENTS: dict[str, tuple[Registry[Any], str | None]] = {
     "problem": (PROBLEMS, None),
     "coding": (CODINGS, "cyclic"),
@@ -143,7 +149,9 @@ def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -
         changes_kind = len(keys) > 1 and keys[-1] == "kind" and keys[-2] in _COMPONENTS
         if changes_kind and keys[0] != "script" and isinstance(table, dict):
             table_name = keys[-2]
-            old_parameters = _parameters(table_name, table, directory)
+            # Without a kind, an [aggregator] can only have the parameters of the default defense.
+            old_table = robust_aggregator() | table if table_name == "aggregator" else table
+            old_parameters = _parameters(table_name, old_table, directory)
             new_parameters = _parameters(table_name, {"kind": value}, directory)
             for name in old_parameters - new_parameters:
                 table.pop(name, None)
@@ -182,7 +190,7 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
 
 
 def describe_filled_in(experiment: Experiment) -> list[str]:
-    """The settings that a preset, [audit] or coding.load has filled in, one line per table."""
+    """The settings that a preset, f, [audit] or coding.load has filled in, one line per table."""
     lines = []
     for source, keys in experiment.filled_in.items():
         settings = []
@@ -196,6 +204,13 @@ def describe_filled_in(experiment: Experiment) -> list[str]:
         for _, group in groupby(settings, lambda setting: setting.partition(".")[0]):
             lines.append(f"{source} sets {', '.join(group)}")
     return lines
+
+
+def describe_default_defense(experiment: Experiment) -> str | None:
+    """The line of `describe_filled_in` about the aggregator that f > 0 has selected, if any."""
+    if DEFAULT_DEFENSE not in experiment.filled_in:
+        return None
+    return next(line for line in describe_filled_in(experiment) if line.startswith(DEFAULT_DEFENSE))
 
 
 def write_experiment(experiment: Experiment) -> Table:
@@ -357,7 +372,7 @@ def _read_tables(tables: Table, directory: PurePath | None) -> dict[str, Any]:
 
 
 def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
-    """Apply the preset and the defaults of [audit]; also return the keys that each has set."""
+    """Apply the defaults of the preset, of f and of [audit]; also return the keys that each set."""
     filled_in = {}
     if "preset" in tables:
         preset = _read_table(tables, "preset")
@@ -369,9 +384,22 @@ def _with_defaults(tables: Table) -> tuple[Table, dict[str, list[str]]]:
             problem=_read_table(tables, "problem"),
         )
         tables, filled_in[source] = with_preset(preset, source, settings)
+        chose_aggregator = "aggregator.kind" in filled_in[source]
+        chose_mean = chose_aggregator and tables["aggregator"]["kind"] == "mean"
+        if chose_mean and _needs_defense(tables):
+            raise unnamed_aggregator_error(source, has_table="aggregator" in settings.tables)
+
+    if "kind" not in tables.get("aggregator", {}) and _needs_defense(tables):
+        tables, filled_in[DEFAULT_DEFENSE] = fill_in(tables, {"aggregator": robust_aggregator()})
     if "audit" in tables:
         tables, filled_in["[audit]"] = with_audit_defaults(tables, _read_table(tables, "problem"))
     return tables, filled_in
+
+
+def _needs_defense(tables: Table) -> bool:
+    devices = _read_table(tables, "devices")
+    coding = _read_table(tables, "coding")
+    return needs_robust_aggregator(devices, coding, is_audited="audit" in tables)
 
 
 def _may_be_for_script(dotted_key: str, tables: Mapping[str, Any]) -> bool:

@@ -11,6 +11,7 @@ from comlad.aggregation import AGGREGATORS, Context, UsesTrustedDevice
 from comlad.attacks import ATTACKS, ReportsNoEffect
 from comlad.compression import RandomSparsification, chain_stages, mask_scope
 from comlad.datasets import SampleData, is_on_devices, weights_by_samples
+from comlad.experiment._defense import ROBUST_LINE
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
 from comlad.experiment._features.local_training import COORDINATE_WISE
@@ -71,6 +72,15 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
     devices = experiment.devices
     aggregator = experiment.aggregator
     f = devices.tolerated_per_round
+
+    if experiment.is_undefended:
+        # The text does not depend on the experiment, so that a study shows it only once.
+        if experiment.rounds > 0:
+            yield (
+                "[aggregator] the mean ignores f, so a single attacker can ruin the model; unless "
+                f"this run is an undefended baseline, set {ROBUST_LINE}"
+            )
+        return  # the limits of a defense do not matter without one
 
     probability = devices.probability_of_more_attackers(f)
     if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:

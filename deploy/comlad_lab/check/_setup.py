@@ -7,9 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, read_toml, require
+from comlad.config import error_context, read_fields, read_toml, require
+from comlad.coordinator import Devices
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, changed_tables, read_experiment
+from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
 from comlad.problems import External
 
 Tables = dict[str, Any]
@@ -38,6 +39,7 @@ class Setup:
         tables: The same settings as TOML tables.
         tables_directory: The directory from which the paths in `tables` start.
         initial: The server's initial file; None if the script's own weights take its place.
+        defense: The line that names the server's aggregator, if f > 0 selects it.
     """
 
     command: Sequence[str]
@@ -47,6 +49,7 @@ class Setup:
     tables: Tables
     tables_directory: Path
     initial: Path | None
+    defense: str | None
 
     @property
     def rounds(self) -> int:
@@ -81,11 +84,13 @@ def read_setup(
     if device_count is not None:
         require(device_count >= 1, "--devices", device_count, "must be at least 1")
         assignments = [*assignments, f"devices.count={device_count}"]
-    tables = _site_tables(changed_tables(tables, assignments, tables_directory))
+    all_tables = changed_tables(tables, assignments, tables_directory)
+    tables = _site_tables(all_tables)
 
     with error_context(f"{path}:") if path else nullcontext():
         experiment = read_experiment(tables, tables_directory)
         initial = _initial_file(experiment)
+        defense = _default_defense(all_tables, tables_directory)
     count = experiment.devices.count
     require(device < count, "--device", device, f"must be less than the {count} devices of the run")
     hint = "check the script with --set rounds=4"
@@ -107,6 +112,7 @@ def read_setup(
         tables=tables,
         tables_directory=tables_directory,
         initial=initial,
+        defense=defense,
     )
 
 
@@ -120,6 +126,31 @@ def _site_tables(tables: Tables) -> Tables:
     if isinstance(problem, dict):
         used["problem"] = {key: problem[key] for key in problem if key not in _IGNORED_PROBLEM_KEYS}
     return used | SITE_AGGREGATOR
+
+
+def _default_defense(tables: Tables, directory: Path) -> str | None:
+    """Describe the aggregator that f > 0 selects on the server, if any.
+
+    Raises:
+        ConfigError: The server would refuse the experiment because it names no aggregator.
+    """
+    aggregator = tables.get("aggregator", {})
+    if not isinstance(aggregator, dict) or "kind" in aggregator:
+        return None
+
+    with_defense = _site_tables(tables)
+    del with_defense["aggregator"]
+    if aggregator:
+        with_defense["aggregator"] = aggregator
+    try:
+        devices = read_fields(Devices, tables["devices"])
+        f = devices.tolerate or devices.tolerated
+        with_defense["devices"] = tables["devices"] | {"byzantine": 0, "tolerate": f}
+        return describe_default_defense(read_experiment(with_defense, directory))
+    except ConfigError as error:
+        if (error.key, error.code) == ("aggregator.kind", "missing"):
+            raise
+        return None  # the server's other settings need not be valid on this machine
 
 
 def _device_from_environment() -> int:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import experiment_warnings
+from comlad.experiment import describe_default_defense, experiment_warnings
 from comlad.files import writing
 from comlad.process.threads import available_cores
 from comlad.runs import SITE_PREFIX
@@ -140,6 +140,8 @@ class Runner:
         if not experiment.devices.byzantine_count:
             experiment = replace(experiment, attack=None)
         warnings = list(experiment_warnings(experiment))
+        if defense := describe_default_defense(experiment):
+            warnings.append(defense)
         if simulator is not None:
             warnings += simulator.warnings()
         if study.engine == "inprocess":

@@ -88,6 +88,8 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
         yield f"[aggregator] {kind} discards most top-k coordinates as outliers; {remedy}"
     elif any(isinstance(stage, NearestNeighborMixing) for stage in aggregator.before):
         yield f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}"
+    elif experiment.is_undefended:
+        return  # the warning about the mean covers this case
     elif experiment.devices.tolerated and experiment.audit is None:
         yield (
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "

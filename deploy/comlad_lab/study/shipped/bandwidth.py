@@ -1,6 +1,7 @@
 """`comlad bandwidth`: run time-to-accuracy.toml, optionally with custom experiments and links."""
 
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Any
 
 from comlad.config import error_context, read_toml, require, with_assignments
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment_file, write_experiment
+from comlad.experiment import describe_default_defense, read_experiment_file, write_experiment
 from comlad.network import Network
 from comlad_lab.study import Changes, RunOptions, Study, study_file
 from comlad_lab.study._command import finish_study
@@ -142,7 +143,11 @@ def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, di
     methods: dict[str, dict[str, Any]] = {}
     seeds = {}
     for path in files:
-        tables = write_experiment(read_experiment_file(path, changes.assignments))
+        experiment = read_experiment_file(path, changes.assignments)
+        if defense := describe_default_defense(experiment):  # the study sees a named aggregator
+            print(f"{path}: {defense}", file=sys.stderr)
+
+        tables = write_experiment(experiment)
         name = tables.pop("name")
         seeds[path] = tables.pop("seed")
 
