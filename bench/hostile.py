@@ -15,6 +15,7 @@ _TABLES: dict[str, Any] = {
     "rounds": 10**7,
     "devices": {"count": 9, "byzantine": [_HOSTILE], "quorum": _HONEST, "deadline_s": 0.5},
     "problem": {"kind": "linear-regression", "dimension": 100},
+    "aggregator": {"kind": "mean"},
     "attack": {"command": ["unused"]},  # the peer is started later
     "step": {"learning_rate": 1e-9},
 }
