@@ -13,6 +13,7 @@ _SMALL_DIMENSION = 4
 # Models, replies and states of this dimension are sent in several chunks.
 _LARGE_DIMENSION = 9000
 _HONEST_SAMPLES = 300
+_NNM_AND_TRIMMED_MEAN = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 _VALIDATION_FILE = Path(__file__).with_name("validation.py")
 
 
@@ -86,7 +87,8 @@ class Scenario:
         """True if the honest devices alone suffice for every round, as promise 5 requires."""
         devices = self.devices
         f = devices["tolerate"]
-        needed = 2 * f + 3 if self.tables["aggregator"]["kind"] == "krum" else 2 * f + 1
+        uses_krum = self.tables.get("aggregator") == {"kind": "krum"}
+        needed = 2 * f + 3 if uses_krum else 2 * f + 1
         return bool(devices.get("per_round", devices["count"]) - f >= needed)
 
     def reply_s(self, site: Site) -> float:
@@ -115,6 +117,7 @@ def draw_scenario(seed: int) -> Scenario:
 
     _draw_overlap(Random(f"overlap {seed}"), tables)
     _draw_validation(Random(f"validation {seed}"), tables)
+    _draw_default_defense(Random(f"default defense {seed}"), tables)
 
     attackers = rng.sample(range(devices["count"]), devices["tolerate"])
     if attackers and rng.random() < 0.2:
@@ -168,7 +171,7 @@ def _draw_aggregator(rng: Random, devices: _Table, uses_scripts: bool) -> _Table
     choices: list[_Table] = [
         {"kind": "median"},
         {"kind": "trimmed-mean"},
-        {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+        _NNM_AND_TRIMMED_MEAN,
     ]
     if f == 0:
         choices.append({"kind": "mean"})
@@ -220,6 +223,16 @@ def _draw_validation(rng: Random, tables: _Table) -> None:
     if is_possible and rng.random() < 0.25:
         tables["aggregator"] = {"kind": "validated-weights"}
         tables["problem"]["validation"] = f"{_VALIDATION_FILE}:distance_from_one"
+
+
+def _draw_default_defense(rng: Random, tables: _Table) -> None:
+    """Leave the aggregator to its default in some of the experiments that have drawn that rule."""
+    has_default = tables["devices"]["tolerate"] > 0 and "audit" not in tables
+    if not has_default or tables["aggregator"] != _NNM_AND_TRIMMED_MEAN or rng.random() >= 0.5:
+        return
+    del tables["aggregator"]
+    if tables.pop("preset", None):  # fedavg requires a named aggregator
+        tables["step"] = {"learning_rate": 1.0}
 
 
 def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tuple[int, ...]]:
