@@ -169,13 +169,21 @@ def _root() -> Schema:
         for name, (_, kind) in _COMPONENTS.items()
         if kind
     }
-    # The default aggregator depends on f. Its keys include those of the mean.
-    default_kinds["aggregator"]["then"] = _strict("aggregator", robust_aggregator()["kind"])
+    # The default aggregator is not the mean if [devices] can set f > 0.
+    default_mean = default_kinds.pop("aggregator")
+    default_defense = {"if": lacks_kind, "then": _strict("aggregator", robust_aggregator()["kind"])}
+    sets_f = {"anyOf": [{"required": ["tolerate"]}, {"required": ["byzantine"]}]}
+    without_other_defaults = {
+        "properties": default_kinds,
+        "if": {"properties": {"devices": sets_f}},
+        "then": {"properties": {"aggregator": default_defense}},
+        "else": {"properties": {"aggregator": default_mean}},
+    }
     root["if"] = {"required": ["preset"]}
     root["else"] = {
         "properties": {"step": {"required": ["learning_rate"]}},
         "if": {"required": ["audit"]},
-        "else": {"properties": default_kinds},
+        "else": without_other_defaults,
     }
     return root
 

@@ -468,6 +468,8 @@ def _tables_with(
 
     if table_name in places:
         return {table_name: places[table_name]}
+    if table_name and key in _TABLES:  # in TOML, a line added at the end joins the last table
+        return {"": "the top level of the file, before the first table"}
     return places
 
 

@@ -39,7 +39,7 @@ class Setup:
         tables: The same settings as TOML tables.
         tables_directory: The directory from which the paths in `tables` start.
         initial: The server's initial file; None if the script's own weights take its place.
-        defense: The line that names the server's aggregator, if f > 0 selects it.
+        defense: The effect of f > 0 on the server, if the experiment names no aggregator.
     """
 
     command: Sequence[str]
@@ -129,11 +129,7 @@ def _site_tables(tables: Tables) -> Tables:
 
 
 def _default_defense(tables: Tables, directory: Path) -> str | None:
-    """Describe the aggregator that f > 0 selects on the server, if any.
-
-    Raises:
-        ConfigError: The server would refuse the experiment because it names no aggregator.
-    """
+    """Describe the aggregator that f > 0 selects on the server, or why one must be named."""
     aggregator = tables.get("aggregator", {})
     if not isinstance(aggregator, dict) or "kind" in aggregator:
         return None
@@ -149,7 +145,7 @@ def _default_defense(tables: Tables, directory: Path) -> str | None:
         return describe_default_defense(read_experiment(with_defense, directory))
     except ConfigError as error:
         if (error.key, error.code) == ("aggregator.kind", "missing"):
-            raise
+            return str(error)
         return None  # the server's other settings need not be valid on this machine
 
 

@@ -79,7 +79,7 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
             f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
             "because error feedback already acts as momentum"
         )
-    if not is_top_k:
+    if not is_top_k or experiment.is_undefended:  # an undefended run has its own warning
         return
 
     kind = AGGREGATORS.kind_of(aggregator.rule)
@@ -88,8 +88,6 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
         yield f"[aggregator] {kind} discards most top-k coordinates as outliers; {remedy}"
     elif any(isinstance(stage, NearestNeighborMixing) for stage in aggregator.before):
         yield f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}"
-    elif experiment.is_undefended:
-        return  # the warning about the mean covers this case
     elif experiment.devices.tolerated and experiment.audit is None:
         yield (
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
