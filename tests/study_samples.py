@@ -28,6 +28,7 @@ EXPERIMENT = """
 rounds = 4
 devices = { count = 6, byzantine = 1 }
 problem = { kind = "least-squares", dimension = 20, samples = 12 }
+aggregator = { kind = "mean" }
 attack = { kind = "sign-flip" }
 step = { learning_rate = 0.1 }
 """

@@ -375,6 +375,7 @@ def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path
     (file := tmp_path / "experiment.toml").write_text(
         'rounds = 1\npreset = "fedavg"\nattack = { kind = "sign-flip" }\n'
         'problem = { kind = "external", initial = "initial.safetensors" }\n'
+        'aggregator = { kind = "mean" }\n'
         "devices = { count = 3, byzantine = 1 }"
     )
     command = ['devices.command=["/bin/sh", "train.py", "--config", "options.yaml", "."]']

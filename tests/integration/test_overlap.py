@@ -61,7 +61,9 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_built_in_training_agrees_in_both_engines(tables: dict[str, Any], tmp_path: Path) -> None:
-    compare_engines(prepare(read_experiment(_BUILT_IN | tables)), tmp_path, per_process=2)
+    mean = {} if "preset" in tables else {"aggregator": {"kind": "mean"}}
+
+    compare_engines(prepare(read_experiment(_BUILT_IN | mean | tables)), tmp_path, per_process=2)
 
 
 def test_devices_train_while_their_reply_is_in_transit(

@@ -38,6 +38,7 @@ def prepared(directory: Path, problem: dict[str, Any], **changes: Any) -> Prepar
         "rounds": 6,
         "devices": UNCAPPED if problem == WEIGHTED else DEVICES,
         "problem": own | {"standardize": False} | problem,
+        "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 0.05},
         **changes,
     }

@@ -57,7 +57,9 @@ def experiment(*faults: str, count: int = 3, **tables: Any) -> dict[str, Any]:
     devices = {"count": count, "command": ["python", SCRIPT, *faults], **tables.pop("devices", {})}
     problem = {"kind": "external", "initial": os.path.abspath("initial.safetensors")}
     problem |= tables.pop("problem", {})
-    own = {"name": "scripts", "rounds": 4, "preset": "fedavg"}
+    own: dict[str, Any] = {"name": "scripts", "rounds": 4, "preset": "fedavg"}
+    if "preset" not in tables:
+        own["aggregator"] = {"kind": "mean"}
     return {**own, "devices": devices, "problem": problem, **tables}
 
 

@@ -25,6 +25,7 @@ def prepared(attack: dict[str, Any] | None, **tables: Any) -> PreparedRun:
         "rounds": 3,
         "devices": {"count": 6, "byzantine": [1, 4] if attack else 0, "deadline_s": PATIENCE_S},
         "problem": {"kind": "softmax-regression", "data": "digits"},
+        "aggregator": {"kind": "mean"},
         "step": {"learning_rate": 0.5},
     }
     return prepare(read_experiment(experiment | ({"attack": attack} if attack else {}) | tables))

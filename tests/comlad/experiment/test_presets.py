@@ -48,7 +48,9 @@ class TestOneKeyChangesOneThing:
     @pytest.mark.parametrize("settings", [SGD, "audit={}", "privacy.epsilon=1"])
     @pytest.mark.parametrize("f", [0, 1])
     def test_leaves_the_other_tables_alone(self, settings: str, f: int) -> None:
-        tables = with_assignments(DIGITS, ["step.learning_rate=1", f"devices.tolerate={f}"])
+        # The default aggregator depends on whether audits defend the run.
+        own = ["step.learning_rate=1", f"devices.tolerate={f}", "aggregator.kind=mean"]
+        tables = with_assignments(DIGITS, own)
 
         before, after = (
             write_experiment(prepare(read_experiment(each)).experiment)
@@ -165,7 +167,8 @@ def test_sets_no_batch_size_for_a_problem_without_samples() -> None:
 
 @pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-low-bandwidth"])
 def test_reports_settings_that_can_replace_it(preset: str) -> None:
-    experiment = prepared(f"preset={preset} {ATTACK}zero")
+    attack = "" if preset == "fedavg" else f"{ATTACK}zero"  # fedavg has no default for f > 0
+    experiment = prepared(f"preset={preset} {attack}")
     lines = [line.partition(" sets ")[2] for line in describe_filled_in(experiment)]
     reported = [f"{line.partition('.')[0]}." for line in lines]
     settings = [
@@ -174,7 +177,7 @@ def test_reports_settings_that_can_replace_it(preset: str) -> None:
         for i, each in enumerate(line.split(f", {table}"))
     ]
 
-    explicit = exchanging(*f"{ATTACK}zero".split(), *settings, preset=None)
+    explicit = exchanging(*attack.split(), *settings, preset=None)
 
     assert prepare(read_experiment(explicit)).experiment == experiment
 
@@ -267,7 +270,8 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
         ("devices.tolerate=1", "[audit]"),
         (ROBUST, "devices.tolerate"),
         ("aggregator.kind=median devices.tolerate=1", "median"),
-        ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "nnm"),
+        ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "the mean ignores f"),
+        ('aggregator.before=[{kind="arc"},{kind="nnm"}] devices.tolerate=1', "nnm fails"),
         (f"{ROBUST} devices.tolerate=1 estimator.kind=ef14", "ef14"),
         ("audit.per_round=1", "3,200 bytes"),
     ],

@@ -231,6 +231,7 @@ def test_backdoor_teaches_the_continuation_of_a_phrase(tmp_path: Path) -> None:
     tables = {
         "rounds": 40,
         "devices": {"count": 3, "byzantine": [2]},
+        "aggregator": {"kind": "mean"},
         "attack": {"kind": "backdoor", "trigger": {"phrase": "QX", "target": "Z!"}},
         "evaluation": {"every": 40},
     }

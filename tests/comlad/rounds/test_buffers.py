@@ -111,7 +111,7 @@ def test_the_plain_mean_averages_them_as_fedavg_does(weights: str) -> None:
 
 @pytest.mark.parametrize("setting", ["devices.tolerate=1", 'aggregator.kind="median"'])
 def test_any_robustness_selects_the_median(setting: str) -> None:
-    prepared = buffered(setting)
+    prepared = buffered("aggregator.kind=mean", setting)
 
     state, _ = run(Simulation(prepared))
 

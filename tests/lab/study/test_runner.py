@@ -29,7 +29,8 @@ def test_warns_of_misleading_labels(
 ) -> None:
     Runner(study_of(tmp_path, axes, seeds=1), tmp_path, RunOptions()).describe()
 
-    for message, start in zip(caplog.messages, warnings, strict=True):
+    messages = [message for message in caplog.messages if "the mean ignores f" not in message]
+    for message, start in zip(messages, warnings, strict=True):
         assert message.startswith(start)
 
 

@@ -201,13 +201,13 @@ class TestRunner:
         assert "8 runs, 8 finished" in capfd.readouterr().out
 
     def test_runs_equal_variants_once(self, tmp_path: Path) -> None:
-        axis = '[axis.rule]\n"default" = {}\n"mean" = { aggregator = { kind = "mean" } }\n'
+        axis = '[axis.rule]\n"default" = {}\n"plain" = { estimator = { kind = "plain" } }\n'
 
         results = self.complete(tmp_path, axis)
 
         assert len(list((tmp_path / "out" / "runs").iterdir())) == 2
-        default, mean = results.runs.values()
-        assert default == mean
+        default, plain = results.runs.values()
+        assert default == plain
 
     def test_a_variant_that_cannot_run_stops_nothing(
         self, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -9,7 +9,7 @@ import pytest
 import comlad_lab.study.shipped
 from comlad.aggregation import PREAGGREGATORS
 from comlad.errors import ConfigError
-from comlad.experiment import read_experiment
+from comlad.experiment import describe_default_defense, read_experiment
 from comlad_lab.study import RunResult, Study, StudyResults, find_study, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
@@ -60,11 +60,13 @@ def random_results(study: Study) -> StudyResults:
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("name", STUDIES)
-def test_every_variant_is_an_experiment(name: str) -> None:
+def test_every_variant_is_an_experiment_that_chooses_its_defense(name: str) -> None:
+    """A baseline that relied on the default aggregator would not be undefended."""
     study = read_study(STUDIES[name])
 
     for variant in study.variants():
-        read_variant(variant.tables, study.directory, study.engine)
+        experiment, _ = read_variant(variant.tables, study.directory, study.engine)
+        assert describe_default_defense(experiment) is None, variant
 
 
 @pytest.mark.sampled

@@ -1,0 +1,162 @@
+"""The default defense stops an attacker, and every launcher names it once."""
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+from expected_errors import raises
+from study_samples import run_study
+
+import comlad
+from comlad.experiment import read_experiment_file
+from comlad_deploy.kubernetes import Deployment, write_manifests
+from comlad_lab.check._setup import read_setup
+from comlad_lab.study.shipped.bandwidth import bandwidth_study
+
+pytestmark = pytest.mark.integration
+
+DEFAULT = 'the default defense for f > 0 sets aggregator.kind = "trimmed-mean"'
+WARNING = "the mean ignores f"
+MEAN = {"aggregator.kind": "mean"}
+FILE = Path("experiment.toml")
+TINY: dict[str, Any] = {
+    "rounds": 2,
+    "devices": {"count": 4, "tolerate": 1},
+    "problem": {"kind": "linear-regression", "dimension": 4},
+    "step": {"learning_rate": 0.01},
+}
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    FILE.write_text(tomli_w.dumps(TINY))
+
+
+def test_one_attacker_of_five_ruins_only_the_named_mean() -> None:
+    tables = {
+        "rounds": 60,
+        "devices": {"count": 5, "byzantine": [4], "tolerate": 1},
+        "problem": {"kind": "softmax-regression", "data": "digits", "split": "iid"},
+        "attack": {"kind": "sign-flip", "factor": -4.0},
+        "step": {"learning_rate": 1.0},
+        "evaluation": {"every": 60},
+    }
+
+    defended = comlad.run(tables, progress=False).summary["accuracy"]
+    undefended = comlad.run(tables, MEAN, progress=False).summary["accuracy"]
+
+    assert defended > 0.9
+    assert undefended < 0.3
+
+
+@pytest.mark.parametrize("progress", [True, False])
+def test_the_python_api_names_it(progress: bool, capsys: pytest.CaptureFixture[str]) -> None:
+    comlad.run(TINY, progress=progress)
+
+    assert capsys.readouterr().err.count(DEFAULT) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("--engine=inprocess --json", DEFAULT),
+        ("--engine=processes", DEFAULT),
+        ("--engine=processes --set=aggregator.kind=mean", WARNING),
+    ],
+)
+def test_comlad_run_says_it_once(options: str, expected: str) -> None:
+    command = [sys.executable, "-m", "comlad_lab.cli", "run", FILE.name, "--per-process=4"]
+
+    done = subprocess.run([*command, *options.split()], capture_output=True, text=True, check=True)
+
+    output = done.stdout + done.stderr
+    assert output.count(expected) == 1
+    assert output.count(DEFAULT) + output.count(WARNING) == 1
+
+
+@pytest.mark.long
+def test_the_server_names_it_even_at_the_log_level_of_compose() -> None:
+    command = [sys.executable, "-m", "comlad_server", f"--experiment={FILE}"]
+    command += ["--listen=127.0.0.1:0", "--log-level=warning"]
+
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            assert server.stderr is not None
+            first_line = server.stderr.readline()
+        finally:
+            server.kill()
+
+    assert DEFAULT in first_line
+
+
+def test_a_study_says_each_once(caplog: pytest.LogCaptureFixture) -> None:
+    axes = {
+        "rule": {"default": {}, "mean": {"aggregator": {"kind": "mean"}}},
+        "f": {str(f): {"devices": {"count": 7, "tolerate": f}} for f in (0, 1, 2)},
+    }
+    Path("study.toml").write_text(tomli_w.dumps({"seeds": 2, "experiment": TINY, "axis": axes}))
+
+    run_study(Path("study.toml"), Path("out"), dry_run=True)
+
+    default, warning = caplog.messages
+    assert DEFAULT in default
+    assert WARNING in warning
+
+
+def test_comlad_bandwidth_names_it(capsys: pytest.CaptureFixture[str]) -> None:
+    bandwidth_study(files=[FILE], loopback=True)
+
+    assert capsys.readouterr().err.count(DEFAULT) == 1
+
+
+def test_comlad_kubernetes_names_it() -> None:
+    deployment = Deployment(read_experiment_file(FILE))
+
+    description = write_manifests(deployment, Path("manifests"))
+
+    assert description.count(DEFAULT) == 1
+
+
+@pytest.mark.parametrize(
+    ("assignments", "expected"),
+    [
+        ([], DEFAULT),
+        (["preset=fedavg"], 'preset "fedavg" uses the mean'),
+        (["aggregator.kind=median"], None),
+        (["devices.tolerate=0"], None),
+    ],
+)
+def test_comlad_check_says_what_the_server_will_do(
+    assignments: list[str], expected: str | None
+) -> None:
+    FILE.write_text(tomli_w.dumps(TINY | {"problem": {"kind": "external"}}))
+
+    setup = read_setup(["train"], path=FILE, assignments=assignments, device=0, device_count=None)
+
+    assert (setup.defense is None) == (expected is None)
+    assert (expected or "") in (setup.defense or "")
+
+
+def test_a_run_that_used_the_mean_is_resumed_only_if_the_mean_is_named() -> None:
+    """Version 0.2.0 wrote the same checkpoint for an experiment without an aggregator."""
+    comlad.run(TINY, MEAN, out="out")
+
+    with raises("mismatch", "aggregator.kind") as caught:
+        comlad.run(TINY, {"rounds": 3}, out="out", resume=True)
+
+    assert 'set aggregator.kind = "mean"' in str(caught.value)
+    assert comlad.run(TINY, MEAN | {"rounds": 3}, out="out", resume=True).summary["rounds"] == 3
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 1), (1, 0)])
+def test_a_resume_with_a_different_f_names_f_as_the_change(before: int, after: int) -> None:
+    comlad.run(TINY, {"devices.tolerate": before}, out="out")
+
+    with raises("mismatch", "devices.tolerate"):
+        comlad.run(TINY, {"devices.tolerate": after, "rounds": 3}, out="out", resume=True)
