@@ -71,6 +71,7 @@ __all__ = [
     "AdaptiveRobustClipping",
     "Aggregation",
     "Aggregator",
+    "Bucketing",
     "CertifiedAggregator",
     "Clipping",
     "ColumnReducer",

@@ -10,7 +10,8 @@ import tomli_w
 from expected_errors import raises
 from samples import exchanging
 
-from comlad.aggregation import Aggregation, Mean, Median, NearestNeighborMixing, TrimmedMean
+from comlad.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
+from comlad.aggregation._coordinate_wise import Median
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
@@ -166,7 +167,7 @@ class TestFedAvg:
         tables = changed_tables(BASE, FEDAVG.split(), Path.cwd())
         tables.setdefault(last_table, {})["aggregator"] = {"kind": "mean"}
 
-        with pytest.raises(ConfigError, match="top (level )?of the file, before the first table"):
+        with pytest.raises(ConfigError, match=r"top (level )?of the file, before the first table"):
             read_experiment(tables)
 
     def test_validated_fedavg_names_its_own_aggregator(self) -> None:
