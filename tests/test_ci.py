@@ -74,6 +74,7 @@ class TestRun:
         assert set(targets) - hosted == {"install-dev", "install-examples"}
         assert hosted - set(targets) == {"demo", "dist"}
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("target", ["check", "cluster-test", "examples-test", "long-test"])
     def test_continues_after_a_failure_and_then_fails(self, target: str) -> None:
         assert self.run(failing=target) == (1, sorted(ALWAYS))
@@ -96,6 +97,7 @@ class TestDigest:
         script = [sys.executable, str(self.root / ".ci/digest.py")]
         return {stage: subprocess.check_output([*script, stage, version]) for stage in OPTIONAL}
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("file", "stages"),
         [
@@ -113,5 +115,6 @@ class TestDigest:
         after = self.digests()
         assert [stage for stage in OPTIONAL if before[stage] != after[stage]] == stages
 
+    @pytest.mark.long
     def test_changes_with_the_pinned_versions(self) -> None:
         assert set(self.digests("1").values()).isdisjoint(self.digests("2").values())

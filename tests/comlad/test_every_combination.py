@@ -33,7 +33,7 @@ def digits() -> PreparedRun:
 
 
 # Each share has a sixth of the combinations, and includes every aggregator and every attack.
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "share", [0, *(pytest.param(i, marks=pytest.mark.long) for i in range(1, 6))]
 )

@@ -25,6 +25,7 @@ def failure_of(tables: dict[str, object], directory: Path) -> str:
     return str(caught.value)
 
 
+@pytest.mark.long
 def test_scripts_do_not_inherit_the_variables_that_the_run_sets(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -40,6 +41,7 @@ def test_scripts_do_not_inherit_the_variables_that_the_run_sets(
     assert "cache=none direct=127.0.0.1" in capfd.readouterr().err
 
 
+@pytest.mark.long
 def test_reports_a_signal_that_has_no_name(tmp_path: Path) -> None:
     number = signal.SIGRTMIN + 1
     tables: dict[str, object] = {

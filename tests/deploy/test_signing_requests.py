@@ -126,6 +126,7 @@ def test_grpc_accepts_supported_openssl_keys_on_both_sides(algorithm: str) -> No
     assert can_connect("server", "site")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "algorithm", [*UNUSABLE, f"{CURVE}P-224", "rsa:1024", "rsa:2048 -pkeyopt rsa_keygen_pubexp:3"]
 )

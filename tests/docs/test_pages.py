@@ -24,6 +24,7 @@ def test_has_only_options_that_exist(page: str) -> None:
         assert not unknown_options(command), command
 
 
+@pytest.mark.long
 def test_are_collected_with_all_files_to_which_they_link(tmp_path: Path) -> None:
     pages.main(tmp_path / "site")
 

@@ -13,7 +13,7 @@ from comlad.aggregation import Aggregation
 from comlad_lab.cli import main
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "block", "output", "folder"),
     [

@@ -30,6 +30,7 @@ def run(*options: str) -> dict[str, Any]:
     return dict(load_file("out/model.safetensors"))
 
 
+@pytest.mark.long
 def test_scaffold_reaches_the_optimum_despite_absent_sites_and_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -44,6 +45,7 @@ def test_scaffold_reaches_the_optimum_despite_absent_sites_and_a_restart(
     np.testing.assert_allclose(model["weights"], optimum, atol=1e-9)
 
 
+@pytest.mark.long
 def test_statistics_equal_those_of_the_pooled_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

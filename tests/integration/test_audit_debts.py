@@ -76,6 +76,7 @@ def test_a_state_arrives_over_a_link_that_keeps_breaking(tmp_path: Path) -> None
     assert not (keys / "server/caught").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [([0], [1, 2, 3]), ([0, 1], [2, 3])])
 def test_withholding_suspends_a_device_but_keeps_its_certificate(
     tmp_path: Path, delivers: Event, groups: tuple[list[int], ...]
@@ -95,6 +96,7 @@ def test_withholding_suspends_a_device_but_keeps_its_certificate(
     assert list(verify(server.out, rounds=1))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("quorum", [3, 4])
 def test_a_device_is_reinstated_even_if_the_open_round_needs_it(
     tmp_path: Path, delivers: Event, quorum: int
@@ -141,6 +143,7 @@ def test_a_debt_survives_restarts_of_both_sides(tmp_path: Path, delivers: Event)
     assert not any(finding["out"] for finding in summary["audit"]["caught"])
 
 
+@pytest.mark.long
 def test_a_late_state_leads_to_a_ban_and_a_rollback(tmp_path: Path, delivers: Event) -> None:
     tables = ENDLESS | {
         "devices": AUDITED["devices"] | {"byzantine": [0]},

@@ -71,6 +71,7 @@ def test_a_host_with_the_servers_arithmetic_must_send_exact_bytes(
     assert list(verify(server.out))[1].startswith("confirmed: device 2")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("claimed", [{"fingerprint": bytes(32)}, {"build": "numpy 1.26.0"}])
 @pytest.mark.parametrize("changes", [ADAM, SIGN])
 def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
@@ -86,6 +87,7 @@ def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
         run_warnings(experiment(**changes | LISTED))
 
 
+@pytest.mark.long
 def test_allows_different_arithmetic_in_float64_with_sgd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -116,7 +118,7 @@ def test_only_the_operator_grants_the_tolerance_in_float32(
     )
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("is_exact", [False, True])
 def test_exact_audits_stop_a_backdoor_within_the_tolerance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_exact: bool

@@ -108,6 +108,7 @@ def test_counts_states_in_several_chunks_as_in_one_process(tmp_path: Path) -> No
         assert networked["bytes"][way]["message"] == simulated["bytes"][way]["message"]
 
 
+@pytest.mark.long
 def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
     prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {"by_distance": 0.0}}))
 
@@ -119,6 +120,7 @@ def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
 
 
 # With f = 2, the round needs the device's second attempt.
+@pytest.mark.long
 @pytest.mark.parametrize(("tolerate", "per_process"), [(1, 5), (2, 1)])
 def test_a_device_with_an_unknown_state_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tolerate: int, per_process: int

@@ -157,6 +157,7 @@ def cross_entropy(directory: str, samples: Any) -> float:
     return float(np.mean(np.log(np.exp(logits).sum(axis=1)) - own_logits))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("metric", ["site_loss", "held_out_loss"])
 @pytest.mark.parametrize("preset", SETTINGS)
 def test_built_in_problems_score_the_saved_models_even_after_a_resume(
@@ -193,6 +194,7 @@ def assert_same_best(directory: str) -> None:
     assert not Path(directory, "best.pending").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("rounds", "is_last_best"), [(1, True), (15, False)])
 def test_only_a_site_that_saves_downloads_the_best_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rounds: int, is_last_best: bool
@@ -220,6 +222,7 @@ def test_only_a_site_that_saves_downloads_the_best_model(
         FinalModelRequest(Path("saved"))
 
 
+@pytest.mark.long
 def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

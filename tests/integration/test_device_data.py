@@ -194,6 +194,7 @@ def test_an_omniscient_attacker_needs_the_data_of_all_devices(
     assert all(fact in error for fact in ("omniscient", message))
 
 
+@pytest.mark.long
 def test_a_device_refuses_data_that_the_experiment_does_not_use(files: Path) -> None:
     experiment = tables(problem={"kind": "softmax-regression"}, devices={"count": 1})
 
@@ -243,6 +244,7 @@ def test_a_replay_names_devices_whose_data_has_changed(
     assert re.search(r"sample counts? of devices? 2\b", capsys.readouterr().out)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [

@@ -55,6 +55,7 @@ def has_learned(summary: dict[str, Any]) -> bool:
     return bool(summary["loss"]["final"] < summary["loss"]["initial"] / 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", QUICK)
 def test_learns_the_model_of_the_simulation(optimizer: dict[str, Any], tmp_path: Path) -> None:
     summary = compare_engines(prepared(tables(optimizer)), tmp_path, 2)
@@ -64,6 +65,7 @@ def test_learns_the_model_of_the_simulation(optimizer: dict[str, Any], tmp_path:
     assert not summary["faults"]["by_device"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("optimizer", QUICK)
 def test_audits_ban_only_the_attacker(optimizer: dict[str, Any], tmp_path: Path) -> None:
     experiment = prepared(tables(optimizer, "audit.per_round=5"))

@@ -33,6 +33,7 @@ def evaluated_by(evaluate: Any, prepared: PreparedRun) -> PreparedRun:
     return replace(prepared, evaluation_objective=SimpleNamespace(evaluate=evaluate))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("large", [False, True])
 def test_evaluates_a_large_model_in_a_thread(
     large: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

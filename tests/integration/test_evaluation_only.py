@@ -111,6 +111,7 @@ def test_does_not_present_an_old_evaluation_as_that_of_a_new_model() -> None:
     assert run(tables, "out", *options) == 2
 
 
+@pytest.mark.long
 def test_names_a_site_without_metrics() -> None:
     assert run(scripts("silent-0"), "out") == 0
 
@@ -120,6 +121,7 @@ def test_names_a_site_without_metrics() -> None:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("tables", "reason"),
     [
@@ -200,6 +202,7 @@ def test_the_server_evaluates_central_data() -> None:
     assert summary_in(Path("out"))["loss"]["final"] == trained_loss
 
 
+@pytest.mark.long
 def test_a_study_compares_evaluations(capsys: pytest.CaptureFixture[str]) -> None:
     study = {"seeds": [0], "experiment": scripts()}
     Path("study.toml").write_text(tomli_w.dumps(study))

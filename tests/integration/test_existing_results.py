@@ -97,6 +97,7 @@ def test_a_server_refuses_a_directory_with_results(out: Path) -> None:
 
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 class TestFinishedRun:
+    @pytest.mark.long
     def test_is_replaced_only_with_overwrite(self, file: Path, out: Path, engine: Any) -> None:
         before = contents(out)
 

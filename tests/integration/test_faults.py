@@ -54,6 +54,7 @@ def test_a_run_continues_without_a_killed_device(tmp_path: Path) -> None:
     assert sum(record["seconds"] >= DEADLINE_S for record in records) <= 1
 
 
+@pytest.mark.long
 def test_a_device_that_reconnects_takes_part_again(tmp_path: Path) -> None:
     with loopback_server(ENDLESS, tmp_path) as server, server.devices(range(3)):
         with server.devices([3]):
@@ -75,6 +76,7 @@ def test_a_device_that_reconnects_takes_part_again(tmp_path: Path) -> None:
     assert missing[left : left + 20] == [[3]] * 20
 
 
+@pytest.mark.long
 def test_a_device_waits_for_a_server_that_starts_later(tmp_path: Path) -> None:
     address = free_address()
 

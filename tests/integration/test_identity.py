@@ -71,6 +71,7 @@ def issue_keys(
     return directory
 
 
+@pytest.mark.long
 def test_processes_with_keys_give_the_model_of_the_simulation(tmp_path: Path) -> None:
     keys = tmp_path / "keys"
     make_keys(keys, 4, ["1-3"])
@@ -92,6 +93,7 @@ def test_processes_with_keys_give_the_model_of_the_simulation(tmp_path: Path) ->
 
 
 class TestCertificatesThatAreRefused:
+    @pytest.mark.long
     def test_none(self, waiting: LoopbackServer) -> None:
         with devices(waiting.address, 0) as (process,):
             _, errors = process.communicate(timeout=PATIENCE_S)

@@ -100,6 +100,7 @@ class TestChangedSettings:
             {"from_round": 2, "rounds": 5, "device_count": 1, "config": {"step": 10}},
         ]
 
+    @pytest.mark.long
     def test_a_device_replaces_a_script_that_keeps_the_old_value(self) -> None:
         address = free_address()
         with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
@@ -111,6 +112,7 @@ class TestChangedSettings:
         assert len(started_scripts()) == 2
         assert summary["faults"]["missing"] == 0
 
+    @pytest.mark.long
     def test_a_fresh_script_that_cannot_use_the_state_reports_its_loss(self) -> None:
         address = free_address()
         with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
@@ -122,6 +124,7 @@ class TestChangedSettings:
         assert summary["lost_states"]
         assert "has lost its state after round 1" in site_log()
 
+    @pytest.mark.long
     def test_a_directly_started_script_that_keeps_the_old_value_fails(self) -> None:
         address = free_address()
         with site(address, *SCRIPT, "early") as script:
@@ -135,6 +138,7 @@ class TestChangedSettings:
         assert summary["rounds"] == 2
         assert "run.config['step'] has changed from 1 to 10, but the script read" in site_log()
 
+    @pytest.mark.long
     def test_a_script_whose_state_has_decayed_the_old_value_fails(self) -> None:
         tables = experiment(rounds=2, step=1)
         tables["devices"]["command"] = [*SCRIPT, "early", "decay"]
@@ -147,6 +151,7 @@ class TestChangedSettings:
         resumed = comlad.run(tables, {"rounds": 3}, out="out", resume=True, progress=False)
         assert resumed.model.item() == 1 + 0.5 + 0.25
 
+    @pytest.mark.long
     @pytest.mark.parametrize("mode", ["loop", "early"])
     def test_a_replay_follows_the_recorded_values_or_refuses(self, mode: str) -> None:
         tables = experiment(rounds=2, step=1)
@@ -167,6 +172,7 @@ class TestChangedSettings:
                 replay_run(reader, None)
 
 
+@pytest.mark.long
 def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_result() -> None:
     script = """if True:
         import numpy as np, comlad

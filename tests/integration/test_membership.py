@@ -86,6 +86,7 @@ def test_the_schedule_continues_with_the_new_members() -> None:
     assert summary["faults"]["missing"] == 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
@@ -129,6 +130,7 @@ def test_a_replay_uses_the_verified_counts_of_each_round() -> None:
     assert replays_exactly("simulated")
 
 
+@pytest.mark.long
 def test_running_devices_keep_their_state_and_a_retired_one_is_told(tmp_path: Path) -> None:
     changes = {"estimator": {"kind": "byz-dm21"}, "compressor": TOP_K}
     first = prepared(10**6, FIVE, devices={"quorum": 5}, **changes)

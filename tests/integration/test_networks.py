@@ -175,6 +175,7 @@ def is_reachable(network: Emulator, index: int, patience_s: float = PATIENCE_S) 
     return not subprocess.run(network.on_device(index, command), check=False).returncode
 
 
+@pytest.mark.long
 def test_drops_packets_during_a_cut_and_during_an_outage() -> None:
     away = {"devices": 1, "outages": [{"from_s": 0, "for_s": 1e6}]}
     with emulate({"groups": {"away": away}}, 2) as network:

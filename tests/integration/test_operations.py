@@ -95,6 +95,7 @@ def test_health_checks_answer_until_the_run_is_over(observed: Observed) -> None:
     assert observed.health == [up, up, up, up, down]
 
 
+@pytest.mark.long
 def test_reflection_describes_the_services(observed: Observed) -> None:
     files = [FileDescriptorProto.FromString(data) for data in observed.described]
 

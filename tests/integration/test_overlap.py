@@ -46,6 +46,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     comlad.save_initial(overlap_script.new_model(), "initial.safetensors")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "tables",
     [
@@ -161,6 +162,7 @@ def test_an_early_stop_undoes_the_round_that_was_trained_ahead(final_model: str)
     assert [log["rounds"] for log in logs] == [[0, 1]] * 2
 
 
+@pytest.mark.long
 def test_a_repeated_round_leaves_the_state_of_one_evaluation() -> None:
     devices = {"count": 1, "command": ["python", overlap_script.__file__], "overlap": True}
     problem = {"kind": "external", "initial": "initial.safetensors"}

@@ -96,6 +96,7 @@ def test_a_hundred_devices_in_processes_give_the_results_of_the_simulation(tmp_p
     assert_same_run(tmp_path / "networked", tmp_path / "simulated")
 
 
+@pytest.mark.long
 def test_devices_make_the_same_local_steps_over_the_network(tmp_path: Path) -> None:
     changes: dict[str, Any] = {
         "sampling": {"batch_size": 5},
@@ -235,6 +236,7 @@ def test_crashed_devices_are_missing(redraw: bool, tmp_path: Path) -> None:
     assert [len(devices) for devices in missing] == ([0, 0, 2, 2] if redraw else [0, 0, 2])
 
 
+@pytest.mark.long
 def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
     """The server's file has the default target, so only the command line selects the message."""
     tables = DM21 | {
@@ -258,7 +260,7 @@ def test_comlad_byzantine_can_replace_the_message(tmp_path: Path) -> None:
         assert (model == simulated["model_sha256"]) == (target == "message")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["model-negation", "class-swap"])
 def test_comlad_byzantine_follows_a_schedule(kind: str, tmp_path: Path) -> None:
     tables = DIGITS | {

@@ -141,6 +141,7 @@ def test_refuses_invalid_addresses(
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.long
 def test_a_program_exits_with_2_for_an_invalid_option() -> None:
     command = [sys.executable, "-m", "comlad_device", "--device", "0", "--server", "nonsense"]
 
@@ -177,6 +178,7 @@ def test_run_says_which_samples_the_devices_have(
     assert capsys.readouterr().out.startswith("data: 120 samples of 3 classes in ")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_run_warns_once_of_an_attack_without_effect(engine: str, tmp_path: Path) -> None:
     attack = {"attack": {"kind": "sign-flip", "factor": 1.0}}
@@ -361,6 +363,7 @@ def test_lists_components_as_text_and_json(family: str, capsys: pytest.CaptureFi
         assert part["summary"]
 
 
+@pytest.mark.long
 def test_a_device_process_imports_no_large_packages() -> None:
     """A numpy device must start in under a second, which these imports would prevent."""
     loaded = subprocess.run(
@@ -381,6 +384,7 @@ def test_a_device_process_imports_no_large_packages() -> None:
     }
 
 
+@pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is counted as Linux does")
 def test_a_device_process_fits_its_container() -> None:
     with devices("127.0.0.1:1", 0) as (process,):

@@ -148,6 +148,7 @@ def status_of(stranger: Stranger) -> tuple[str, str]:
 REPORTING = {"samples": [10**12], "held_out": [5]}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("rounds", "metrics", "reason"),
     [

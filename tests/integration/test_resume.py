@@ -316,6 +316,7 @@ def test_a_compressed_downlink_continues_after_a_kill_and_a_stop(tmp_path: Path)
     assert summary["model_sha256"] == uninterrupted["model_sha256"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 @pytest.mark.parametrize("first_rounds", [5, 7], ids=["on schedule", "between checkpoints"])
 def test_keeps_the_checkpoint_schedule(tmp_path: Path, engine: Engine, first_rounds: int) -> None:
@@ -327,6 +328,7 @@ def test_keeps_the_checkpoint_schedule(tmp_path: Path, engine: Engine, first_rou
     assert saved == {first_rounds, 9}  # the next scheduled checkpoint is at round 10
 
 
+@pytest.mark.long
 def test_saves_the_totals_of_a_restart_before_the_next_checkpoint_is_due(tmp_path: Path) -> None:
     run(prepared(BASE, 7), tmp_path)
     checkpoint_path(tmp_path, 7).unlink()  # as if the run had been killed

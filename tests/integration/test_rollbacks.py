@@ -80,6 +80,7 @@ def test_rolls_back_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -
     assert summary["bytes"]["up"]["payload"] == sum(x["bytes"]["up"]["payload"] for x in lines)
 
 
+@pytest.mark.long
 def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: Path) -> None:
     tables = marked(4, 11, devices=DEVICES)
 
@@ -98,6 +99,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
     assert_is_clean_and_repeatable(server.out)
 
 
+@pytest.mark.long
 def test_drops_the_asynchronous_updates_of_discarded_rounds(tmp_path: Path) -> None:
     tables = marked(devices=DEVICES | {"max_staleness": 20, "grace": 1.0})
     tables |= {"estimator": {"kind": "ef21"}, "audit": {"per_round": 5}}

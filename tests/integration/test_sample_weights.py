@@ -174,6 +174,7 @@ def test_the_default_cap_of_each_draw_is_announced(tmp_path: Path) -> None:
     assert "capped" not in lines()
 
 
+@pytest.mark.long
 def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path: Path) -> None:
     devices = DEVICES | {"tolerate": 1}
     for rounds, resume in ((3, False), (6, True)):

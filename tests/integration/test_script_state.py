@@ -109,6 +109,7 @@ def supervise(running: list[Site], until_file: str | None = None) -> None:
     wait_until(is_done, until_file or "the sites")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("preset", "checkpoint_every"),
     [("sparseloco", 2), pytest.param("fedavg", 50, marks=pytest.mark.long)],
@@ -140,6 +141,7 @@ def test_kills_on_both_sides_and_an_extension_change_nothing(
     assert "lost_states" not in summary
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_resumed_run_keeps_only_the_state_of_accepted_updates(engine: str) -> None:
     faults = "skip:0:0", "skip:1:2"
@@ -157,6 +159,7 @@ def test_a_resumed_run_keeps_only_the_state_of_accepted_updates(engine: str) -> 
     assert not Path("state").exists()  # `comlad run` keeps everything in its own directory
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_reports_a_state_whose_structure_has_changed_as_lost(engine: str) -> None:
     run(experiment(rounds=2), engine, "out", "--checkpoint-every=1")
@@ -167,6 +170,7 @@ def test_reports_a_state_whose_structure_has_changed_as_lost(engine: str) -> Non
     assert [model["rounds"] for model in take_final_models()] == [[2], [2]]
 
 
+@pytest.mark.long
 def test_both_sides_report_a_state_that_is_lost_before_the_final_model(tmp_path: Path) -> None:
     with (
         serving(experiment(rounds=2, quorum=2), tmp_path) as server,

@@ -147,6 +147,7 @@ def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str
             np.testing.assert_equal(dict(final), saved)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_site_keeps_its_own_weights_without_the_final_model(engine: str) -> None:
     done = run(experiment(count=2, rounds=1, devices={"final_model": False}), engine)
@@ -214,6 +215,7 @@ def test_withstands_an_attacker_with_a_robust_aggregator(attack: dict[str, Any])
     assert summary_in(Path("inprocess"))["metrics"]["mse"] == error
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(
     ("fault", "message"),
@@ -474,6 +476,7 @@ def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
     assert len([*Path("study").rglob("runs/*.json")]) == 2
 
 
+@pytest.mark.long
 def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.MonkeyPatch) -> None:
     logged: list[tuple[int, dict[str, float]]] = []
     tracker = nullcontext(("here", lambda *call: logged.append(call)))
@@ -505,6 +508,7 @@ def test_a_site_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> 
     assert networked["model_sha256"] == simulated["model_sha256"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_weight_follows_the_current_count_of_its_script(engine: str) -> None:
     tables = experiment("claim:1:1", count=2, rounds=2)
@@ -582,6 +586,7 @@ def test_refuses_to_tolerate_a_share_of_samples_that_are_only_partly_known() -> 
         comlad.run(experiment(devices={"tolerate": 0.4, "max_staleness": 2}), progress=False)
 
 
+@pytest.mark.long
 def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("COMLAD_SERVER", raising=False)
 

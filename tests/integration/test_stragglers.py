@@ -97,6 +97,7 @@ def delays(monkeypatch: pytest.MonkeyPatch) -> Iterator[Delays]:
     held.ended.set()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["dm21", "omniscient"])
 def test_equals_the_synchronous_run_if_nobody_is_late(tmp_path: Path, name: str) -> None:
     prepared = experiment(*CASES[name], "devices.max_staleness=50", "devices.grace=1e9")
@@ -144,6 +145,7 @@ def test_replays_a_run_with_a_restarted_device_and_server(tmp_path: Path, delays
     assert is_replayed(second)
 
 
+@pytest.mark.long
 def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,7 +175,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
     assert is_replayed(second)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["down", "up"])
 def test_a_late_transfer_continues_across_rounds_and_reconnects(tmp_path: Path, way: str) -> None:
     size = 2_000_000
@@ -215,6 +217,7 @@ def test_an_expired_reply_does_not_count_and_the_run_names_the_fix(
     assert is_replayed(server)
 
 
+@pytest.mark.long
 def test_audits_ban_a_slow_attacker_and_the_evidence_holds(tmp_path: Path, delays: Delays) -> None:
     prepared = experiment(*ENDLESS, *FEATURES["ef21"], "audit={per_round=0.5, keep_replies=true}")
     with loopback_server(prepared, tmp_path) as server:
@@ -294,6 +297,7 @@ def test_a_silent_attacker_does_not_delay_rounds(tmp_path: Path) -> None:
     assert (summary["rounds"], summary["staleness"]["4"]["replies"]) == (30, 0)
 
 
+@pytest.mark.long
 def test_a_straggler_spends_privacy_only_on_the_rounds_that_it_computes(
     tmp_path: Path, delays: Delays
 ) -> None:
@@ -324,7 +328,7 @@ def test_a_straggler_spends_privacy_only_on_the_rounds_that_it_computes(
     assert (summary["privacy"]["mode"], summary["privacy"]["epsilon"]) == ("protected", 2)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("estimator", [[], FEATURES["dm21"]])
 @pytest.mark.parametrize("attack", ['{kind="replay", delay=5}', '{kind="mimic"}'])
 def test_replays_a_stateful_attacker_whose_reply_expired(

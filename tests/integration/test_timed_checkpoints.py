@@ -76,6 +76,7 @@ def test_reports_the_interval_of_slow_checkpoints(
     assert [path.stem[-1] for path in list_checkpoints(tmp_path / "checkpoints")] == ["8", "1"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_names_the_repeated_rounds_of_a_crash_before_the_first_checkpoint(
     tmp_path: Path, engine: Engine, caplog: pytest.LogCaptureFixture

@@ -56,6 +56,7 @@ def run(script: str, preset: str, out: str, *settings: str) -> tuple[str, dict[s
     return done.stdout + done.stderr, load_file(Path(out, "model.safetensors"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preset", ["fedavg", "diloco"])
 def test_the_suggested_settings_halve_the_traffic_of_a_bfloat16_model(preset: str) -> None:
     shapes = {"w": 4000, "norm/var": 2}

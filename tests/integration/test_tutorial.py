@@ -90,6 +90,7 @@ def test_commands_of_a_page_work(path: str, directory: Path) -> None:
         subprocess.run([sys.executable, "-c", block], cwd=directory, check=True)
 
 
+@pytest.mark.long
 def test_experiments_run_in_one_process(directory: Path) -> None:
     runs = [words for words in COMMANDS if words[:3] == ["comlad", "run", "digits.toml"]]
 

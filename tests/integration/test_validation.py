@@ -89,6 +89,7 @@ def test_validates_the_model_that_the_step_produces(method: str) -> None:
     assert state.aggregator_state["states"][4] < -0.5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["weighted", "low-bandwidth", "streaming", "sampled"])
 def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> None:
     summary = compare_engines(prepared_run(*METHODS[method]), tmp_path, per_process=5)

@@ -53,6 +53,7 @@ def test_logistic_regression_finds_a_threshold(tmp_path: Path) -> None:
     assert summary["accuracy"] == 1
 
 
+@pytest.mark.long
 def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
     pytest.importorskip("pyarrow")
     features, labels = load_wine(return_X_y=True, as_frame=True)
@@ -84,6 +85,7 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
     assert f"  warning   {warning}" in capsys.readouterr().out
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "problem",
     [{}, {"kind": "logistic-regression"}, pytest.param(MLP, marks=pytest.mark.torch)],

@@ -110,6 +110,7 @@ def test_predicts_images_with_and_without_labels(tmp_path: Path) -> None:
     assert new.metrics == {}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("label", [{}, {"label": ""}, {"label": "to do"}])
 def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture) -> None:
     trained(LINEAR[0])
@@ -147,6 +148,7 @@ def test_refuses(arguments: str, message: str, capsys: Capture) -> None:
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("problem", LINEAR)
 def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
     trained(problem)
@@ -170,6 +172,7 @@ def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
         assert estimator.predict_proba(table) == pytest.approx(expected.probabilities[:, order])
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # json.load(open(…))
 def test_all_ways_of_the_page_predict_the_same() -> None:
     page = read_page("docs/guides/tabular-data.md")

@@ -37,7 +37,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "number", [*range(10), *(pytest.param(i, marks=pytest.mark.long) for i in range(10, 250))]
 )

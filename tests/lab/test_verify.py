@@ -45,6 +45,7 @@ def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> N
     assert ("2 wrong" in rounds) == (keeps == "true")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["plain", "ef21", "byz-vr-marina", "byz-vr-dm21"])
 def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> None:
     def accuse(_: object, case: Any, scale: float) -> Verdict:
@@ -169,6 +170,7 @@ def test_confirms_several_rollbacks(tmp_path: Path, megabytes: int) -> None:
     assert sum(line.startswith("recorded: rolled back") for line in lines) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keeps", [True, False])
 def test_finds_a_rollback_that_left_a_wrong_update(tmp_path: Path, keeps: bool) -> None:
     tables = marked(4, 11)

@@ -106,6 +106,7 @@ def assert_usual_model(directory: str) -> None:
     np.testing.assert_array_equal(np.load(Path(directory, "model.npy")), expected)
 
 
+@pytest.mark.long
 def test_every_command_can_be_imported_without_them() -> None:
     functions = [command.function for command in COMMANDS]
     code = f"""

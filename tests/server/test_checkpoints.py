@@ -149,6 +149,7 @@ class TestDamagedCheckpoint:
         # Some file systems leave such a hole after a power cut.
         self.damaged(tmp_path, lambda data: data[:100] + bytes(400) + data[500:])
 
+    @pytest.mark.long
     def test_is_rejected_whichever_byte_has_changed(self, tmp_path: Path) -> None:
         """An .npz alone has no checksum for some bytes of its headers."""
         (path,) = save(tmp_path, 2)

@@ -76,11 +76,13 @@ def assert_same_rounds(schedule: Schedule) -> None:
     assert [record.simulated_seconds for record in served] == pytest.approx(times)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(30))
 def test_random_schedules_with_deadlines(seed: int) -> None:
     assert_same_rounds(random_schedule(seed))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("tolerate", "seconds"), [(1, 9.9), (0, 45.0)])
 def test_a_straggler_is_excused_only_if_f_is_positive(tolerate: int, seconds: float) -> None:
     devices = {"deadline_s": 1.5, "quorum": 3, "tolerate": tolerate}
@@ -90,6 +92,7 @@ def test_a_straggler_is_excused_only_if_f_is_positive(tolerate: int, seconds: fl
     assert simulate(schedule)[-1].simulated_seconds == pytest.approx(seconds)
 
 
+@pytest.mark.long
 def test_a_waiting_budget_of_one_at_most_doubles_a_run() -> None:
     schedule = Schedule(40, {"tolerate": 1, "wait_budget": 1}, (0.5, 0.5, 0.5, 4.01))
     first_budget_s = 1

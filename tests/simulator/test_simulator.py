@@ -20,12 +20,14 @@ _FIRST_SEEDS = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", _SAMPLE)
 def test_the_promises_hold(seed: int) -> None:
     result = simulate(seed)
     assert result.violation is None, result.report()
 
 
+@pytest.mark.long
 def test_a_failing_seed_replays_exactly_and_explains_its_failure() -> None:
     bug = "absence-lowers-f"
     results = (simulate(seed, bug) for seed in range(_MAX_SEEDS))

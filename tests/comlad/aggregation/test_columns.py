@@ -87,6 +87,7 @@ def test_skips_the_outputs_that_a_median_does_not_use() -> None:
     assert outputs < 2 * len(_network(9))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("n", [_MAX_NETWORK_ROWS + 1, 100])
 def test_does_not_depend_on_the_number_of_cores(n: int, monkeypatch: pytest.MonkeyPatch) -> None:
     vectors = fresh_rng().normal(0, 1, (n, _MIN_VALUES_FOR_THREADS // n + 1))

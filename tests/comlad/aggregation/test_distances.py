@@ -13,6 +13,7 @@ from comlad.aggregation._distances import (
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "dimension"), [(1, 1), (2, 5), (7, 20_000), (100, 6_000)])
 @pytest.mark.parametrize("offset", [0.0, 1e6])
 def test_inner_products_are_about_one_point(n: int, dimension: int, offset: float) -> None:

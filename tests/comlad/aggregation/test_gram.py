@@ -52,6 +52,7 @@ def naive_distances(vectors: Array) -> Array:
 # With 101 coordinates, blocks are mirrored across the diagonal; with 6 they are recomputed.
 @pytest.mark.parametrize("dimension", [6, 101])
 class TestNaiveTwins:
+    @pytest.mark.sampled
     @pytest.mark.parametrize("name", ["normal", "clustered", "huge beside a cluster"])
     def test_distances(self, dimension: int, name: str) -> None:
         vectors = INPUTS[name](normal(dimension))
@@ -71,6 +72,7 @@ class TestNaiveTwins:
         nearest = naive_distances(vectors).argsort()[:, : N - f]
         np.testing.assert_allclose(mixed, [vectors[row].mean(0) for row in nearest], atol=1e-13)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("f", [0, 100, 451])
     def test_multi_krum(self, dimension: int, f: int) -> None:
         vectors = normal(dimension)
@@ -110,6 +112,7 @@ def test_agrees_with_the_whole_matrix(
     np.testing.assert_allclose(blocked, whole, 1e-13, 1e-6 if name == "float32" else 1e-9)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("weights", [None, 1 + np.arange(N) % 3], ids=["unweighted", "weighted"])
 def test_breaks_ties_in_the_same_order_in_every_block(
     weights: Array | None, monkeypatch: pytest.MonkeyPatch

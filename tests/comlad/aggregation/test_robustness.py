@@ -100,7 +100,7 @@ class TestKappa:
         for vectors in adversarial(n, f):
             assert_robust(apply(rule, vectors, f), vectors[np.array(choices)], kappa)
 
-    @pytest.mark.sampled
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("chain", "n", "f"), robust_rules([(table,) for table in PREAGGREGATIONS], (8, 1), (9, 3))
     )

@@ -24,6 +24,7 @@ def smea_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.floa
     return mean
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (5, 2), (9, 3), (10, 4)])
 @pytest.mark.parametrize("dimension", [1, 20])
 @pytest.mark.parametrize("kind", ["normal", "two groups", "whole numbers", "far from zero"])

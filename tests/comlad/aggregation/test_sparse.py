@@ -61,7 +61,7 @@ def test_has_a_sample_of_every_sparse_aggregator() -> None:
 
 @pytest.mark.parametrize("table", RULES, ids=name_of)
 class TestEverySparseAggregator:
-    @pytest.mark.sampled
+    @pytest.mark.long
     @repeatable
     @given(vectors=MATRICES)
     def test_agrees_with_the_dense_aggregator(self, table: dict[str, Any], vectors: Any) -> None:

@@ -66,6 +66,7 @@ def test_the_default_f_is_at_most_half_of_a_round_with_a_byzantine_majority() ->
     assert ALittleIsEnough()(view).tolist() == ALittleIsEnough(f=3)(view).tolist()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["alie", "norm-hiding", "opt-alie", "opt-ipm", "opt-backdoor"])
 @pytest.mark.parametrize(("per_round", "f"), [(3, 1), (4, 1), (5, 2)])
 def test_the_default_f_works_with_few_devices_per_round(

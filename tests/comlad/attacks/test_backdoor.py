@@ -86,6 +86,7 @@ def test_optimal_backdoor_adds_exactly_the_poisoned_gradient_to_the_mean() -> No
     assert_allclose(vectors.mean(axis=0), vectors[[0, 2, 3, 5]].mean(axis=0) + push, atol=1e-12)
 
 
+@pytest.mark.long
 def test_optimal_backdoor_passes_a_filter_that_stops_model_replacement(tmp_path: Path) -> None:
     tables: Any = {"rounds": 30, "aggregator": {"kind": "multi-krum"}, "evaluation": {"every": 30}}
     tables["devices"] = {"count": 7, "byzantine": [1, 4]}
@@ -129,7 +130,7 @@ def test_attack_and_evaluation_have_one_trigger() -> None:
         prepared({"kind": "backdoor", "trigger": {"patch": 2}}, evaluation=evaluation)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("kind", "data"), [*product(KINDS, ["wine", "devices"]), ("opt-backdoor", "wine")]

@@ -61,6 +61,7 @@ class TestEveryEstimator:
             ours, theirs = (each.session.summary("", 0, {}) for each in (whole, other))
             assert all(ours[key] == theirs[key] for key in ("model_sha256", "audit", "faults"))
 
+    @pytest.mark.sampled
     def test_accuses_no_device_that_is_late_or_loses_its_state(self, kind: str) -> None:
         assignments = "audit.per_round=5", "devices.byzantine=0"
         prepared = audited(*assignments, **with_estimator(kind))

@@ -92,6 +92,7 @@ def test_looks_back_at_a_device_that_withholds_its_state(
     assert [each["restored"] for each in summary["audit"]["rollbacks"]] == [restored]
 
 
+@pytest.mark.long
 def test_catches_it_over_a_network_as_in_one_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,7 +137,7 @@ def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.Monke
     assert not caught(finish(simulation))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("quorum", [1, 4])
 @pytest.mark.parametrize("kind", PRIVATE_STATES)
 def test_accuses_no_device_after_lost_states_or_skipped_rounds(kind: str, quorum: int) -> None:

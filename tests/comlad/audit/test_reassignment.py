@@ -28,6 +28,7 @@ def coverage(is_silent: Silence, tasks: str = "redrawn") -> NDArray[np.bool_]:
     return covered
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("tasks", ["redrawn", "fixed"])
 @pytest.mark.parametrize("withheld", [[1], [1, 3, 8, 9], [0, 1, 2, 3, 4, 5]])
 def test_withheld_subsets_go_to_the_devices_that_reply(withheld: list[int], tasks: str) -> None:
@@ -36,6 +37,7 @@ def test_withheld_subsets_go_to_the_devices_that_reply(withheld: list[int], task
     assert covered.mean(axis=0).min() >= 0.9  # 0.6 with redrawn tasks, and 0 with fixed ones
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "is_silent",
     [

@@ -77,7 +77,7 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
     assert "may contain wrong" in describe_audits(simulation.session.summary("", 0, {}))[-1]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["adam", "byz-dm21", "quantized downlink"])
 @pytest.mark.parametrize("stop", [6, 12, 13])
 def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:
@@ -177,6 +177,7 @@ def test_resets_the_states_of_devices_that_are_not_drawn() -> None:
     assert not is_marked(simulation)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("estimator", ["plain", "ef21"])
 def test_drops_the_cache_and_the_replies_in_transit(estimator: str) -> None:
     settings = "devices.max_staleness=6", "devices.count=7", f"estimator.kind={estimator}"

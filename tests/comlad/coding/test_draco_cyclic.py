@@ -174,6 +174,7 @@ class TestTwentyByzantineDevicesOfAHundred:
 
 
 class TestFramingAttack:
+    @pytest.mark.sampled
     @pytest.mark.parametrize("seed", range(6))
     def test_hardly_changes_the_mean(self, seed: int) -> None:
         rng = fresh_rng(seed)
@@ -278,6 +279,7 @@ class TestTolerance:
             DracoCyclic(41, tolerance=tolerance)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("n", "code"), [(12, DracoCyclic(5)), (12, DracoCyclic(6, values="real"))])
 def test_each_vector_is_an_unbiased_estimate(n: int, code: DracoCyclic) -> None:
     gradients = fresh_rng(3).normal(1, 2, (n, 1))

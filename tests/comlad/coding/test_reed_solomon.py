@@ -56,6 +56,7 @@ class TestEveryCode:
 
         assert np.abs(code.checks @ code_matrix(code)).max() < 1e-15
 
+    @pytest.mark.sampled
     def test_parity_checks_are_orthonormal(self, n: int, load: int) -> None:
         code = reed_solomon_code(n, load)
         frequencies = np.arange(n - load + 1) - (n - load) // 2

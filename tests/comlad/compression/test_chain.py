@@ -94,6 +94,7 @@ class TestTheory:
         assert chain.delta(100) == pytest.approx(4 * 5 - 1)  # δ = 3, and √25 − 1
         assert chain.alpha(100) is None
 
+    @pytest.mark.long
     def test_attains_delta_where_both_stages_do(self) -> None:
         chain = Chain(RandomSparsification(4, dtype="float64"), Qsgd(1))
         source = draws()
@@ -107,7 +108,7 @@ class TestTheory:
         assert chain.delta(12) == pytest.approx(5)
         assert abs(np.mean(errors) - expected) <= 4.5 * np.std(errors) / np.sqrt(4000)
 
-    @pytest.mark.sampled
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("second", "alpha"),
         [

@@ -29,6 +29,7 @@ def test_is_exact_for_powers_of_two_and_zero(values: FloatType) -> None:
     assert dense(Natural(values).compress(vector, draws())).tolist() == vector.tolist()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("values", "least"), [("float32", 2.0**-126), ("float64", 2.0**-1022)])
 def test_is_unbiased_below_the_smallest_power(values: FloatType, least: float) -> None:
     vector = np.array([least / 4, -least * 3 / 4])

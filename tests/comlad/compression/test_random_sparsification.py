@@ -51,6 +51,7 @@ def test_is_exact_if_all_coordinates_are_kept() -> None:
     assert sent.tobytes() == VECTOR.tobytes()
 
 
+@pytest.mark.long
 def test_draws_every_subset_equally_often() -> None:
     compressor = RandomSparsification(2)
     source = draws()

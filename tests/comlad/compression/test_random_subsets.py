@@ -71,6 +71,7 @@ def test_can_select_all_coordinates(dimension: int, kept: int) -> None:
     assert keyed_subset(KEY, dimension, kept, 1).tolist() == list(range(dimension))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("dimension", "kept"), [(6, 2), (6, 4)])
 def test_selects_every_subset_equally_often(dimension: int, kept: int) -> None:
     rng = fresh_rng()

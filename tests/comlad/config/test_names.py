@@ -69,6 +69,7 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
             assert (row.get("set") or repr(*row["new"])) in str(caught.value)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("wrong", "suggestion", "right"),
     [
@@ -153,6 +154,7 @@ def test_suggests_only_a_similar_name() -> None:
     assert "'apple'" not in str(far)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "suggestion"),
     [

@@ -123,6 +123,7 @@ class TestDirichletSplitFavorsNoSubset:
             np.add.at(table, (subset_of, labels), 1)
         return counts
 
+    @pytest.mark.long
     @pytest.mark.parametrize("sizes", [None, [50] * 4])
     def test_subsets_have_equally_many_classes_on_average(self, sizes: list[int] | None) -> None:
         counts = self.counts(np.arange(200) % 10, alpha=0.1, sizes=sizes)

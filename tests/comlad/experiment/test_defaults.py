@@ -58,6 +58,7 @@ def test_krum_fails_on_heterogeneous_data_and_nnm_helps(seed: str) -> None:
     assert accuracy(seed, "aggregator.before=[{kind='nnm'}]") > alone + 0.1
 
 
+@pytest.mark.long
 def test_byzantine_devices_take_no_class_away() -> None:
     rejected = "devices.count=10", "problem.split=label", "attack={kind='non-finite'}"
     rejected_by_mean = *rejected, "aggregator.kind=mean"

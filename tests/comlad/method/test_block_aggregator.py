@@ -23,6 +23,7 @@ def experiment(dimension: int, **tables: Any) -> PreparedRun:
     return small("rounds=2", **{"problem": problem, "compressor": None, "aggregator": NNM} | tables)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize(
     ("rule", "before", "weights"),

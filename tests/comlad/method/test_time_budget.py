@@ -157,6 +157,7 @@ def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -
     assert "device 1 stopped early in 6 replies, after 3.0 of 4" in describe_summary(summary)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("keeps", ["true", "false"])
 @pytest.mark.parametrize("name", ["plain", "sparseloco"])
 def test_audits_catch_only_the_attacker(name: str, keeps: str, tmp_path: Path) -> None:

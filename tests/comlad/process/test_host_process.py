@@ -66,6 +66,7 @@ def check(script: str, directory: Path) -> None:
     assert done.returncode == 0, done.stderr.decode()
 
 
+@pytest.mark.long
 def test_numpy_calls_work_in_a_forked_child(tmp_path: Path) -> None:
     script = """
 assert_same_after_fork(lambda: comlad.aggregate(VECTORS, "trimmed-mean", f=2))

@@ -94,6 +94,7 @@ def test_computes_the_bits_of_whole_arrays(
     assert in_blocks == three_rounds(prepared)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["robust-low-bandwidth", "sparseloco"])
 def test_allocates_no_array_of_the_size_of_the_model(method: str, tmp_path: Path) -> None:
     prepared = with_script(tmp_path, method, dimension=2**22)

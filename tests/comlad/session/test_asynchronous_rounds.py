@@ -59,7 +59,7 @@ def participation(found: Sequence[RoundRecord]) -> list[Participation]:
     return [record.participation for record in found]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(CASES.keys() - {"partial-participation"}))
 def test_equals_the_synchronous_run_if_nobody_is_late(name: str) -> None:
     assert digest(experiment(*CASES[name], ASYNCHRONOUS)) == digest(experiment(*CASES[name]))
@@ -73,7 +73,7 @@ def test_refuses_updates_that_cannot_be_cached(name: str) -> None:
     assert (error.value.key, error.value.code) == ("devices.max_staleness", "conflict")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(CASES.keys() - {"skipped-rounds", "large-model"}))
 def test_replay_and_snapshot_reproduce_a_run_with_stragglers(name: str) -> None:
     prepared = experiment(*CASES[name], ASYNCHRONOUS, "rounds=9")
@@ -155,6 +155,7 @@ def test_an_omniscient_attack_sees_the_cached_updates_of_its_round() -> None:
     np.testing.assert_array_equal(cache[4].values, cache[0].values)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("attack_seconds", [1e-6, 1.4, inf])
 @pytest.mark.parametrize("setting", [ASYNCHRONOUS, "devices.grace=1.5"])
 def test_attackers_can_neither_stall_rounds_nor_close_them_early(
@@ -263,6 +264,7 @@ def test_replays_a_run_whose_max_staleness_changed_at_a_resume(values: tuple[int
     assert digest(after, participation=participation(found)) == expected
 
 
+@pytest.mark.long
 def test_audits_catch_a_slow_attacker_between_its_replies() -> None:
     prepared = experiment("devices.max_staleness=20", "audit={per_round=1, strikes=2}", "rounds=60")
     source = Timetable([*[1.0] * 4, 12.0, *[1.0] * 4])
@@ -338,6 +340,7 @@ def test_a_sampled_round_without_free_devices_waits_for_late_replies() -> None:
     assert (last.participation.arrived, last.skipped) == ({2: 0}, None)
 
 
+@pytest.mark.long
 def test_large_cached_updates_are_spooled(tmp_path: Path) -> None:
     prepared = experiment('problem={kind="quadratic", dimension=530000}', "rounds=3", ASYNCHRONOUS)
     expected = digest(prepared, arrivals=Timetable(SECONDS))

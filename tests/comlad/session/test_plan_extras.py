@@ -82,6 +82,7 @@ def remove_field(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PreparedRun, "plan_extras", lambda *_: {})
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("scale_field")
 @pytest.mark.parametrize("attack", ["sign-flip", "alie"])
 def test_both_engines_send_the_field(

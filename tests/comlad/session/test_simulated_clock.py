@@ -215,7 +215,7 @@ def test_late_attackers_count_in_synchronous_rounds(deadline: list[str], expecte
     assert not first.participation.missing
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("attackers", ["honest", "first", "last"])
 @pytest.mark.parametrize(
     "policy",
@@ -314,6 +314,7 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
     assert not warnings(f"devices.{key}=60")
 
 
+@pytest.mark.long
 def test_ends_a_run_whose_devices_are_never_present_for_long_enough() -> None:
     with pytest.raises(RoundError, match="too few devices are ever present for long enough"):
         run("network={compute_s=20, absences=[{from_s=5, for_s=1, every_s=10}]}")

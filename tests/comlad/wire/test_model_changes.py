@@ -51,6 +51,7 @@ BEFORE = fresh_rng().normal(0, 1, 1000).astype(np.float32).astype(np.float64)
 AFTER = step(BEFORE, [0, 7, 300, 999])
 
 
+@pytest.mark.long
 @settings(repeatable, max_examples=40)
 @example(places=list(range(193)), floats="float32", value=1.0)  # fewer values, more bytes
 @given(

@@ -52,6 +52,7 @@ def test_survives_mutated_messages() -> None:
         assert len(outcomes.reasons) > 20
 
 
+@pytest.mark.long
 def test_accepts_the_messages_that_are_mutated(servers: dict[str, Server]) -> None:
     rng = random.Random(0)
 

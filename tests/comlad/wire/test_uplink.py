@@ -4,6 +4,7 @@ from itertools import product
 from typing import Any
 
 import numpy as np
+import pytest
 from reply_samples import chunked_reply_to, reply_to
 from samples import GOOD, dense_payload, draws, first_plan, fresh_rng, open_inbox, small
 
@@ -75,6 +76,7 @@ def test_does_not_copy_large_vectors() -> None:
     assert peak < 8e6 / 3
 
 
+@pytest.mark.long
 def test_views_of_a_mutated_reply_have_what_protobuf_reads() -> None:
     parts = [pb.DevicePart(slot=i, values=bytes(130 * i + 3), indices=b"ab") for i in range(2)]
     message = pb.TrainRequest(reply=pb.Reply(round=300, plan_id=9, parts=parts)).SerializeToString()

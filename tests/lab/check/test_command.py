@@ -89,6 +89,7 @@ def test_passes_a_correct_script_and_leaves_no_file(check: Check, tmp_path: Path
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.long
 def test_fails_if_the_momentum_is_not_in_the_state(check: Check) -> None:
     outcome = check("--json", "--", *SCRIPT, "forget")
 
@@ -96,6 +97,7 @@ def test_fails_if_the_momentum_is_not_in_the_state(check: Check) -> None:
     assert outcome.statuses()["restart"] == "failed"
 
 
+@pytest.mark.long
 def test_accepts_a_script_that_is_not_deterministic(check: Check) -> None:
     outcome = check("--json", "--strict", "--", *SCRIPT, "unseeded")
 
@@ -103,6 +105,7 @@ def test_accepts_a_script_that_is_not_deterministic(check: Check) -> None:
     assert (outcome.statuses()["weights"], outcome.statuses()["restart"]) == ("ok", "skipped")
 
 
+@pytest.mark.long
 def test_warns_of_a_copy_of_the_weights(check: Check) -> None:
     outcome = check("--json", "--strict", "--", *SCRIPT, "copy")
 
@@ -111,6 +114,7 @@ def test_warns_of_a_copy_of_the_weights(check: Check) -> None:
     assert "convex" in outcome.output
 
 
+@pytest.mark.long
 def test_shows_the_traceback_of_a_script_that_fails(check: Check) -> None:
     outcome = check("--", *SCRIPT, "raise")
 
@@ -118,6 +122,7 @@ def test_shows_the_traceback_of_a_script_that_fails(check: Check) -> None:
     assert 'raise ValueError("the disk is full")' in outcome.errors
 
 
+@pytest.mark.long
 def test_gives_the_script_the_settings_of_the_guides_command(check: Check) -> None:
     blocks = code_blocks(read_page("docs/guides/own-loop.md"), "sh")
     [command] = [block for block in blocks if "--experiment" in block]
@@ -133,6 +138,7 @@ def test_gives_the_script_the_settings_of_the_guides_command(check: Check) -> No
     assert "'epochs': 1" in outcome.errors
 
 
+@pytest.mark.long
 def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
     model = {"w": np.zeros(2000, np.float32), "norm/var": np.ones(2)}
     comlad.save_initial(model, "initial.safetensors")
@@ -149,6 +155,7 @@ def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
     assert counts["fedavg"] == pytest.approx((8000, 8000), rel=0.02)
 
 
+@pytest.mark.long
 def test_compares_the_model_with_the_experiments_initial_file(check: Check) -> None:
     comlad.save_initial({"w": np.zeros(7)}, "initial.safetensors")
     write_experiment()

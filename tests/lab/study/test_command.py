@@ -15,6 +15,7 @@ def one_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_runner, "worker_processes", thread)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("one_process")
 def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"

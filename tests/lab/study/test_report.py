@@ -234,6 +234,7 @@ class TestFinishedRuns:
                 run_simulated(prepare(read_experiment(tables)), directories[-1])
         return directories
 
+    @pytest.mark.long
     def test_are_tabulated_by_experiment(self, runs: list[Path], tmp_path: Path) -> None:
         compare_runs(runs, tmp_path / "out")
 

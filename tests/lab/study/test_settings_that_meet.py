@@ -45,6 +45,7 @@ def test_a_common_target_ignores_the_round_before_the_first_site_report() -> Non
     assert cells(table, site_accuracy=[math.nan, 0.5, 0.75]).target == 0.75
 
 
+@pytest.mark.long
 def test_a_simulated_network_needs_no_namespaces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

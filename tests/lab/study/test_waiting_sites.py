@@ -93,6 +93,7 @@ def test_warns_if_a_run_may_continue_without_a_site(
     assert ("trained on different data" in caplog.text) == warns
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -165,7 +165,7 @@ def test_writes_every_round_of_a_run_in_progress(
     assert "run 1 at here" in capsys.readouterr().out
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("failure", "reason"),
     [
@@ -190,6 +190,7 @@ def test_a_run_goes_on_when_its_tracker_fails(
     assert f"comlad track {directory} --to mlflow" in message
 
 
+@pytest.mark.long
 def test_does_not_wait_long_for_a_tracker(
     run: Callable[..., Path],
     mlflow: Path,
@@ -279,6 +280,7 @@ def test_writes_the_runs_of_a_study_with_their_labels(
     assert len(calls()) == 12
 
 
+@pytest.mark.long
 def test_writes_a_file_for_tensorboard_and_replaces_it(run: Callable[..., Path]) -> None:
     pytest.importorskip("tensorboardX", reason="NOT TESTED: TensorBoard, no tensorboardX")
     from tensorboardX.proto.event_pb2 import Event
