@@ -247,7 +247,7 @@ class Cells:
         wanted = self.options.value or self.results.default_metric
         values = [wanted] if isinstance(wanted, str) else list(wanted)
 
-        lacks_accuracy = bool(metrics) and "accuracy" not in metrics
+        lacks_accuracy = bool(self.results.finished) and "accuracy" not in metrics
         # A list of values may include accuracy even if the problem has none; it is then dropped.
         if len(values) > 1 and lacks_accuracy:
             values = [value for value in values if value != "accuracy"]
@@ -292,8 +292,8 @@ class Cells:
         return max(minima, default=math.nan)
 
     def _is_metric(self, value: str) -> bool:
-        """Return True for a metric of the runs, or if no run has reported metrics."""
-        return value in self.results.metrics or not self.results.metrics
+        """Return True for a metric of the runs, or if no run has finished."""
+        return value in self.results.metrics or not self.results.finished
 
     def _shows_cost_of_target(self, value: str) -> bool:
         """Return True if a value's cells show the cost of reaching the target."""

@@ -182,10 +182,15 @@ def finish_study(
         RoundError: Every run failed.
     """
     results = complete_study(study, out, replace(options, hidden=as_json))
+    report_results(results, out, as_json=as_json, command=command)
+    return results
+
+
+def report_results(results: StudyResults, out: Path, *, as_json: bool, command: str) -> None:
+    """Write and print the report of a study; see `finish_study`."""
     report = Report(results, command)
     _warn_of_dropped_runs(report, out)
     _write_and_print(report, out, as_json)
-    return results
 
 
 def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults:

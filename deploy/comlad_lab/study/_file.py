@@ -336,7 +336,7 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
             raise ConfigError(message, key="--set", code="conflict")
 
     with error_context(f"{path}:"):
-        _refuse_misplaced_experiment(tables, unmerged)
+        _refuse_misplaced_experiment(tables, unmerged, path)
         top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
         keys = read_fields(_StudyKeys, top_level, _NESTED_KEYS)
 
@@ -374,12 +374,13 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
         return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
 
 
-def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables) -> None:
+def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables, path: Path) -> None:
     """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table.
 
     Args:
         tables: The study, merged into the file that its key `from` names.
         unmerged: The study before that merge.
+        path: The study's file.
     """
     misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS)
     if misplaced:
@@ -387,6 +388,12 @@ def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables) -> None:
         if key not in unmerged:
             message = f"`from` must name a study file; {_FILE_HINT.format(unmerged['from'])}"
             raise ConfigError(message, key="from", code="conflict")
+        is_experiment = "problem" in tables and not {"experiment", "axis"} & tables.keys()
+        if is_experiment:
+            line = f'experiment = {{ from = "{path.name}" }}'
+            fix = f"run it with comlad run, or write a study file with {line}"
+            message = f"this is an experiment, not a study; {fix}"
+            raise ConfigError(message, key=key, code="unknown-name")
         fix = "use 'seeds'" if key == "seed" else "in a study, put it in [experiment]"
         raise ConfigError(f"unknown key {key!r}; {fix}", key=key, code="unknown-name")
 
@@ -497,9 +504,9 @@ def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> 
             raise ConfigError(message, key=f"axis.{axis}", code="conflict")
 
 
-def require_known(key: str, name: str, known: Collection[str]) -> None:
+def require_known(key: str, name: str, known: Collection[str], hint: str = "") -> None:
     """Raise ConfigError for the setting `key` unless `name` is one of `known`."""
-    require(name in known, key, name, f"must be one of {list(known)}", code="unknown-name")
+    require(name in known, key, name, f"must be one of {list(known)}", hint, code="unknown-name")
 
 
 def _with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:

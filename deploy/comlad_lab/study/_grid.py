@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, unknown_name_error
+from comlad.errors import ConfigError
 from comlad.runs import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
@@ -158,8 +159,13 @@ class StudyResults:
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""
-        if self.metrics and not is_reference(name):
-            require_known(key, name, [*self.metrics, *RunResult().totals])
+        totals = RunResult().totals
+        if not self.finished or is_reference(name) or name in totals:
+            return
+        if not self.metrics:
+            fix = "pass evaluate= to comlad.join in the script, or evaluate the model on the server"
+            raise ConfigError(f"the runs have no metric to compare; {fix}", key=key, code="missing")
+        require_known(key, name, [*self.metrics, *totals])
 
     def each(self, value: Measure) -> Values:
         """Compute one number for every run, and return an array over the seeds for each variant.

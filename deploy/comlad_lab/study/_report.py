@@ -59,7 +59,10 @@ class Report:
         self._command = command
         self._choices = None if results.tuning is None else Choices(results.tuning)
 
-        self._tables = [Cells(results, options) for options in _with_success_rates(results)]
+        self._tables = [
+            Cells(results, _with_default_value(options, results))
+            for options in _with_success_rates(results)
+        ]
         self._figure_names: dict[Cells, str] = {}  # only for the tables that have a figure
         for number, cells in enumerate(self._tables, start=1):
             kind = _figure_kind(cells)
@@ -303,9 +306,10 @@ class Report:
         return f"![{first_sentence.rstrip('.')}]({name}.png)"
 
     def _curve_metrics(self) -> Iterable[str]:
-        """The metric of each curve plot; empty if there would be too many curves, or no rounds."""
+        """The metric of each curve plot; empty if there are no curves, or too many."""
         study = self.results.study
-        if self.results.rounds == 0:
+        available_metrics = self.results.metrics
+        if self.results.rounds == 0 or not available_metrics:
             return ()
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
@@ -313,10 +317,8 @@ class Report:
         if len(self.results.runs) > plots.MAX_CURVES * panel_count:
             return ()
 
-        available_metrics = self.results.metrics
-        if available_metrics:
-            for metric in study.curves:
-                require_known("curves", metric, available_metrics)
+        for metric in study.curves:
+            require_known("curves", metric, available_metrics)
 
         table_values = [value for cells in self._tables for value in cells.values]
         wanted = dict.fromkeys(study.curves or table_values)
@@ -339,6 +341,14 @@ def _figure_kind(cells: Cells) -> str | None:
     if is_grid and options.form != "table":
         return "heatmap"
     return None
+
+
+def _with_default_value(table: TableOptions, results: StudyResults) -> TableOptions:
+    """Make a table that names no value show the bytes if the runs have finished without metrics."""
+    lacks_metrics = bool(results.finished) and not results.metrics
+    if lacks_metrics and table.value is None and table.target is None:
+        return replace(table, value="uplink_bytes")
+    return table
 
 
 def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
@@ -404,6 +414,8 @@ def _bold(text: str) -> str:
 
 def _describe_last_score(run: RunResult) -> str | None:
     """Say how old the last metrics of a finished run are; None if they are those of its end."""
+    if run.failure is None and not run.metrics:
+        return "never measured"
     if run.failure is not None or run.rounds[-1] >= run.closed:
         return None
     return f"measured after {run.rounds[-1]} of {run.closed} rounds"

@@ -422,7 +422,8 @@ class Evaluations:
     """Collects the evaluations of a run, round by round, and builds its `RunResult`.
 
     The curves follow the server's evaluations. If the server evaluates nothing, they follow the
-    site metrics, which the devices measure on their local data.
+    site metrics, which the devices measure on their local data. A run without any metric still has
+    a point for its last round, with the bytes and the seconds.
     """
 
     def __init__(self) -> None:
@@ -512,6 +513,8 @@ class Evaluations:
             # Local metrics may arrive in every round, which would leave gaps between the scores.
             scored = [point for point in points if not all(map(is_local_metric, point.metrics))]
             points = scored or points
+        if not points and not initial and self._latest.rounds > 0:
+            points = [self._latest]
 
         curve = []
         for point in (CurvePoint(rounds=0, metrics=initial), *points):

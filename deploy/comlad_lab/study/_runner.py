@@ -11,8 +11,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
+from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import describe_default_defense, experiment_warnings
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    describe_default_defense,
+    experiment_warnings,
+)
 from comlad.files import writing
 from comlad.process.threads import available_cores
 from comlad.runs import SITE_PREFIX
@@ -20,6 +26,7 @@ from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.interrupts import interrupt_on_signals
 from comlad_lab.progress import progress_bar
+from comlad_lab.run import Engine
 from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
@@ -100,6 +107,7 @@ class Runner:
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
         self._cached_digest = cache(sha256_of)  # many runs share their data
+        self._has_server_data = False  # whether the server has the training samples of any run
 
         self._jobs_by_variant: dict[tuple[str, ...], list[RunJob]] = {}
         self._errors_by_variant: dict[tuple[str, ...], ConfigError] = {}
@@ -125,6 +133,11 @@ class Runner:
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment, simulator = read_variant(tables, study.directory, study.engine)
+        if study.sites is None and simulator is None:
+            _check_local_devices(experiment, study.engine, data)
+        if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
+            self._has_server_data = True
+
         key = result_key(
             experiment,
             study.engine,
@@ -170,7 +183,7 @@ class Runner:
         Raises:
             ConfigError: The study names a metric that its runs do not provide.
         """
-        named_metrics = _metrics_to_check(self._study)
+        named_metrics = _metrics_to_check(self._study, has_loss=self._has_server_data)
         cached = self._load_results(job.key for job in self.jobs)
         metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
 
@@ -181,14 +194,19 @@ class Runner:
         for job in self.jobs:
             dataset = [job.tables.get(key) for key in ("problem", "evaluation", "local")]
             job_by_dataset[str(dataset)] = job
+        can_start = bool(metrics)
         for job in job_by_dataset.values():
             if any(name not in metrics for _, name in named_metrics):
-                names = _try_to_start(job).metric_names
-                metrics.update(dict.fromkeys(names))
+                attempt = _try_to_start(job)
+                metrics.update(dict.fromkeys(attempt.metric_names))
+                can_start = can_start or attempt.failure is None
 
-        if metrics:  # otherwise no run can start, and each reports its own error
+        if can_start:  # otherwise each run reports its own error
             for key, name in named_metrics:
-                require_known(key, name, [*metrics, *RunResult().totals])
+                hint = ""
+                if not self._has_server_data:
+                    hint = f'if the devices report this metric, write "{SITE_PREFIX}{name}"'
+                require_known(key, name, [*metrics, *RunResult().totals], hint)
         return cached
 
     def describe(self) -> None:
@@ -292,7 +310,7 @@ class Runner:
                     metrics = ", ".join(
                         f"{name} {value:.4g}" for name, value in result.final.items()
                     )
-                    text = f"{job.name}: {result.failure or metrics}"
+                    text = f"{job.name}: {result.failure or metrics or 'finished'}"
                     needs_line = bar is None or result.failure is not None
                     if needs_line and not self._options.hidden:
                         print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
@@ -313,6 +331,19 @@ class Runner:
         # The processes of a single networked run already use all cores.
         default = 1 if self._study.engine == "processes" else available_cores()
         return worker_processes(min(self._options.jobs or default, job_count))
+
+
+def _check_local_devices(experiment: Experiment, engine: Engine, data: str | None) -> None:
+    """Raise ConfigError if the study cannot start its own devices."""
+    if isinstance(experiment.attack, ExternalAttack):
+        experiment.check_compatibility(engine)
+    if experiment.uses_scripts and experiment.devices.command is None:
+        fix = 'set devices.command = ["python", "train.py"], or serve real sites with --listen'
+        message = f"the devices need a script; {fix}"
+        raise ConfigError(message, key="devices.command", code="missing")
+    if is_on_devices(experiment.problem) and data is None:
+        fix = 'name their files at the top of the study, as in data = "hospital-{device}.csv"'
+        raise ConfigError(f"the devices hold their own data; {fix}", key="data", code="missing")
 
 
 def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
@@ -388,10 +419,11 @@ def _try_to_start(job: RunJob) -> _StartAttempt:
     return _StartAttempt(metrics)
 
 
-def _metrics_to_check(study: Study) -> list[tuple[str, str]]:
+def _metrics_to_check(study: Study, *, has_loss: bool) -> list[tuple[str, str]]:
     """Return the metrics that the study names and that can be checked before any run.
 
-    Each entry is a pair: the setting that names the metric, and the metric's name.
+    Each entry is a pair: the setting that names the metric, and the metric's name. The loss is
+    omitted if `has_loss` says that the server is known to measure it.
     """
     named = [("curves", name) for name in study.curves]
     for key, options in (("[tune] by", study.tune), ("[search] by", study.search)):
@@ -404,7 +436,7 @@ def _metrics_to_check(study: Study) -> list[tuple[str, str]]:
             named += [("[table] value", name) for name in table.value if name != "accuracy"]
 
     def can_be_checked(name: str) -> bool:
-        is_always_available = name == "loss" or name in RunResult().totals
+        is_always_available = (name == "loss" and has_loss) or name in RunResult().totals
         # Only a finished run shows which metrics its devices report.
         is_site_metric = name.startswith(SITE_PREFIX)
         return not (is_always_available or is_site_metric or is_reference(name))

@@ -126,13 +126,15 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     else:
         result = _run_in_process(prepared, simulator)
 
-    has_outcome = bool(result.metrics or result.failure)
-    if prepared.experiment.uses_scripts and not has_outcome:
-        fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
-        return RunResult(failure=f"the run has no metric to compare; {fix}")
+    warnings = [*run_warnings(prepared), *result.warnings]
+    if not result.metrics and result.failure is None:
+        if prepared.experiment.uses_scripts:
+            fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
+        else:
+            fix = "set problem.test, or report = true in the study"
+        warnings.append(f"the run has no metric, only bytes and seconds; to get one, {fix}")
 
     logged_by_runner = experiment_warnings(prepared.experiment)
-    warnings = [*run_warnings(prepared), *result.warnings]
     new_warnings = [warning for warning in warnings if warning not in logged_by_runner]
     return replace(result, bits=_payload_bits(prepared, result), warnings=new_warnings)
 
