@@ -427,7 +427,7 @@ def _device_commands(
     prepared: PreparedRun, per_process: int, directory: Path, state: Path | None, keys: Path | None
 ) -> list[_DeviceCommand]:
     """The commands of all device processes: first the honest ones, then the Byzantine ones."""
-    _check_can_run(prepared, per_process)
+    check_can_run(prepared, per_process)
     experiment = prepared.experiment
     honest, byzantine = device_processes(experiment, per_process)
 
@@ -455,15 +455,25 @@ def _device_commands(
     return commands
 
 
-def _check_can_run(prepared: PreparedRun, per_process: int) -> None:
+def check_can_run(prepared: PreparedRun, per_process: int = 1) -> None:
+    """Raise ConfigError if the experiment cannot run as a server and device processes."""
     experiment = prepared.experiment
+    check_per_process(experiment, per_process)
+    experiment.check_compatibility("processes")
+    if prepared.fleet is not None:
+        prepared.fleet.network.check_emulated()
+    if isinstance(experiment.attack, ExternalAttack):
+        arguments = list(experiment.attack.command)
+        is_found = shutil.which(arguments[0]) is not None
+        require(is_found, "[attack] command", arguments, "must start with an executable program")
+
+
+def check_per_process(experiment: Experiment, per_process: int) -> None:
+    """Raise ConfigError unless one process can run this many devices of the experiment."""
     require(per_process >= 1, "--per-process", per_process, "must be at least 1")
     is_valid = per_process == 1 or not experiment.uses_scripts
     hint = "each script is one device"
     require(is_valid, "--per-process", per_process, "must be 1", hint, code="conflict")
-    experiment.check_compatibility("processes")
-    if prepared.fleet is not None:
-        prepared.fleet.network.check_emulated()
 
 
 def _device_command(
@@ -490,9 +500,6 @@ def _external_commands(
     prepared: PreparedRun, attack: ExternalAttack, byzantine: _Groups
 ) -> list[_DeviceCommand]:
     arguments = list(attack.command)
-    is_found = shutil.which(arguments[0]) is not None
-    require(is_found, "[attack] command", arguments, "must start with an executable program")
-
     fleet = prepared.fleet
     if fleet and any(fleet.computers[ids[0]].seconds for ids in byzantine):
         logger.warning("[network] compute_s does not slow down the [attack] command")
