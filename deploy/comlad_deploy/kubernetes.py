@@ -76,7 +76,10 @@ class Deployment:
         if self.data is not None and not (needs_data or has_script):
             message = '--data requires [problem] data = "devices" or a training script'
             raise ConfigError(message, key="--data", code="conflict")
-        if (needs_data or self.data is not None) and "{device}" not in self.data_entry:
+        if needs_data and self.data is None:
+            fix = "name their files on the data volume, as in --data 'device-{device}.csv'"
+            raise ConfigError(f"the devices hold their own data; {fix}", key="--data")
+        if self.data is not None and "{device}" not in self.data_entry:
             problem = "the first component of the --data path must contain {device}"
             examples = "'device-{device}.csv' or 'site-{device}/samples.csv'"
             raise ConfigError(f"{problem}, as in {examples}", key="--data")

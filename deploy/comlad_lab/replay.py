@@ -11,7 +11,14 @@ from threadpoolctl import threadpool_limits
 from comlad.attacks import StatefulAttack
 from comlad.config import error_context, format_ids
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, PreparedRun, prepare, read_experiment, with_device_data
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    PreparedRun,
+    prepare,
+    read_experiment,
+    with_device_data,
+)
 from comlad.runs import (
     Participation,
     RoundRecord,
@@ -85,7 +92,13 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     participation = participation_in(file, totals.devices, totals.rounds)
     with error_context(f"{run.directory / 'experiment.toml'}:"):
         experiment = read_experiment(run.experiment, run.directory.absolute())
+        check_replayable(experiment)
         prepared = prepare(with_former_members(experiment, participation))
+    if experiment.uses_scripts and experiment.devices.command is None:
+        problem = "the run has not recorded the command of its scripts"
+        command = f"comlad run EXPERIMENT.toml --engine inprocess --replay {file}"
+        message = f"{problem}; set devices.command in its experiment file, and use {command}"
+        raise ConfigError(message, key="devices.command", code="missing")
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
 
@@ -160,6 +173,13 @@ def attackers_have_state(experiment: Experiment) -> bool:
     is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
     simulates = is_omniscient and experiment.device_state.on_devices
     return isinstance(experiment.attack, StatefulAttack) or bool(simulates)
+
+
+def check_replayable(experiment: Experiment) -> None:
+    """Raise ConfigError if the experiment has an attacker that a replay cannot simulate."""
+    if isinstance(experiment.attack, ExternalAttack):
+        problem = "a replay cannot simulate the external attacker of [attack] command"
+        raise ConfigError(f"{problem}; remove --replay", key="attack.command", code="conflict")
 
 
 def with_former_members(

@@ -17,7 +17,7 @@ from comlad.rounds import process_groups
 from comlad.runs import Participation, RoundRecord
 from comlad.session import Simulation
 from comlad_deploy.fork_server import ForkServer
-from comlad_deploy.processes import Watch, run_processes
+from comlad_deploy.processes import Watch, check_per_process, run_processes
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.needs import resource_warnings
@@ -210,6 +210,7 @@ def _run_simulated(
     # This call raises ConfigError for an external `attack.command`, which cannot be simulated. It
     # must happen before anything is written.
     prepared.device_group()
+    check_per_process(experiment, settings.per_process)
     if settings.participation is None:
         if prepared.fleet is not None:
             prepared.fleet.network.links(experiment.devices.count)  # raises for an invalid trace

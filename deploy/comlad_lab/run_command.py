@@ -14,7 +14,13 @@ from comlad.experiment import describe_default_defense, prepare, read_experiment
 from comlad.problems import NeuralNetwork
 from comlad.runs import check_skipped_rounds
 from comlad_lab.progress import progress
-from comlad_lab.replay import describe_decoding, participation_in, undecoded_in, with_former_members
+from comlad_lab.replay import (
+    check_replayable,
+    describe_decoding,
+    participation_in,
+    undecoded_in,
+    with_former_members,
+)
 from comlad_lab.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.text import describe_summary
 from comlad_lab.view.browser import open_browser
@@ -58,6 +64,7 @@ def run_file(
     out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
 
     if replay is not None:
+        check_replayable(experiment)
         with error_context("--replay"):
             recorded = participation_in(replay, experiment.devices.count, rounds)
         settings = replace(settings, participation=recorded)

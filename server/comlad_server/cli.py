@@ -13,6 +13,7 @@ from threadpoolctl import threadpool_limits
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
     Experiment,
+    ExternalAttack,
     PreparedRun,
     describe_default_defense,
     prepare,
@@ -135,6 +136,12 @@ def _log_experiment(prepared: PreparedRun) -> None:
         logger.warning("%s", warning)
     if prepared.experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
         logger.warning("comlad-server ignores [network]; use comlad run to emulate its links")
+    has_attack_command = isinstance(prepared.experiment.attack, ExternalAttack)
+    if has_attack_command and "COMLAD_STARTS_SCRIPTS" not in os.environ:
+        logger.warning(
+            "comlad-server does not run [attack] command; start the attacker yourself, or use "
+            "comlad run"
+        )
 
     # Like the device table, the default defense is shown regardless of --log-level.
     defense_logger = logger.getChild("defense")

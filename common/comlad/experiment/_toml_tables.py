@@ -176,6 +176,12 @@ def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None
 
     Relative paths start from `directory` (default: the current directory).
     """
+    is_study = "problem" not in tables and ("experiment" in tables or "axis" in tables)
+    if is_study:
+        fix = "run it with comlad study, or pass an experiment file"
+        message = f"this is a study, not an experiment; {fix}"
+        raise ConfigError(message, key="experiment", code="unknown-name")
+
     try:
         return _read_experiment(tables, directory)
     except ConfigError as error:

@@ -65,6 +65,8 @@ class External(Validated):
         hint = 'write the file with comlad.save_initial(model, "initial.safetensors")'
         require(bool(self.initial), "initial", self.initial, "must be set", hint, code="missing")
         with error_context("initial:"):
+            if not Path(self.initial).exists():
+                raise ConfigError(f"{self.initial} does not exist; {hint}", code="unreadable")
             layout, _ = read_tensors(Path(self.initial))
         return Data({"layout": np.frombuffer(layout.to_json().encode(), np.uint8)})
 

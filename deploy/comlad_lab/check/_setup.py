@@ -66,6 +66,9 @@ def read_setup(
     device_count: int | None,
 ) -> Setup:
     """Combine the options of `comlad check`; raises ConfigError if they are invalid."""
+    if command and command[0].endswith(".toml"):
+        message = f"{command[0]} is not a script; run comlad check --experiment {command[0]}"
+        raise ConfigError(message, key="COMMAND")
     if device is None:
         device = _device_from_environment()
     require(device >= 0, "--device", device, "must not be negative")
@@ -159,7 +162,8 @@ def _initial_file(experiment: Experiment) -> Path | None:
     """The experiment's initial file, if this machine has it."""
     problem = experiment.problem
     if not isinstance(problem, External):
-        message = 'comlad check needs an experiment for scripts, with [problem] kind = "external"'
+        need = 'comlad check needs an experiment for scripts, with [problem] kind = "external"'
+        message = f"{need}; try any other experiment with comlad run --set rounds=4"
         raise ConfigError(message, key="problem.kind", code="conflict")
     path = Path(problem.initial)
     return path if problem.initial and path.exists() else None

@@ -61,6 +61,8 @@ def report(
         ComladError: The replay produced a different model.
     """
     require(wait >= 0, "--wait", wait, "must be at least 0")
+    if data is not None and not replay:
+        raise ConfigError("--data requires --replay", key="--data", code="conflict")
     run = _wait_for_run(directory, wait)
     out = out or directory
     reasons = _count_reasons(run.read())

@@ -42,7 +42,8 @@ class DeviceData(Feature):
         if not self.run.device_data:
             message = (
                 "the devices hold their own data, so --data is required; for example, "
-                "--data 'hospital-{device}.csv' reads one file per device id"
+                "--data 'hospital-{device}.csv' reads one file per device id "
+                "(in Python, pass data=)"
             )
             raise ConfigError(message, key="--data", code="missing")
 
