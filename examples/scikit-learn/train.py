@@ -12,7 +12,7 @@ x_train, x_test, y_train, y_test = train_test_split(images / 16, labels, random_
 
 
 def build_model():
-    model = SGDClassifier("log_loss", learning_rate="constant", eta0=0.1)
+    model = SGDClassifier("log_loss", learning_rate="constant", eta0=0.1, random_state=0)
     # The first call allocates the weights.
     return model.partial_fit(np.zeros((1, 64)), [0], classes=range(10))
 

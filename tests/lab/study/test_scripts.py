@@ -1,0 +1,188 @@
+"""Studies and `comlad bandwidth` with training scripts, whose metrics only a run reveals."""
+
+import csv
+import tomllib
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+import training_script
+from cluster import summary_in
+from expected_errors import raises
+from study_samples import made_up, result, thread
+
+import comlad
+from comlad_lab import cli, run
+from comlad_lab.study import RunResult, complete_study, read_study
+from comlad_lab.study._runner import RunOptions
+from comlad_lab.study.shipped.bandwidth import bandwidth_study
+
+SCRIPT: dict[str, Any] = {
+    "rounds": 2,
+    "preset": "fedavg",
+    "devices": {"count": 1, "command": ["python", training_script.__file__]},
+    "problem": {"kind": "external", "initial": "initial.safetensors"},
+}
+RISING = [0.1, 0.6, 0.9]
+FALLING = [0.9, 0.6, 0.1]
+BYTES = ["uplink bytes", "saving", "payload bits", "payload bits bound"]
+TOTALS = ["seconds", "uplink bytes"]
+LINK = "--link=lte"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("comlad_lab.study._report.Report.figures", {})  # drawing is slow
+    monkeypatch.setattr("comlad_lab.study._report.Report.page", lambda _: "")
+    monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
+    comlad.save_initial(training_script.new_model(), "initial.safetensors")
+
+
+def write(name: str, **tables: Any) -> str:
+    Path(f"{name}.toml").write_text(tomli_w.dumps({**SCRIPT, "name": name, **tables}))
+    return f"{name}.toml"
+
+
+def read_cells() -> list[dict[str, str]]:
+    with Path("out/table.csv").open(encoding="utf-8") as file:
+        return list(csv.DictReader(file))
+
+
+def compare(
+    monkeypatch: pytest.MonkeyPatch,
+    metrics_by_method: dict[str, dict[str, Sequence[float]]],
+    *options: str,
+    **tables: Any,
+) -> list[dict[str, str]]:
+    """The cells of `comlad bandwidth` if the script of each method reports these curves."""
+
+    def outcome(*labels: Any) -> RunResult:
+        *_, method, _seed = labels
+        three_points = result(loss=FALLING)
+        return replace(three_points, metrics=metrics_by_method[method], traffic=[0, 300, 600])
+
+    monkeypatch.setattr(
+        "comlad_lab.study.shipped.bandwidth.complete_study",
+        lambda study, *_: made_up(study, outcome),
+    )
+    files = [write(method, **tables) for method in metrics_by_method]
+    cli.main(["bandwidth", *files, *options, "--out=out", "--json"])
+    return read_cells()
+
+
+def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) -> None:
+    # examples/test_every_command.py also starts the server and the devices.
+    monkeypatch.setattr(run, "_run_networked", partial(run._run_simulated, resumed=None))
+
+    cli.main(["bandwidth", write("script"), "--loopback", "--out=out", "--json"])
+
+    means = {cell["value"]: float(cell["mean"]) for cell in read_cells()}
+    assert list(means) == [*BYTES, "site mse"]
+    assert means["payload bits"] == 64 * (9 + 9 + 1) / 9  # parameters, buffers and the sample count
+
+
+@pytest.mark.parametrize(
+    ("metrics", "options", "values"),
+    [
+        ({"site_accuracy": RISING}, ["--loopback"], ["site accuracy", *BYTES, "site accuracy"]),
+        ({}, ["--loopback"], BYTES),
+        ({"site_loss": FALLING, "site_accuracy": RISING}, [LINK], ["site accuracy"] * 2),
+        ({"site_accuracy": RISING}, [LINK, "--accuracy=0.5"], ["site accuracy"] * 2),
+        ({"site_loss": FALLING}, [LINK, "--target=0.5"], ["site loss"] * 2),
+        ({"site_loss": FALLING}, [LINK, "--accuracy=0.5"], TOTALS),
+        ({"site_loss": RISING}, [LINK], TOTALS),
+        ({"site_dice": RISING}, [LINK], TOTALS),
+        ({}, [LINK], TOTALS),
+    ],
+)
+def test_bandwidth_shows_the_metrics_that_a_script_reports(
+    metrics: dict[str, Sequence[float]],
+    options: list[str],
+    values: list[str],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cells = compare(monkeypatch, {"script": metrics}, *options)
+
+    assert [cell["value"] for cell in cells] == values
+    assert ("showing the cost of all rounds" in caplog.text) == (values == TOTALS)
+
+
+@pytest.mark.parametrize("option", ["--loopback", LINK])
+def test_bandwidth_ranks_a_custom_metric_as_the_experiment_says(
+    option: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    metrics: Any = {"slow": {"site_dice": [0.1, 0.2, 0.5]}, "fast": {"site_dice": RISING}}
+
+    cells = compare(monkeypatch, metrics, option, evaluation={"maximize": "site_dice"})
+
+    best = [cell for cell in cells if cell["value"] == "site dice" and cell["is_best"] == "True"]
+    assert {cell["method"] for cell in best} == {"fast"}
+
+
+def test_bandwidth_checks_every_method_before_it_trains(capsys: pytest.CaptureFixture[str]) -> None:
+    broken = write("broken", problem={"kind": "external", "initial": "missing.safetensors"})
+
+    with pytest.raises(SystemExit):
+        cli.main(["bandwidth", write("script"), broken, "--loopback", "--out=out"])
+
+    assert "comlad.save_initial" in capsys.readouterr().err
+    assert not Path("out").exists()
+
+
+def test_bandwidth_starts_from_the_model_of_the_chosen_seed() -> None:
+    study = bandwidth_study([Path(write("script", start_from="{seed}.npy"))], seed=3)
+
+    assert study.axes["method"]["script"]["start_from"].endswith("3.npy")
+
+
+@pytest.mark.parametrize("name", ["loss", "accuracy"])
+def test_a_study_refuses_a_server_metric_that_scripts_lack_before_it_trains(name: str) -> None:
+    study = read_study({"experiment": SCRIPT, "table": {"value": name}})
+
+    with raises("unknown-name", "table.value") as caught:
+        complete_study(study, Path("out"), RunOptions())
+
+    assert f"site_{name}" in str(caught.value)
+    assert not Path("out").exists()
+
+
+@pytest.mark.long
+def test_a_replay_without_a_recorded_command_works_as_its_error_says(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    recorded = comlad.run(write("script"), out="out", progress=False).summary
+    tables = tomllib.loads(Path("out/experiment.toml").read_text())
+    del tables["devices"]["command"], tables["devices"]["directory"]  # as comlad-server does
+    Path("out/experiment.toml").write_text(tomli_w.dumps(tables))
+
+    with pytest.raises(SystemExit):
+        cli.main(["report", "out", "--replay"])
+    _, _, fix = capsys.readouterr().err.partition("use comlad ")
+    cli.main([*fix.replace("EXPERIMENT", "script").split(), "--out=replayed"])
+
+    assert summary_in(Path("replayed"))["model_sha256"] == recorded["model_sha256"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "fix"),
+    [
+        ("check script.toml", "--experiment script.toml"),
+        ("run script.toml --engine=inprocess --per-process=2", "each script is one device"),
+        ("report out --data={device}.csv", "--replay"),
+    ],
+)
+def test_refuses_an_argument_that_would_be_misread(
+    arguments: str, fix: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write("script")
+
+    with pytest.raises(SystemExit):
+        cli.main(arguments.split())
+
+    assert fix in capsys.readouterr().err
