@@ -93,7 +93,10 @@ def test_squared_distances_to_a_mean_follow_from_inner_products() -> None:
 
     squares = squared_distances_to_mean(inner_products(vectors), weights)
 
-    assert squares == pytest.approx(((vectors - weights @ vectors) ** 2).sum(axis=1), rel=1e-11)
+    # Inner products of about 3e5 cancel, and each has up to 30 rounding errors.
+    tolerance = 4 * 30 * np.finfo(float).eps * 3e5
+    expected = ((vectors - weights @ vectors) ** 2).sum(axis=1)
+    assert squares == pytest.approx(expected, abs=tolerance)
 
 
 @pytest.mark.parametrize("n", [1, 2, 13, 33])

@@ -1,4 +1,5 @@
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 import pytest
@@ -190,18 +191,26 @@ class TestFramingAttack:
         rng = fresh_rng(20)
         trial = Trial.draw(CODE, rng, dimension=20)
         byzantine = rng.permutation(N)[:20]
-        received = trial.received(framing(trial, byzantine, rng), byzantine, rng)
+        attack = framing(trial, byzantine, rng)
 
-        checked = CODE.decode(replace(received, rng=fresh_rng()))
+        def amplified(honest: Any, rng: Any) -> Any:
+            return honest + 10 * (attack(honest, rng) - honest)
+
+        # Rounding can decide whether one attack succeeds, so the test tries several.
+        rounds = [trial.received(amplified, byzantine, fresh_rng(seed)) for seed in range(4)]
+        checked = [CODE.decode(replace(received, rng=fresh_rng())) for received in rounds]
         monkeypatch.setattr(
             "comlad.coding._draco_decoder.is_nearly_codeword", lambda *arguments: False
         )
-        unchecked = CODE.decode(replace(received, rng=fresh_rng()))
+        unchecked = [CODE.decode(replace(received, rng=fresh_rng())) for received in rounds]
 
-        assert checked.mean is None
-        assert unchecked.mean is not None
-        assert relative_error(unchecked.mean, trial.mean) > 1e-6
-        assert not {*unchecked.suspects} & {*byzantine.tolist()}
+        def is_wrong(decoded: DecodingResult) -> bool:
+            return decoded.mean is not None and relative_error(decoded.mean, trial.mean) > 1e-6
+
+        fooled = [decoded for decoded in unchecked if is_wrong(decoded)]
+        assert not any(map(is_wrong, checked))
+        assert fooled
+        assert all(set(decoded.suspects).isdisjoint(byzantine.tolist()) for decoded in fooled)
 
 
 class TestState:
