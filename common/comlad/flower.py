@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 from numpy.random import Generator
 
 from comlad.aggregation import Aggregation, Aggregator, tolerated_count
-from comlad.config import require
+from comlad.config import install_advice, require
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted, read_array
 from comlad.tensors import BUFFERS
@@ -21,7 +21,7 @@ except ModuleNotFoundError as error:
     missing_package = (error.name or "").partition(".")[0]
     if missing_package != "flwr":  # it is installed, but one of its dependencies is not
         raise
-    message = f"{error}: comlad.flower requires Flower; run pip install flwr"
+    message = f"{error}: comlad.flower requires Flower; {install_advice('flwr')}"
     raise ModuleNotFoundError(message, name=error.name) from error
 
 __all__ = ["RobustStrategy"]

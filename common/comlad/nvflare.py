@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation, Aggregator, UsesTrustedDevice
-from comlad.config import require
+from comlad.config import install_advice, require
 from comlad.errors import ConfigError, MessageError
 from comlad.fedavg import GlobalModel, RobustAveraging, check_buffers, quoted
 from comlad.tensors import BUFFERS
@@ -26,7 +26,7 @@ except ModuleNotFoundError as error:
     missing_package = (error.name or "").partition(".")[0]
     if missing_package != "nvflare":  # it is installed, but one of its dependencies is not
         raise
-    message = f"{error}: comlad.nvflare requires NVFlare; run pip install nvflare"
+    message = f"{error}: comlad.nvflare requires NVFlare; {install_advice('nvflare')}"
     raise ModuleNotFoundError(message, name=error.name) from error
 
 __all__ = ["RobustAggregator"]

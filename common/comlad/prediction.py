@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from comlad.config import error_context, load_references, read_toml
+from comlad.config import error_context, load_references, read_toml, require_packages
 from comlad.datasets import Encoding, SampleData, evaluation_data, far_columns, read_new_samples
 from comlad.errors import ConfigError, describe_exception
 from comlad.experiment import PreparedRun, read_start_buffers
@@ -129,8 +129,10 @@ class Model:
         does not depend on comlad.
 
         Raises:
-            ConfigError: The model is not linear, its data is not tabular, or it uses `unit_rows`.
+            ConfigError: The model is not linear, its data is not tabular, it uses `unit_rows`, or
+                scikit-learn is not installed.
         """
+        require_packages("converting a model", "sklearn")
         from sklearn.linear_model import LinearRegression, LogisticRegression
 
         problem = self.problem

@@ -2,8 +2,9 @@
 
 A dataclass defines the keys and types of each TOML table. Read _fields.py first: it converts tables
 to dataclasses. _registry.py selects the dataclass by the table's `kind`. _checks.py and _names.py
-build the error messages. _keys.py reads TLS certificates. _plugin_files.py loads *references*,
-which are settings of the form FILE.py:NAME that name an object in a user's Python file.
+build the error messages, and _installation.py says how to install a missing package. _keys.py reads
+TLS certificates. _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME
+that name an object in a user's Python file.
 """
 
 from comlad.config._arguments import (
@@ -14,7 +15,6 @@ from comlad.config._arguments import (
     split_address,
 )
 from comlad.config._checks import (
-    NEEDS_PYTORCH,
     error_context,
     invalid_value_error,
     read_file,
@@ -36,6 +36,7 @@ from comlad.config._fields import (
     read_fields,
     write_fields,
 )
+from comlad.config._installation import install_advice
 from comlad.config._keys import (
     EXPIRY_WARNING_S,
     SERVER_IDENTITY,
@@ -65,7 +66,6 @@ from comlad.config._toml import add_change_options, parse_assignment, read_toml,
 __all__ = [
     "DEVICE_ID",
     "EXPIRY_WARNING_S",
-    "NEEDS_PYTORCH",
     "SERVER_IDENTITY",
     "SERVER_NAME",
     "WATCHER_IDENTITY",
@@ -89,6 +89,7 @@ __all__ = [
     "error_context",
     "format_ids",
     "import_root",
+    "install_advice",
     "invalid_value_error",
     "is_loopback",
     "is_reference",

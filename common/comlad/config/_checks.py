@@ -6,13 +6,8 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
+from comlad.config._installation import install_advice
 from comlad.errors import ConfigError, ErrorCode
-
-# An error message continues with this text after naming the thing that needs PyTorch.
-NEEDS_PYTORCH = (
-    "requires PyTorch; run pip install torch, or for the smaller CPU build "
-    "pip install torch --index-url https://download.pytorch.org/whl/cpu"
-)
 
 
 def invalid_value_error(
@@ -65,7 +60,7 @@ def require_packages(purpose: str, *modules: str, key: str = "") -> None:
             missing.append(package_names.get(module, module))
 
     if missing:
-        message = f"{purpose} requires {', '.join(missing)}; run pip install {' '.join(missing)}"
+        message = f"{purpose} requires {', '.join(missing)}; {install_advice(*missing)}"
         raise ConfigError(message, key=key, code="not-installed")
 
 

@@ -30,12 +30,12 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from comlad.config._checks import (
-    NEEDS_PYTORCH,
     error_context,
     invalid_value_error,
     read_file,
     require,
 )
+from comlad.config._installation import install_advice
 from comlad.config._names import unknown_name_error
 from comlad.errors import ConfigError
 
@@ -329,7 +329,8 @@ def _load_module(path: Path) -> ModuleType:
 def _load_error(path: Path, error: BaseException) -> ConfigError:
     """Describe an exception from executing a file, with the line of the file that caused it."""
     if isinstance(error, ModuleNotFoundError) and error.name == "torch":
-        return ConfigError(f"{path} {NEEDS_PYTORCH}", code="not-installed")
+        message = f"{path} requires PyTorch; {install_advice('torch')}"
+        return ConfigError(message, code="not-installed")
 
     frames = walk_tb(error.__traceback__)
     lines = [line for frame, line in frames if frame.f_code.co_filename == str(path)]

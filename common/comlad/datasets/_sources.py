@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.config import DEVICE_ID, is_reference, load_references, loaded_function
+from comlad.config import DEVICE_ID, install_advice, is_reference, load_references, loaded_function
 from comlad.datasets._array_files import idx_files, read_idx_directory, read_libsvm, read_npz
 from comlad.datasets._samples import Array, Samples, check_data, data_error
 from comlad.datasets._table_files import is_table_file, read_table
@@ -162,7 +162,7 @@ def _not_found_error(source: str) -> ConfigError:
 def _read_packaged(name: str) -> Samples:
     package = find_spec("sklearn")
     if package is None:
-        problem = "this dataset requires scikit-learn; run pip install scikit-learn"
+        problem = f"this dataset requires scikit-learn; {install_advice('scikit-learn')}"
         raise data_error(name, problem, "not-installed")
 
     features, labels, columns = _load_sklearn_dataset(name, Path(package.origin or "").parent)

@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
 
-from comlad.config import NEEDS_PYTORCH, PositiveInt, is_reference, loaded_function
+from comlad.config import PositiveInt, install_advice, is_reference, loaded_function
 from comlad.datasets import Arrays, SampleData
 from comlad.errors import ConfigError, ErrorCode
 from comlad.problems._scores import HELD_OUT_LOSS
@@ -107,7 +107,7 @@ def importing_extra() -> Iterator[None]:
         if error.name not in EXTRA_MODULES:
             raise
         if error.name == "torch":
-            hint = NEEDS_PYTORCH
+            hint = f"requires PyTorch; {install_advice('torch')}"
         else:
-            hint = f"requires {error.name}; run pip install transformers peft"
+            hint = f"requires {error.name}; {install_advice('transformers', 'peft')}"
         raise ConfigError(f"the model {hint}", key="model", code="not-installed") from error

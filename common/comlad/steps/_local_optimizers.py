@@ -13,12 +13,12 @@ from typing import Any
 
 from comlad.blocks import blocks
 from comlad.config import (
-    NEEDS_PYTORCH,
     MomentumFactor,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
     Validated,
+    install_advice,
     read_fields,
     unknown_name_error,
     write_fields,
@@ -124,7 +124,8 @@ class LocalAdamW(Optimizer):
         try:
             import_module("torch")
         except ModuleNotFoundError as error:
-            message = f'the local optimizer "adamw" {NEEDS_PYTORCH}'
+            advice = install_advice("torch")
+            message = f'the local optimizer "adamw" requires PyTorch; {advice}'
             raise ConfigError(message, key="local.optimizer", code="not-installed") from error
 
     def _update(

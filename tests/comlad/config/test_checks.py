@@ -3,7 +3,7 @@ from pathlib import Path
 import pytest
 from expected_errors import raises
 
-from comlad.config import error_context, require, require_packages
+from comlad.config import error_context, install_advice, require, require_packages
 
 
 def test_error_context_prefixes_the_message_and_the_key() -> None:
@@ -27,4 +27,4 @@ def test_names_each_missing_package_even_if_a_directory_has_its_name(
     with raises("not-installed") as caught:
         require_packages("plotting", "numpy", "only_a_directory", "no_such_module")
 
-    assert str(caught.value).endswith("run pip install only_a_directory no_such_module")
+    assert str(caught.value).endswith(install_advice("only_a_directory", "no_such_module"))
