@@ -33,6 +33,7 @@ x-device: &device
 
 services:
   # Creates missing certificates. No other container can read the CA's private key.
+  # If only its owner or group can read this directory, also copies it for the other containers.
   keys:
     <<: *comlad
     build:
@@ -52,6 +53,10 @@ services:
     network_mode: none
     mem_limit: 128m
     volumes:
+      - .:/experiment:ro
+      - experiment-copy:/copies/experiment
+      - prometheus-settings:/copies/prometheus
+      - grafana-settings:/copies/grafana
       - key-authority:/keys
       - key-server:/keys/server
       - key-watcher:/keys/watcher
@@ -89,6 +94,7 @@ services:
       metrics: {aliases: [metrics]}
     volumes:
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - results:/results
       - key-server:/keys:ro
       - key-watcher:/watcher:ro
@@ -109,24 +115,29 @@ services:
     mem_limit: 768m
     volumes:
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - results:/results:ro
       - ${OUT:-./out}:/out
 
   prometheus:
     <<: *comlad
     profiles: [metrics]
+    depends_on:
+      keys: {condition: service_completed_successfully}
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     mem_limit: 512m
     networks: [metrics]
     ports: ["127.0.0.1:9090:9090"]
     volumes:
-      - ${COMLAD_SOURCE:-../..}/deploy/metrics/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - prometheus-settings:/etc/prometheus:ro
       - prometheus:/prometheus
 
   # No password is needed: only this host can connect, and access is read-only.
   grafana:
     <<: *comlad
     profiles: [metrics]
+    depends_on:
+      keys: {condition: service_completed_successfully}
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     mem_limit: 512m
     networks: [metrics]
@@ -140,7 +151,7 @@ services:
       GF_PLUGINS_PREINSTALL_DISABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/provisioning/dashboards/comlad.json
     volumes:
-      - ${COMLAD_SOURCE:-../..}/deploy/metrics/grafana:/etc/grafana/provisioning:ro
+      - grafana-settings:/etc/grafana/provisioning:ro
       - grafana:/var/lib/grafana
 
   device-0:
@@ -150,6 +161,7 @@ services:
       - key-0:/keys:ro
       - state-0:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-1:
     <<: *device
@@ -158,6 +170,7 @@ services:
       - key-1:/keys:ro
       - state-1:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-2:
     <<: *device
@@ -166,6 +179,7 @@ services:
       - key-2:/keys:ro
       - state-2:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-3:
     <<: *device
@@ -174,6 +188,7 @@ services:
       - key-3:/keys:ro
       - state-3:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-4:
     <<: *device
@@ -182,6 +197,7 @@ services:
       - key-4:/keys:ro
       - state-4:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-5:
     <<: *device
@@ -190,6 +206,7 @@ services:
       - key-5:/keys:ro
       - state-5:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-6:
     <<: *device
@@ -198,6 +215,7 @@ services:
       - key-6:/keys:ro
       - state-6:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-7:
     <<: *device
@@ -206,6 +224,7 @@ services:
       - key-7:/keys:ro
       - state-7:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-8:
     <<: *device
@@ -214,6 +233,7 @@ services:
       - key-8:/keys:ro
       - state-8:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
   device-9:
     <<: *device
@@ -222,6 +242,7 @@ services:
       - key-9:/keys:ro
       - state-9:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
 
 networks:
   browser:
@@ -229,8 +250,11 @@ networks:
 
 volumes:
   results:
+  experiment-copy:
   prometheus:
+  prometheus-settings:
   grafana:
+  grafana-settings:
   key-authority:
   key-server:
   key-watcher:

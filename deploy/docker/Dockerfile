@@ -60,6 +60,11 @@ RUN export PATH="/opt/build/bin:$PATH" \
  && python -m pip --python /opt/comlad install --quiet --no-compile --no-deps wheel/*.whl \
  && /opt/comlad/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash \
       /opt/comlad/lib/python3*/site-packages/comlad*
+# COPY keeps the permissions of the clone, which depend on its owner's umask.
+COPY deploy/docker/bin /files/bin
+COPY deploy/metrics /files/metrics
+# With the file container-image, the error about a missing package advises to rebuild the image.
+RUN chmod -R a+rX /files && chmod a+x /files/bin/* && touch /opt/comlad/container-image
 
 FROM ${PYTHON_IMAGE}
 LABEL org.opencontainers.image.title="comlad" \
@@ -69,7 +74,8 @@ RUN useradd --uid 10001 --user-group --no-create-home --home-dir /nonexistent \
       --shell /usr/sbin/nologin comlad \
  && install -d -o comlad -g comlad /results /state
 COPY --from=build /opt/comlad /opt/comlad
-COPY deploy/docker/bin /usr/local/bin
+COPY --from=build /files/bin /usr/local/bin
+COPY --from=build /files/metrics /usr/share/comlad/metrics
 ENV PATH=/opt/comlad/bin:$PATH PYTHONUNBUFFERED=1 OPENBLAS_NUM_THREADS=1 OMP_NUM_THREADS=1 \
     MPLCONFIGDIR=/tmp/matplotlib
 USER 10001:10001

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from clones import clone_working_tree
 from cluster import SMALL, summary_in, wait_for_count, write_experiment_file
 
 from comlad_deploy.compose import write_compose
@@ -70,11 +71,14 @@ def in_process(out: Path) -> str:
 
 @pytest.fixture(scope="module")
 def demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The directory with the report of `make cluster-demo`."""
+    """The directory with the report of `make cluster-demo`, in a private clone with autocrlf."""
     out = tmp_path_factory.mktemp("cluster")
     if os.geteuid() == 0:  # not the engine's user
         os.chown(out, 1234, 1234)
-    run("make", "--silent", "-C", ROOT, "cluster-demo", OUT=str(out))
+    clone = clone_working_tree(tmp_path_factory.mktemp("clone"), umask=0o077, autocrlf=True)
+    if os.geteuid() == 0:
+        run("chown", "-R", "1234:1234", clone)
+    run("make", "--silent", "-C", clone, "cluster-demo", OUT=str(out))
     return out
 
 

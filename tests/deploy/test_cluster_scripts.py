@@ -9,8 +9,8 @@ import yaml
 from command_lines import commands_in, options_of, unknown_options
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
-# cluster-script starts none of our programs.
-SCRIPTS = sorted(x for x in (DEPLOY / "docker" / "bin").iterdir() if x.name != "cluster-script")
+WITHOUT_OUR_PROGRAMS = ("cluster-files", "cluster-script")
+SCRIPTS = sorted(x for x in DEPLOY.glob("docker/bin/*") if x.name not in WITHOUT_OUR_PROGRAMS)
 
 
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.name)

@@ -3,6 +3,8 @@
 import json
 import os
 import re
+import shlex
+import stat
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 
 import pytest
 import yaml
+from example_copies import run_script
 from expected_errors import raises
 
 from comlad_deploy.compose import compose_file, write_compose
@@ -110,7 +113,63 @@ def test_mounts_the_files_beside_the_experiment_where_they_are_needed() -> None:
         name for name, service in services.items() if ".:/experiment:ro" in service["volumes"]
     ]
 
-    assert mounting == ["server", "report", "device-0", "device-1"]
+    assert mounting == ["keys", "server", "report", "device-0", "device-1"]
+    for name in mounting[1:]:
+        assert "experiment-copy:/copies/experiment:ro" in services[name]["volumes"]
+
+
+def test_mounts_no_other_files_whose_permissions_depend_on_the_umask() -> None:
+    services = read_compose(2, own_data=True)["services"].values()
+
+    mounted = {
+        volume for service in services for volume in service["volumes"] if volume[0] in "./$"
+    }
+
+    assert mounted == {".:/experiment:ro", "${OUT:-./out}:/out"}
+
+
+@pytest.mark.parametrize(
+    ("umask", "copied"),
+    [
+        (0o022, []),
+        (0o027, ["data/a.csv", "experiment.toml"]),
+        (0o077, ["data/a.csv", "experiment.toml", "private.txt"]),
+    ],
+)
+def test_copies_an_experiment_that_containers_cannot_read(
+    tmp_path: Path, umask: int, copied: list[str]
+) -> None:
+    script = (SCRIPTS / "cluster-files").read_text("utf-8")
+    script = script.replace("/usr/share/comlad", str(DEPLOY)).replace(" /copies", " $root/copies")
+    setup = f"""
+        root=$PWD; mkdir -p copies/experiment copies/prometheus copies/grafana
+        touch copies/experiment/outdated.py
+        (umask {umask:o}; mkdir experiment; cd experiment; mkdir data keys out
+         touch experiment.toml data/a.csv keys/key.pem keys/ca.key out/model.npy private.txt
+         chmod 600 private.txt)
+    """
+
+    run_script(setup + script.replace("cd /experiment", "cd experiment"), tmp_path)
+
+    copy = tmp_path / "copies" / "experiment"
+    files = sorted(path for path in copy.rglob("*") if path.is_file())
+    assert files == [copy / name for name in copied]
+    assert all(path.stat().st_mode & stat.S_IROTH for path in copy.rglob("*"))
+    assert (tmp_path / "copies/prometheus/prometheus.yml").exists()
+    assert (tmp_path / "copies/grafana/dashboards/comlad.json").exists()
+
+
+def test_a_clone_with_autocrlf_has_the_same_scripts(tmp_path: Path) -> None:
+    git = f"git -C {shlex.quote(str(DEPLOY))} -c core.autocrlf=true"
+    names = "docker/bin/* compose/demo.sh compose/.env slurm/site.sh"
+
+    run_script(
+        f"set -f; {git} ls-files {names} | {git} checkout-index --stdin --prefix=$PWD/", tmp_path
+    )
+
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert files
+    assert [path.name for path in files if b"\r" in path.read_bytes()] == []
 
 
 @pytest.mark.parametrize("own_data", [False, True])
@@ -168,7 +227,7 @@ def programs(tmp_path: Path) -> Path:
 def device_command(device: str, byzantine: str, programs: Path, experiment: str) -> list[str]:
     """The command that cluster-device starts for one of ten devices."""
     (programs / "experiment.toml").write_text(experiment)
-    script = (SCRIPTS / "cluster-device").read_text("utf-8").replace("/experiment/", "")
+    script = (SCRIPTS / "cluster-device").read_text("utf-8").replace("$experiment/", "")
     settings = {
         "BYZANTINE": byzantine,
         "ATTACK": "sign-flip",

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from clones import clone_working_tree
 from cluster import summary_in, wait_until
 from document_text import code_blocks, files_in, read_page
 from example_copies import run_script
@@ -41,10 +42,7 @@ pytestmark = pytest.mark.timeout(900)
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     """A copy of the files under version control."""
-    for name in run_script("git ls-files -- . ':!docs' ':!tests'", ROOT).splitlines():
-        (tmp_path / "clone" / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, tmp_path / "clone" / name)
-    return tmp_path / "clone"
+    return clone_working_tree(tmp_path / "clone")
 
 
 @pytest.fixture

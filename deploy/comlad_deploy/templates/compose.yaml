@@ -43,6 +43,7 @@ x-device: &device
 
 services:
   # Creates missing certificates. No other container can read the CA's private key.
+  # If only its owner or group can read this directory, also copies it for the other containers.
   keys:
     <<: *comlad
     build:
@@ -62,6 +63,10 @@ services:
     network_mode: none
     mem_limit: 128m
     volumes:
+      - .:/experiment:ro
+      - experiment-copy:/copies/experiment
+      - prometheus-settings:/copies/prometheus
+      - grafana-settings:/copies/grafana
       - key-authority:/keys
       - key-server:/keys/server
       - key-watcher:/keys/watcher
@@ -111,6 +116,7 @@ services:
       metrics: {aliases: [metrics]}
     volumes:
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - results:/results
       - key-server:/keys:ro
       - key-watcher:/watcher:ro
@@ -134,6 +140,7 @@ services:
     mem_limit: 768m
     volumes:
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - results:/results:ro
       - ${OUT:-./out}:/out
       {% for owner in data_owners %}
@@ -148,18 +155,22 @@ services:
   prometheus:
     <<: *comlad
     profiles: [metrics]
+    depends_on:
+      keys: {condition: service_completed_successfully}
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     mem_limit: 512m
     networks: [metrics]
     ports: ["127.0.0.1:9090:9090"]
     volumes:
-      - ${COMLAD_SOURCE:-../..}/deploy/metrics/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - prometheus-settings:/etc/prometheus:ro
       - prometheus:/prometheus
 
   # No password is needed: only this host can connect, and access is read-only.
   grafana:
     <<: *comlad
     profiles: [metrics]
+    depends_on:
+      keys: {condition: service_completed_successfully}
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     mem_limit: 512m
     networks: [metrics]
@@ -173,7 +184,7 @@ services:
       GF_PLUGINS_PREINSTALL_DISABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/provisioning/dashboards/comlad.json
     volumes:
-      - ${COMLAD_SOURCE:-../..}/deploy/metrics/grafana:/etc/grafana/provisioning:ro
+      - grafana-settings:/etc/grafana/provisioning:ro
       - grafana:/var/lib/grafana
 {% for device in range(count) %}
 
@@ -184,6 +195,7 @@ services:
       - key-{{ device }}:/keys:ro
       - state-{{ device }}:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       {% if own_data %}
       - data-device-{{ device }}:/data/device-{{ device }}:ro
       {% endif %}
@@ -195,8 +207,11 @@ networks:
 
 volumes:
   results:
+  experiment-copy:
   prometheus:
+  prometheus-settings:
   grafana:
+  grafana-settings:
   key-authority:
   key-server:
   key-watcher:

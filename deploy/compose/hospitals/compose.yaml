@@ -39,6 +39,7 @@ x-device: &device
 
 services:
   # Creates missing certificates. No other container can read the CA's private key.
+  # If only its owner or group can read this directory, also copies it for the other containers.
   keys:
     <<: *comlad
     build:
@@ -58,6 +59,10 @@ services:
     network_mode: none
     mem_limit: 128m
     volumes:
+      - .:/experiment:ro
+      - experiment-copy:/copies/experiment
+      - prometheus-settings:/copies/prometheus
+      - grafana-settings:/copies/grafana
       - key-authority:/keys
       - key-server:/keys/server
       - key-watcher:/keys/watcher
@@ -108,6 +113,7 @@ services:
       metrics: {aliases: [metrics]}
     volumes:
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - results:/results
       - key-server:/keys:ro
       - key-watcher:/watcher:ro
@@ -129,6 +135,7 @@ services:
     mem_limit: 768m
     volumes:
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - results:/results:ro
       - ${OUT:-./out}:/out
       - data-server:/data/server:ro
@@ -144,18 +151,22 @@ services:
   prometheus:
     <<: *comlad
     profiles: [metrics]
+    depends_on:
+      keys: {condition: service_completed_successfully}
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     mem_limit: 512m
     networks: [metrics]
     ports: ["127.0.0.1:9090:9090"]
     volumes:
-      - ${COMLAD_SOURCE:-../..}/deploy/metrics/prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - prometheus-settings:/etc/prometheus:ro
       - prometheus:/prometheus
 
   # No password is needed: only this host can connect, and access is read-only.
   grafana:
     <<: *comlad
     profiles: [metrics]
+    depends_on:
+      keys: {condition: service_completed_successfully}
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     mem_limit: 512m
     networks: [metrics]
@@ -169,7 +180,7 @@ services:
       GF_PLUGINS_PREINSTALL_DISABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /etc/grafana/provisioning/dashboards/comlad.json
     volumes:
-      - ${COMLAD_SOURCE:-../..}/deploy/metrics/grafana:/etc/grafana/provisioning:ro
+      - grafana-settings:/etc/grafana/provisioning:ro
       - grafana:/var/lib/grafana
 
   device-0:
@@ -179,6 +190,7 @@ services:
       - key-0:/keys:ro
       - state-0:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - data-device-0:/data/device-0:ro
 
   device-1:
@@ -188,6 +200,7 @@ services:
       - key-1:/keys:ro
       - state-1:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - data-device-1:/data/device-1:ro
 
   device-2:
@@ -197,6 +210,7 @@ services:
       - key-2:/keys:ro
       - state-2:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - data-device-2:/data/device-2:ro
 
   device-3:
@@ -206,6 +220,7 @@ services:
       - key-3:/keys:ro
       - state-3:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - data-device-3:/data/device-3:ro
 
   device-4:
@@ -215,6 +230,7 @@ services:
       - key-4:/keys:ro
       - state-4:/state
       - .:/experiment:ro
+      - experiment-copy:/copies/experiment:ro
       - data-device-4:/data/device-4:ro
 
 networks:
@@ -223,8 +239,11 @@ networks:
 
 volumes:
   results:
+  experiment-copy:
   prometheus:
+  prometheus-settings:
   grafana:
+  grafana-settings:
   key-authority:
   key-server:
   key-watcher:
