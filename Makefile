@@ -5,6 +5,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 OUT ?= out/demo
 ROUNDS ?= 300
+# This version has no wheels for Python 3.15; pass a newer one there.
 TORCH ?= 2.13.0
 TIMM_TORCH ?= torch==2.14.1 torchvision==0.29.1
 FLWR ?= 1.42.0
@@ -24,13 +25,13 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
   audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks non-iid privacy reproduction robustness stragglers tables clean \
   constraints coverage dist hooks broken-sites overlap proto-baseline reference same-results simulate
-.PHONY: install-dev install-examples timm-digest flower-digest nvflare-digest
+.PHONY: install-test install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
 	@echo "make demo    compare five defenses against three Byzantine devices"
 	@echo "make cluster-demo  run the demo's Com-LAD in containers: a server and ten devices (needs Docker)"
 	@echo "make cluster-demo DATA=own  run five hospitals with local data in containers (needs Docker)"
-	@echo "make test    run all tests except the next seven groups"
+	@echo "make test    run all tests except the next eight groups"
 	@echo "make long-test     tests with many processes, many rounds or npm (several minutes)"
 	@echo "make torch-test    neural network tests (installs PyTorch, transformers and peft)"
 	@echo "make timm-test     timm model tests (installs several GB into $(VENV)-timm)"
@@ -38,6 +39,7 @@ help:
 	@echo "make flower-test   Flower strategy tests (installs Flower into $(VENV)-flower)"
 	@echo "make nvflare-test  NVFlare aggregator tests (installs NVFlare into $(VENV)-flower)"
 	@echo "make cluster-test  Compose, Kubernetes and systemd tests (several minutes, needs Docker)"
+	@echo "make install-test  install with uv, pipx and conda-forge's newest Python, and train"
 	@echo "make check   check formatting, lint, types, import layers and the .proto files"
 	@echo "make hooks   run the quick checks before every commit (pre-commit)"
 	@echo "make coverage      measure the coverage of make test, or of TESTS=PATH"
@@ -127,6 +129,11 @@ install-examples: $(VENV)/.examples
 # The Kubernetes tests run only if KUBERNETES_LOAD is set; see docs/guides/kubernetes.md.
 cluster-test: $(VENV)/.dev
 	$(BIN)/pytest -m docker tests/deploy
+
+# The installers are not pinned, because users have their newest versions.
+install-test: $(VENV)/.dev
+	$(BIN)/python $(INSTALL) --group installers
+	$(BIN)/pytest -m installers tests/deploy/test_installers.py
 
 check: $(VENV)/.dev
 	$(BIN)/ruff format --check
@@ -273,10 +280,20 @@ proto: $(VENV)/.dev
 clean:
 	rm -rf $(VENV) $(VENV)-docs $(VENV)-flower $(VENV)-timm $(VENV)-oldest out
 
-$(VENV)/.python:
+# An environment from uv has no pip, and its Python may differ from $(PYTHON).
+$(BIN)/pip:
+ifneq ($(shell grep -s '^uv =' $(VENV)/pyvenv.cfg),)
+	uv pip install --quiet --python $(BIN)/python pip
+else
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 	  { echo "$(PYTHON) is not Python 3.11 or newer; try make PYTHON=python3.12"; exit 1; }
 	$(PYTHON) -m venv $(VENV)
+endif
+
+# uv sync removes the packages that it was not asked for. A missing program repeats its installation.
+$(BIN)/pytest $(BIN)/pre-commit $(BIN)/torchrun:
+
+$(VENV)/.python: $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
 	@touch $@
 
@@ -285,16 +302,16 @@ $(VENV)/.lab: $(VENV)/.python $(SOURCES)
 	$(BIN)/python $(INSTALL) --editable ".[lab]"
 	@touch $@
 
-$(VENV)/.dev: $(VENV)/.lab
+$(VENV)/.dev: $(VENV)/.lab $(BIN)/pytest
 	$(BIN)/python $(INSTALL) --group dev
 	@touch $@
 
-$(VENV)/.checks: $(VENV)/.dev
+$(VENV)/.checks: $(VENV)/.dev $(BIN)/pre-commit
 	$(BIN)/python $(INSTALL) --group checks
 	@touch $@
 
 # comlad is already installed, so pip adds the extra's packages without building comlad again.
-$(VENV)/.torch: $(VENV)/.dev
+$(VENV)/.torch: $(VENV)/.dev $(BIN)/torchrun
 	$(BIN)/python $(INSTALL) "comlad[models]" torch==$(TORCH)
 	@touch $@
 
@@ -322,7 +339,8 @@ $(VENV)-flower/.nvflare: $(VENV)-flower/.installed
 $(VENV)-oldest/.numpy:
 	$(PYTHON) -m venv $(VENV)-oldest
 	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile protobuf scikit-learn tomli-w xxhash \
-	  "numpy==1.26.0; python_version < '3.13'" "numpy==2.1.0; python_version == '3.13'"
+	  "numpy==1.26.0; python_version < '3.13'" "numpy==2.1.0; python_version == '3.13'" \
+	  "numpy==2.3.2; python_version == '3.14'" "numpy==2.5.2; python_version == '3.15'"
 	@touch $@
 
 $(VENV)-oldest/.torch: $(VENV)-oldest/.numpy

@@ -1,11 +1,15 @@
 """Generates common/comlad/v1 from the .proto files whenever comlad is built or installed."""
 
+import re
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 from grpc_tools import protoc
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+# The oldest runtime that pyproject.toml allows, and the version of protoc in grpcio-tools 1.80.
+OLDEST_PROTOBUF = "6, 31, 1"
 
 
 class ProtoBuildHook(BuildHookInterface):
@@ -25,3 +29,18 @@ class ProtoBuildHook(BuildHookInterface):
         ]
         if status := protoc.main(arguments):
             raise RuntimeError(f"protoc failed with status {status}")
+
+        for module in target.glob("comlad/v1/*_pb2.py"):
+            allow_oldest_protobuf(module)
+
+
+def allow_oldest_protobuf(module: Path) -> None:
+    """Lower the protobuf version that a generated module requires when it is imported.
+
+    Python 3.15 has wheels only for a newer protoc, whose output differs in nothing but this version
+    (make install-test compares the outputs). A wheel must work with every allowed runtime,
+    whichever Python built it. For example, Flower needs protobuf 6.
+    """
+    required_version = r"(Domain\.PUBLIC,\s+)\d+,\s+\d+,\s+\d+"
+    code = re.sub(required_version, rf"\g<1>{OLDEST_PROTOBUF}", module.read_text("utf-8"))
+    module.write_text(code, "utf-8")

@@ -18,6 +18,7 @@ ALWAYS = [
     "check",
     "cluster-test",
     "test",
+    "install-test",
     "install-examples",
     "examples-test",
     "torch-test",

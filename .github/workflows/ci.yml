@@ -33,6 +33,9 @@ jobs:
           - { python: "3.11", targets: demo test }
           - { python: "3.12", targets: demo test }
           - { python: "3.13", targets: demo test }
+          - { python: "3.14", targets: demo test }
+          - { python: "3.15", targets: demo test }
+          - { python: "3.12", targets: install-test }
           - { python: "3.12", targets: long-test }
           - { python: "3.12", targets: torch-test examples-test }
           - { python: "3.12", targets: timm-test }
@@ -60,7 +63,7 @@ jobs:
       fail-fast: false
       matrix:
         os: [macos-latest, windows-latest]
-        python: ["3.11", "3.12", "3.13"]
+        python: ["3.11", "3.13", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:

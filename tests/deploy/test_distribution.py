@@ -1,6 +1,7 @@
 """The pinned versions, the wheel and the sdist."""
 
 import json
+import re
 import subprocess
 import sys
 import tarfile
@@ -30,6 +31,25 @@ def test_the_constraints_pin_an_allowed_version_of_every_dependency_except_pytor
         versions = [str(specifier).removeprefix("==") for specifier in own]
         assert bool(versions) == (wanted.name != "torch"), f"run make constraints for {wanted}"
         assert all(each in wanted.specifier for each in versions), f"run make constraints: {wanted}"
+
+
+def test_the_workflow_runs_the_demo_and_the_tests_on_every_supported_python() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text("utf-8")
+
+    supported = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
+
+    assert re.findall(r'python: "(.*)", targets: demo test', workflow) == supported
+
+
+def test_the_generated_code_accepts_the_oldest_allowed_protobuf() -> None:
+    project = (ROOT / "pyproject.toml").read_text("utf-8")
+    (oldest,) = re.findall(r'"protobuf>=(\d+)\.(\d+)\.(\d+)', project)
+    code = "".join(path.read_text("utf-8") for path in ROOT.glob("common/comlad/v1/*_pb2.py"))
+
+    required = re.findall(r"Domain\.PUBLIC,\s+(\d+),\s+(\d+),\s+(\d+)", code)
+
+    assert set(required) == {oldest}
 
 
 def run(*command: object, cwd: Path) -> str:

@@ -1,0 +1,144 @@
+"""Installations with uv and pipx, on conda-forge's newest Python: `make install-test`."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from clones import ROOT, clone_working_tree
+from cluster import SMALL, summary_in, write_experiment_file
+from packaging.requirements import Requirement
+
+pytestmark = pytest.mark.installers
+
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+PYTHON_VERSIONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["project"]["classifiers"]))
+
+
+class Shell:
+    """A user's shell in a new clone, with uv and pipx, but without an active environment."""
+
+    def __init__(self, home: Path) -> None:
+        self.clone = clone_working_tree(home / "my clone")
+        tools = home / "tools"
+        tools.mkdir()
+        for name in ("uv", "uvx", "pipx"):
+            (tools / name).symlink_to(Path(sys.executable).with_name(name))
+
+        self.variables = os.environ | {
+            "PATH": f"{home / 'bin'}:{tools}:{os.environ['PATH']}",
+            "PIPX_HOME": str(home / "pipx"),
+            "PIPX_BIN_DIR": str(home / "bin"),
+            "PIPX_MAN_DIR": str(home / "man"),
+            "UV_TOOL_DIR": str(home / "uv"),
+            "UV_TOOL_BIN_DIR": str(home / "bin"),
+            "UV_PYTHON": sys.executable,
+        }
+        for name in ("VIRTUAL_ENV", "MAKEFLAGS"):
+            self.variables.pop(name, None)
+
+    def run(self, script: str, status: int = 0) -> str:
+        """Run commands, check their exit status, and return stdout and stderr."""
+        done = subprocess.run(
+            ["bash", "-euc", script],
+            cwd=self.clone,
+            env=self.variables,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == status, done.stdout
+        return done.stdout
+
+
+@pytest.fixture
+def shell(tmp_path: Path) -> Shell:
+    return Shell(tmp_path)
+
+
+@pytest.fixture
+def conda_python(tmp_path: Path) -> Path:
+    """conda-forge's newest Python, which lacks some of the constants that other builds have."""
+    installers = [name for name in ("micromamba", "conda") if shutil.which(name)]
+    if not installers:
+        pytest.skip("NOT TESTED: conda-forge's Python. Install micromamba or conda")
+
+    prefix = tmp_path / "conda"
+    options = ["--quiet", "--yes", "--override-channels", "--channel", "conda-forge"]
+    subprocess.run([installers[0], "create", *options, "--prefix", prefix, "python"], check=True)
+    return prefix / "bin" / "python"
+
+
+def test_uv_and_conda_python_train_over_an_emulated_link(shell: Shell, conda_python: Path) -> None:
+    shell.variables["UV_PYTHON"] = str(conda_python)
+    # Devices tune their sockets only if the round-trip time is at least 1 ms.
+    distant = {"devices": {"count": 1}, "network": {"profile": "cable"}}
+    write_experiment_file(shell.clone, SMALL | distant)
+
+    shell.run("uv sync")
+    shell.run("uv run comlad run small.toml --out out/link")
+    shell.run("uv run comlad demo --rounds 2 --out out/demo")
+
+    assert summary_in(shell.clone / "out/link")["rounds"] == SMALL["rounds"]
+    assert (shell.clone / "out/demo/curves.png").exists()
+
+
+def test_make_adds_pip_to_an_environment_from_uv(shell: Shell) -> None:
+    shell.run("uv venv")
+
+    shell.run("make .venv/.python PYTHON=false")
+
+    shell.run(".venv/bin/python -m pip --version")
+
+
+def test_the_pinned_versions_have_wheels_for_the_newest_python(shell: Shell) -> None:
+    (shell.clone / "build.txt").write_text("\n".join(PROJECT["build-system"]["requires"]))
+    resolve = f"uv pip compile --quiet --only-binary :all: --python-version {PYTHON_VERSIONS[-1]}"
+
+    shell.run(f"{resolve} build.txt")
+    shell.run(f"{resolve} pyproject.toml --extra lab --group dev --constraints constraints.txt")
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the older protoc has no wheels")
+def test_every_pinned_protoc_generates_the_same_messages(shell: Shell) -> None:
+    """The build hook relies on this when it lowers the required version of protobuf."""
+    requirements = [Requirement(text) for text in PROJECT["build-system"]["requires"]]
+    pins = [each.specifier for each in requirements if each.name == "grpcio-tools"]
+
+    outputs = []
+    for pin in pins:
+        protoc = f"uvx --quiet --from grpcio-tools{pin} python -m grpc_tools.protoc"
+        shell.run(f"{protoc} -Iproto --python_out=. proto/comlad/v1/*.proto")
+        code = shell.run("cat comlad/v1/*_pb2.py")
+        outputs.append(re.sub(r"(?m)^(# Protobuf Python Version: .*| +\d+,)$", "", code))
+
+    assert len(set(outputs)) == 1
+
+
+@pytest.mark.parametrize(
+    ("install", "program"),
+    [
+        (":", "uvx --from . comlad"),
+        (":", "pipx run --spec . comlad"),
+        ("uv tool install .", "comlad"),
+        ("pipx install .", "comlad"),
+        ("uv venv; uv pip install --python .venv .", ".venv/bin/comlad"),
+    ],
+    ids=["uvx", "pipx run", "uv tool", "pipx", "uv pip"],
+)
+def test_the_advice_installs_a_missing_package(shell: Shell, install: str, program: str) -> None:
+    shell.run(install)
+    error = shell.run(f"{program} completion bash", status=2)
+
+    (advice,) = re.findall(r"requires shtab; (.*)", error)
+    if advice.startswith("run "):
+        shell.run(advice.removeprefix("run "))
+    else:
+        program = advice.removeprefix("start the command with ")
+
+    assert "complete " in shell.run(f"{program} completion bash")
