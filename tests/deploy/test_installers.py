@@ -83,6 +83,12 @@ def test_uv_and_conda_python_train_over_an_emulated_link(shell: Shell, conda_pyt
     shell.run("uv sync")
     shell.run("uv run comlad run small.toml --out out/link")
     shell.run("uv run comlad demo --rounds 2 --out out/demo")
+    # A training script talks to its device through `multiprocessing`, which changes with Python.
+    shell.run(
+        """cd examples/scikit-learn
+        uv run python initial.py
+        uv run comlad run experiment.toml --engine inprocess --set rounds=2"""
+    )
 
     assert summary_in(shell.clone / "out/link")["rounds"] == SMALL["rounds"]
     assert (shell.clone / "out/demo/curves.png").exists()

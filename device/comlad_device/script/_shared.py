@@ -8,8 +8,8 @@ it once both processes have exited. Only Linux has such files.
 import ctypes
 import mmap
 import os
+import socket
 import sys
-from multiprocessing import reduction
 from multiprocessing.connection import Connection
 
 import numpy as np
@@ -45,18 +45,24 @@ def map_vector(descriptor: int, dtype: str) -> Array:
 
 
 def send_file(connection: Connection, descriptor: int) -> None:
-    """Pass a descriptor to `receive_file` at the other end."""
-    reduction.send_handle(connection, descriptor, None)
-    _keep_blocking(connection)
+    """Pass a descriptor to `receive_file` at the other end, without waiting for that call."""
+    # Not `multiprocessing.reduction`, which waits for an acknowledgement since Python 3.14. The
+    # script may not be reading yet, or may run an older Python that never acknowledges.
+    with _duplicate_socket(connection) as channel:
+        socket.send_fds(channel, [b"\x01"], [descriptor])
 
 
 def receive_file(connection: Connection) -> int:
-    """Wait for a descriptor, which the caller must close."""
-    descriptor: int = reduction.recv_handle(connection)
-    _keep_blocking(connection)
-    return descriptor
+    """Wait for a descriptor, which the caller must close; raises EOFError if none arrives."""
+    with _duplicate_socket(connection) as channel:
+        _, descriptors, _, _ = socket.recv_fds(channel, bufsize=1, maxfds=1)
+    if not descriptors:
+        raise EOFError("the channel delivered no file descriptor")
+    return descriptors[0]
 
 
-def _keep_blocking(connection: Connection) -> None:
-    # After `socket.setdefaulttimeout`, passing a descriptor makes the connection non-blocking.
-    os.set_blocking(connection.fileno(), True)
+def _duplicate_socket(connection: Connection) -> socket.socket:
+    duplicate = socket.socket(fileno=os.dup(connection.fileno()))
+    # After `socket.setdefaulttimeout`, creating the duplicate makes the connection non-blocking.
+    duplicate.setblocking(True)
+    return duplicate
