@@ -381,8 +381,9 @@ def _execute_as_module(path: Path, root: Path) -> ModuleType:
     spec = _import_spec(path.stem, path)
     if spec is None:
         # The file cannot be imported by its name, so give the module a name that no import can use.
-        # pickle quotes this name when it fails, so the name also tells the user the fix.
-        module = ModuleType(f"{path} (rename it: import {path.stem} does not find this file)")
+        # pickle quotes this name when it fails, so the name also tells the user the fix. The fix
+        # comes first, because Python 3.14 and newer quote the name only up to its first dot.
+        module = ModuleType(f"(rename it: import {path.stem} does not find this file) {path}")
         module.__file__ = str(path)
     elif path.stem in sys.modules:
         # Reuse the module. If it were executed again, pickle would see two versions of its classes.
