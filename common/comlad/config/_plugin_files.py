@@ -19,7 +19,7 @@ from dataclasses import is_dataclass
 from functools import lru_cache
 from hashlib import sha256
 from importlib import import_module, invalidate_caches
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import find_spec, module_from_spec
 from inspect import getmodule
 from itertools import count
@@ -383,7 +383,9 @@ def _execute_as_module(path: Path, root: Path) -> ModuleType:
         # The file cannot be imported by its name, so give the module a name that no import can use.
         # pickle quotes this name when it fails, so the name also tells the user the fix. The fix
         # comes first, because Python 3.14 and newer quote the name only up to its first dot.
-        module = ModuleType(f"(rename it: import {path.stem} does not find this file) {path}")
+        name = f"(rename it: import {path.stem} does not find this file) {path}"
+        # Without a loader, Python 3.15 warns whenever it formats a traceback through the module.
+        module = module_from_spec(ModuleSpec(name, SourceFileLoader(name, str(path))))
         module.__file__ = str(path)
     elif path.stem in sys.modules:
         # Reuse the module. If it were executed again, pickle would see two versions of its classes.
