@@ -4,7 +4,7 @@ import inspect
 import json
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
-from types import NoneType
+from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
@@ -117,7 +117,7 @@ def _describe_parameter(hint: Any, default: Any) -> dict[str, Any]:
 
 
 def _type_name(hint: Any) -> str:
-    if get_origin(hint) is Union:  # Python prints a union with a Literal as Union[…]
+    if get_origin(hint) in (Union, UnionType):  # they are the same since Python 3.14
         return " | ".join(_type_name(member) for member in get_args(hint))
     if hint is NoneType:
         return "None"

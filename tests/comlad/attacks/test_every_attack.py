@@ -3,6 +3,7 @@
 import math
 from dataclasses import replace
 from functools import partial
+from inspect import cleandoc
 from typing import Any
 
 import numpy as np
@@ -114,7 +115,7 @@ class TestEveryAttack:
         assert ATTACKS.read(ATTACKS.write(attack)) == attack
 
     def test_documents_what_the_attacker_must_know(self, table: dict[str, Any]) -> None:
-        assert "\n    Attacker knowledge: " in (ATTACKS.lookup(table["kind"]).__doc__ or "")
+        assert "\nAttacker knowledge: " in cleandoc(ATTACKS.lookup(table["kind"]).__doc__ or "")
 
     def test_uses_honest_vectors_only_if_it_says_so(self, table: dict[str, Any]) -> None:
         attack = attack_of(table)
