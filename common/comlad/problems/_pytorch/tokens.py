@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
@@ -152,7 +153,9 @@ class TokenObjective(TorchObjective):
         sequence_bytes = 4 * longest * self._output_vocabulary_size  # a float32 logit has 4 bytes
         # Divide by 4, because concatenating the batches doubles their memory, and at most half of
         # the host's memory should be used.
-        capacity = psutil.virtual_memory().total // (4 * sequence_bytes)
+        capacity = len(ids)
+        with suppress(OSError):  # a sandbox may hide /proc/meminfo
+            capacity = psutil.virtual_memory().total // (4 * sequence_bytes)
         if len(ids) > capacity:
             reason = f"takes the logits of all {len(ids)} sequences, which do not fit into memory"
             raise setting_error(
