@@ -13,6 +13,7 @@ chosen, and its children skip their exit handlers.
 """
 
 import asyncio
+import atexit
 import gc
 import importlib
 import json
@@ -23,7 +24,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -251,7 +252,18 @@ def _preload() -> None:
     configure_grpc()
     for module in PRELOADED:
         importlib.import_module(module)
-    gc.freeze()  # a collection in a child would copy every page that it visits
+
+    # A child must copy each page of memory that it writes to, even for a reference count. So it
+    # should neither scan these modules for garbage, nor take them apart when it exits.
+    gc.freeze()
+    preloaded = sys.modules.keys() - {"__main__", "builtins", "sys"}
+    atexit.register(_hide_modules, preloaded)
+
+
+def _hide_modules(names: Iterable[str]) -> None:
+    """Remove modules from `sys.modules`, where Python looks for the modules to clean up at exit."""
+    for name in names:
+        sys.modules.pop(name, None)
 
 
 def _watch_child_exits(stack: ExitStack) -> socket.socket:

@@ -94,6 +94,17 @@ def test_behaves_like_a_new_interpreter(fork_server: ForkServer) -> None:
     assert forked[0] == 7
 
 
+def test_flushes_the_files_that_a_plugin_leaves_open(
+    fork_server: ForkServer, tmp_path: Path
+) -> None:
+    log = tmp_path / "log"
+    (tmp_path / "plugin.py").write_text(f"file = open({str(log)!r}, 'w')\nfile.write('kept')\n")
+
+    run(f"sys.path.append({str(tmp_path)!r}); import plugin", fork_server, is_forked=True)
+
+    assert log.read_text() == "kept"
+
+
 def test_children_draw_different_unseeded_numbers(fork_server: ForkServer) -> None:
     code = "import numpy, random; print(numpy.random.rand(), random.random())"
 
