@@ -7,14 +7,28 @@ Read `_command.py` first: it reads a study (`_file.py`), computes its missing ru
 and writes the report (`_report.py`). The built-in studies are in `shipped/`.
 """
 
+from typing import TYPE_CHECKING
+
 from comlad_lab.study._claims import Claim, Comparison
 from comlad_lab.study._command import Changes, complete_study, run_studies
 from comlad_lab.study._file import Study, find_study, read_study, study_file
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import CurvePoint, RunResult
 from comlad_lab.study._runner import RunOptions
 from comlad_lab.study._simulator import Simulator
+
+# Importing a report imports matplotlib, which would delay the start of every worker process.
+if TYPE_CHECKING:
+    from comlad_lab.study._report import Report
+else:
+
+    def __getattr__(name: str) -> object:
+        if name != "Report":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from comlad_lab.study._report import Report
+
+        return Report
+
 
 __all__ = [
     "Changes",

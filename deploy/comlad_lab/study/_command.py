@@ -9,19 +9,21 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from comlad.config import require
 from comlad.errors import ConfigError, RoundError
 from comlad_lab.run import Engine
 from comlad_lab.study._file import Study, Tables, find_study, read_study
 from comlad_lab.study._grid import StudyResults, Trial
-from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._search import with_strongest_attacks
 from comlad_lab.study._sites import WaitingSites
 from comlad_lab.study._tuning import Choices
+
+if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
+    from comlad_lab.study._report import Report
 
 logger = logging.getLogger(__name__)
 
@@ -188,6 +190,8 @@ def finish_study(
 
 def report_results(results: StudyResults, out: Path, *, as_json: bool, command: str) -> None:
     """Write and print the report of a study; see `finish_study`."""
+    from comlad_lab.study._report import Report
+
     report = Report(results, command)
     _warn_of_dropped_runs(report, out)
     _write_and_print(report, out, as_json)
@@ -233,6 +237,8 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     Raises:
         ConfigError: The rows do not all have the same seeds.
     """
+    from comlad_lab.study._report import Report
+
     runs_by_directory = {directory: read_run(directory) for directory in runs}
     groups = _with_labels(_group_by_experiment(runs_by_directory))
     seeds = _common_seeds(groups)
@@ -313,7 +319,7 @@ def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
     return distinct_seed_sets.pop()
 
 
-def _warn_of_dropped_runs(report: Report, out: Path) -> None:
+def _warn_of_dropped_runs(report: "Report", out: Path) -> None:
     """Warn if the report in `out` contains runs that the new report lacks."""
 
     def finished_runs(results: dict[str, Any]) -> set[str]:
@@ -331,7 +337,7 @@ def _warn_of_dropped_runs(report: Report, out: Path) -> None:
             logger.warning(message, out, out / "runs")
 
 
-def _write_and_print(report: Report, out: Path, as_json: bool) -> None:
+def _write_and_print(report: "Report", out: Path, as_json: bool) -> None:
     """Write and print the results; raises RoundError if every run failed."""
     report.write(out)
     if as_json:

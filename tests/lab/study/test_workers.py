@@ -1,5 +1,7 @@
 """Computing and caching the runs of a study."""
 
+import subprocess
+import sys
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
@@ -295,3 +297,10 @@ def test_device_processes_are_not_for_a_cluster(tmp_path: Path) -> None:
 
     with raises("conflict", "--on"):
         complete_study(study, tmp_path / "out", RunOptions(on="dask://localhost:1"))
+
+
+@pytest.mark.long
+def test_a_worker_starts_without_matplotlib() -> None:
+    code = "import sys, comlad_lab.study._workers; sys.exit('matplotlib' in sys.modules)"
+
+    subprocess.run([sys.executable, "-c", code], check=True)
