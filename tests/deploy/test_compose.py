@@ -128,32 +128,40 @@ def test_mounts_no_other_files_whose_permissions_depend_on_the_umask() -> None:
     assert mounted == {".:/experiment:ro", "${OUT:-./out}:/out"}
 
 
+NEEDED = ["data/a.csv", "experiment.toml", "lib/model.py", "train.py"]
+UNNAMED = ["hospital-0/samples.csv", "keys/ca.key", "notes.txt"]
+
+
 @pytest.mark.parametrize(
-    ("umask", "copied"),
+    ("umask", "change", "copied"),
     [
-        (0o022, []),
-        (0o027, ["data/a.csv", "experiment.toml"]),
-        (0o077, ["data/a.csv", "experiment.toml", "private.txt"]),
+        ("022", "true", []),
+        ("022", "chmod 600 notes.txt", []),
+        ("027", "true", NEEDED),
+        ("077", "true", NEEDED),
+        ("022", "chmod 750 .", NEEDED),
+        ("022", "chmod 640 train.py; chmod 700 keys hospital-0", [*NEEDED, "notes.txt"]),
+        ("022", f"chmod 600 experiment.toml {' '.join(UNNAMED)}", NEEDED),
     ],
 )
-def test_copies_an_experiment_that_containers_cannot_read(
-    tmp_path: Path, umask: int, copied: list[str]
+def test_shares_only_the_private_files_that_the_experiment_needs(
+    tmp_path: Path, umask: str, change: str, copied: list[str]
 ) -> None:
-    script = (SCRIPTS / "cluster-files").read_text("utf-8")
-    script = script.replace("/usr/share/comlad", str(DEPLOY)).replace(" /copies", " $root/copies")
-    setup = f"""
-        root=$PWD; mkdir -p copies/experiment copies/prometheus copies/grafana
-        touch copies/experiment/outdated.py
-        (umask {umask:o}; mkdir experiment; cd experiment; mkdir data keys out
-         touch experiment.toml data/a.csv keys/key.pem keys/ca.key out/model.npy private.txt
-         chmod 600 private.txt)
+    program = shlex.join([sys.executable, str(SCRIPTS / "cluster-files")])
+    script = f"""
+        mkdir -p copies/experiment; touch copies/experiment/outdated.py
+        umask {umask}; mkdir experiment; cd experiment; mkdir data lib hospital-0 keys out
+        touch {" ".join(NEEDED + UNNAMED)} .env out/model.npy
+        echo 'problem = {{ data = "./data", label = "" }}' > experiment.toml
+        {change}
+        {program} . {shlex.quote(str(DEPLOY / "metrics"))} ../copies
     """
 
-    run_script(setup + script.replace("cd /experiment", "cd experiment"), tmp_path)
+    run_script(script, tmp_path)
 
     copy = tmp_path / "copies" / "experiment"
-    files = sorted(path for path in copy.rglob("*") if path.is_file())
-    assert files == [copy / name for name in copied]
+    files = {path for path in copy.rglob("*") if path.is_file()}
+    assert files == {copy / name for name in copied}
     assert all(path.stat().st_mode & stat.S_IROTH for path in copy.rglob("*"))
     assert (tmp_path / "copies/prometheus/prometheus.yml").exists()
     assert (tmp_path / "copies/grafana/dashboards/comlad.json").exists()

@@ -39,7 +39,7 @@ x-device: &device
 
 services:
   # Creates missing certificates. No other container can read the CA's private key.
-  # If only its owner or group can read this directory, also copies it for the other containers.
+  # If the other containers cannot read the experiment's files, also copies these files for them.
   keys:
     <<: *comlad
     build:
