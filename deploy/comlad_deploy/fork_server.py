@@ -16,6 +16,7 @@ import asyncio
 import atexit
 import gc
 import importlib
+import io
 import json
 import os
 import runpy
@@ -197,6 +198,8 @@ def main() -> None:
         end_descendants()
         return
 
+    for name in ("stdout", "stderr"):
+        _reopen_stream(name)
     os.environ.update(request.variables)
     np.random.seed()  # noqa: NPY002  # otherwise all devices would draw the same unseeded numbers
     with suppress(OSError):  # only names the process in ps and top
@@ -242,8 +245,8 @@ def _serve() -> _Request | None:
     os.setsid()
     os.write(status, f"pid {os.getpid()}\n".encode())
     stdin = os.open(os.devnull, os.O_RDONLY)
-    for number, descriptor in enumerate([stdin, stdout, stderr]):
-        os.dup2(descriptor, number)
+    for standard_descriptor, descriptor in enumerate([stdin, stdout, stderr]):
+        os.dup2(descriptor, standard_descriptor)
     _close_all([stdin, *descriptors, *status_pipes.values()])
     return _Request(**json.loads(message))
 
@@ -287,6 +290,22 @@ def _report_exits(status_pipes: dict[int, int]) -> None:
             with suppress(BrokenPipeError):  # the owner no longer waits for this child
                 os.write(pipe, f"exit {os.waitstatus_to_exitcode(status)}\n".encode())
             os.close(pipe)
+
+
+def _reopen_stream(name: str) -> None:
+    """Replace a stream in `sys`, because it remembers whether its previous file could seek."""
+    old = getattr(sys, name)
+    buffering = 0 if old.write_through else -1
+    file = open(old.fileno(), "wb", buffering, closefd=False)  # noqa: SIM115  # stays open
+    stream = io.TextIOWrapper(
+        file,
+        encoding=old.encoding,
+        errors=old.errors,
+        line_buffering=old.line_buffering,
+        write_through=old.write_through,
+    )
+    setattr(sys, name, stream)
+    setattr(sys, f"__{name}__", stream)
 
 
 def _close_all(descriptors: Sequence[int]) -> None:

@@ -35,6 +35,9 @@ atexit.register(print, "exit handler")
 print(__name__, sys.argv, sys.path, repr(sys.stdin.read()), os.environ["GIVEN"])
 print(os.getsid(0) == os.getpid(), os.listdir("/proc/self/fd"), signal.set_wakeup_fd(-1))
 print([signal.getsignal(number) for number in sorted(signal.valid_signals())])
+for stream in (sys.stdout, sys.stderr):
+    print(stream.seekable(), stream.encoding, stream.errors, stream.line_buffering)
+    stream.reconfigure(encoding="utf-8")
 print("reason", file=sys.stderr)
 sys.exit(7)
 """
