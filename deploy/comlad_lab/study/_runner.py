@@ -127,6 +127,28 @@ class Runner:
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
         if study.sites is not None:
             check_variants([job.experiment() for job in self.jobs])
+        self._warn_of_unequal_defaults()
+
+    def _warn_of_unequal_defaults(self) -> None:
+        """Warn if f selects different aggregators for variants that name none."""
+        defended = []
+        undefended = []
+        for labels, (job, *_) in self._jobs_by_variant.items():
+            if "kind" in job.tables.get("aggregator", {}):
+                continue
+            experiment = job.experiment()
+            if describe_default_defense(experiment):
+                defended.append(self._variants[labels])
+            elif not experiment.devices.tolerated:
+                undefended.append(self._variants[labels])
+
+        if defended and undefended:
+            warning = (
+                f"has f = 0 and therefore no defense, whereas {defended[0]} has the default "
+                "defense; to compare them with one aggregator, set devices.tolerate or "
+                "aggregator.kind for the whole study"
+            )
+            self._warnings[warning] = undefended[0]
 
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
         """Check the experiment of one run, add its warnings to `_warnings`, and return its job."""
@@ -336,7 +358,7 @@ class Runner:
 def _check_local_devices(experiment: Experiment, engine: Engine, data: str | None) -> None:
     """Raise ConfigError if the study cannot start its own devices."""
     if isinstance(experiment.attack, ExternalAttack):
-        experiment.check_compatibility(engine)
+        experiment.check_compatibility(engine)  # only the processes engine can start its command
     if experiment.uses_scripts and experiment.devices.command is None:
         fix = 'set devices.command = ["python", "train.py"], or serve real sites with --listen'
         message = f"the devices need a script; {fix}"

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from study_samples import AXES, study_of
 
+from comlad_lab.study import read_study
 from comlad_lab.study._runner import Runner, RunOptions, confounds
 
 NNM = '[axis.mixing]\nnnm = { aggregator.before = [{ kind = "nnm" }] }\n'
@@ -51,3 +52,22 @@ def test_lets_a_choice_replace_only_its_own_tables(tmp_path: Path) -> None:
     (warning,) = confounds(study, [*study.variants()])
 
     assert warning.startswith("[axis.mixing]")
+
+
+@pytest.mark.parametrize(("tolerate", "is_unequal"), [({}, True), ({"tolerate": 1}, False)])
+def test_warns_if_only_some_variants_get_the_default_defense(
+    tolerate: dict[str, int], is_unequal: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    experiment = {
+        "rounds": 1,
+        "devices": {"count": 5, **tolerate},
+        "problem": {"kind": "linear-regression"},
+        "step": {"learning_rate": 1e-4},
+    }
+    attacked = {"devices": {"byzantine": 1}, "attack": {"kind": "sign-flip"}}
+    axes = {"attack": {"none": {}, "flip": attacked}}
+    study = read_study({"name": "attacks", "experiment": experiment, "axis": axes})
+
+    Runner(study, tmp_path, RunOptions()).describe()
+
+    assert ("none: has f = 0 and therefore no defense, whereas flip" in caplog.text) == is_unequal
