@@ -142,7 +142,8 @@ def _try_handshake(
         is_rejected = all(_first_byte(connect, context) == b"" for _ in range(2))
     except ssl.SSLCertVerificationError as error:
         return _explain_server_certificate(error, connect)
-    except ssl.SSLEOFError as error:
+    # Early releases of Python 3.11, such as Debian 12's, raise the second error for the same cause.
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
         return _explain_connection(error)
     except ssl.SSLError as error:
         is_rejected = "ALERT" in str(error.reason)  # non-gRPC servers refuse with a TLS alert
@@ -156,7 +157,12 @@ def _try_handshake(
 
 def _explain_connection(error: OSError) -> Failure:
     match error:
-        case ssl.SSLEOFError() | ConnectionResetError() | BrokenPipeError():
+        case (
+            ssl.SSLEOFError()
+            | ssl.SSLZeroReturnError()
+            | ConnectionResetError()
+            | BrokenPipeError()
+        ):
             return Failure(Cause.ROUTE, "connection closed immediately")
         case TimeoutError():
             return Failure(Cause.ABSENT, "no answer")

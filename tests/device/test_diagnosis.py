@@ -118,13 +118,18 @@ def test_waits_if_no_server_is_there(keys: Path, with_keys: bool) -> None:
     assert explain_failure("127.0.0.1:1", own) == Failure(Cause.ABSENT, "connection refused")
 
 
+@pytest.mark.parametrize("reads_first", [False, True])  # otherwise the kernel may send a reset
 @pytest.mark.parametrize("with_keys", [False, True])
-def test_waits_if_the_connection_is_closed_at_once(keys: Path, with_keys: bool) -> None:
+def test_waits_if_the_connection_is_closed_at_once(
+    keys: Path, with_keys: bool, reads_first: bool
+) -> None:
     own = read_keys(keys / "device-0") if with_keys else None
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as threads:
 
         def hang_up() -> None:
-            listener.accept()[0].close()
+            with listener.accept()[0] as connection:
+                if reads_first:
+                    connection.recv(2**16)
 
         hanging_up = threads.submit(hang_up)
         found = explain_failure(f"127.0.0.1:{listener.getsockname()[1]}", own)
