@@ -11,6 +11,7 @@ record it, and explain it in the commit message.
 This module uses little more than `comlad.run`, so that it also works with other commits.
 """
 
+import hashlib
 import json
 import logging
 import tomllib
@@ -19,7 +20,7 @@ from contextlib import chdir
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from feature_pairs import BASE, FEATURES, assignments_of, pairs
@@ -30,6 +31,7 @@ from comlad.config import with_assignments
 from comlad.errors import ConfigError, RoundError
 
 Tables = dict[str, Any]
+NoResult = Literal["refused", "failed"]
 
 RECORDING = Path(__file__).parent / "recorded" / "results.json"
 # Relative to the model's norm. CPUs differ by about 1e-15, but such a difference can move a value
@@ -117,19 +119,21 @@ def write_inputs(directory: Path) -> None:
     np.save(directory / "start.npy", rng.normal(scale=0.01, size=650))
 
 
-def run(tables: Tables) -> Result | None:
-    """Run an experiment in the directory of `write_inputs`; None if it is refused or fails."""
+def run(tables: Tables) -> Result | NoResult:
+    """Run an experiment in the directory of `write_inputs`."""
     try:
         finished = comlad.run(tables, progress=False)
-    except (ConfigError, RoundError):
-        return None
+    except ConfigError:
+        return "refused"
+    except RoundError:
+        return "failed"
 
     sent = finished.summary["bytes"]
     totals = [sent[way][layer] for way in ("up", "down") for layer in ("payload", "message")]
     return Result(finished.model, totals)
 
 
-def run_all() -> Iterator[tuple[str, Result | None]]:
+def run_all() -> Iterator[tuple[str, Result | NoResult]]:
     """Yield the name and the result of every run."""
     logging.disable(logging.WARNING)  # many pairs are unwise, and comlad says so
     with TemporaryDirectory() as directory, chdir(directory):
@@ -138,14 +142,22 @@ def run_all() -> Iterator[tuple[str, Result | None]]:
             yield name, run(tables)
 
 
+def checksum(entries: dict[str, Any]) -> str:
+    """A digest that reveals changes by hand, even within the tolerance or to a slow test's runs."""
+    return hashlib.sha256(json.dumps(entries).encode()).hexdigest()
+
+
 def main() -> None:
-    lines = []
+    entries: dict[str, Any] = {}
     for name, result in run_all():
-        entry = None
-        if result is not None:
+        if isinstance(result, Result):
             model = [float(f"{value:.8g}") for value in result.model_summary()]
-            entry = {"model": model, "bytes": result.byte_totals}
-        lines.append(f"{json.dumps(name)}: {json.dumps(entry)}")
+            entries[name] = {"model": model, "bytes": result.byte_totals}
+        else:
+            entries[name] = result
+
+    entries["checksum"] = checksum(entries)
+    lines = [f"{json.dumps(name)}: {json.dumps(entry)}" for name, entry in entries.items()]
     RECORDING.write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")
 
 

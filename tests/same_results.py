@@ -76,8 +76,8 @@ def print_results() -> None:
 
     results = {}
     for name, result in run_all():
-        if result is None:
-            results[name] = "refused"
+        if isinstance(result, str):
+            results[name] = str(result)
         else:
             digest = hashlib.sha256(result.model.tobytes()).hexdigest()
             results[name] = f"model {digest[:16]}, bytes {result.byte_totals}"

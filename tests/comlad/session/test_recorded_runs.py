@@ -6,11 +6,21 @@ from pathlib import Path
 import pytest
 from feature_pairs import FEATURES
 from parity import compare_engines
-from recorded_runs import RECORDING, TOLERANCE, Tables, pair_runs, run, single_runs, write_inputs
+from recorded_runs import (
+    RECORDING,
+    TOLERANCE,
+    Tables,
+    checksum,
+    pair_runs,
+    run,
+    single_runs,
+    write_inputs,
+)
 
 from comlad.experiment import prepare, read_experiment
 
 RECORDED = json.loads(RECORDING.read_text("utf-8"))
+CHECKSUM = RECORDED.pop("checksum")
 SINGLE_RUNS = single_runs()
 
 
@@ -30,8 +40,8 @@ def assert_recorded_result(name: str, tables: Tables) -> None:
     recorded = RECORDED[name]
     result = run(tables)
 
-    if result is None or recorded is None:
-        assert result is recorded, name
+    if isinstance(result, str) or isinstance(recorded, str):
+        assert result == recorded, name
         return
     norm, _ = summary = result.model_summary()
     assert result.byte_totals == recorded["bytes"], name
@@ -40,7 +50,11 @@ def assert_recorded_result(name: str, tables: Tables) -> None:
 
 def test_records_exactly_the_runs_that_are_tested() -> None:
     assert list(RECORDED) == [*SINGLE_RUNS, *pair_runs()]
-    assert all(RECORDED[name] for name in SINGLE_RUNS)
+    assert all(isinstance(RECORDED[name], dict) for name in SINGLE_RUNS)
+
+
+def test_the_recording_was_not_edited() -> None:
+    assert checksum(RECORDED) == CHECKSUM, "run python tests/recorded_runs.py to record again"
 
 
 @pytest.mark.parametrize("name", SINGLE_RUNS)
