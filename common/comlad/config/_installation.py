@@ -70,7 +70,7 @@ def _temporary_environment_advice(installer: _Installer, packages: Sequence[str]
     """Say how to change the command that creates the environment."""
     source = _source(extras=["lab"])
     if installer == "uv run" or not source or not _LAB_PACKAGES.issuperset(packages):
-        return f"add {_join(*_with_options(packages))} after {installer}"
+        return f"start the command with {installer} {_join(*_with_options(packages))}"
 
     source_option = "--from" if installer == "uvx" else "--spec"
     program = Path(sys.argv[0]).name

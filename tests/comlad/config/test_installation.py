@@ -76,12 +76,12 @@ class TestAdvice:
         self.install(directory, files)
 
         assert install_advice("rich") == f"start the command with {launcher} {option} {LAB} comlad"
-        assert install_advice("pandas") == f"add --with pandas after {launcher}"
+        assert install_advice("pandas") == f"start the command with {launcher} --with pandas"
 
     def test_adds_to_a_temporary_environment_of_uv_run(self) -> None:
         self.install("uv/builds-v0/x", {})
 
-        assert install_advice("rich") == "add --with rich after uv run"
+        assert install_advice("rich") == "start the command with uv run --with rich"
 
     def test_names_the_commit_of_a_repository(self) -> None:
         self.install("uv/archive-v0/x", {}, origin=REPOSITORY)
@@ -91,7 +91,7 @@ class TestAdvice:
     def test_never_asks_an_index_for_comlad(self) -> None:
         self.install("uv/archive-v0/x", {}, origin=None)
 
-        assert install_advice("rich") == "add --with rich after uvx"
+        assert install_advice("rich") == "start the command with uvx --with rich"
 
     @pytest.mark.parametrize(
         ("requirements", "package", "command"),

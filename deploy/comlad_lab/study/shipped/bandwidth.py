@@ -136,9 +136,9 @@ def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
 def _check_method(experiment: Experiment, *, needs_accuracy: bool) -> None:
     if is_on_devices(experiment.problem):
         problem = "comlad bandwidth cannot give the devices their own data"
-        fix = "comlad run --data 'hospital-{device}.csv' counts the bytes"
-        link = "add --set network.profile=lte to emulate a link"
-        raise ConfigError(f"{problem}, but {fix}; {link}", key="problem.data", code="conflict")
+        fix = "count the bytes with comlad run --data 'hospital-{device}.csv'"
+        link = "To emulate a link, add --set network.profile=lte"
+        raise ConfigError(f"{problem}; {fix}. {link}", key="problem.data", code="conflict")
 
     prepared = prepare(experiment)
     prepared.check_device_data()
