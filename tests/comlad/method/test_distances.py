@@ -114,4 +114,6 @@ def test_are_equal_for_sparse_and_dense_vectors(dtype: type[np.floating[Any]]) -
     distances = _sparse.distances(vectors, aggregate)
 
     expected = [np.linalg.norm(dense(payload, width) - aggregate) for payload in payloads]
-    assert distances == pytest.approx(expected, rel=1e-12, abs=1e-7)
+    # The last distance is 0, and comes from sums of about 300 squares that cancel.
+    rounding = 300 * np.finfo(float).eps * (aggregate @ aggregate)
+    assert np.square(distances) == pytest.approx(np.square(expected), rel=1e-12, abs=rounding)
