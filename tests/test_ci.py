@@ -58,12 +58,14 @@ class TestRun:
     def test_skips_stages_that_passed_with_the_same_inputs(self) -> None:
         assert self.run() == (0, sorted(ALWAYS))
 
+    @pytest.mark.long
     def test_runs_stages_with_an_outdated_or_missing_digest(self) -> None:
         (self.ci / "passed" / "timm").write_text("outdated\n")
         (self.ci / "passed" / "flower").unlink()
 
         assert self.run() == (0, sorted([*ALWAYS, "timm-test", "flower-test"]))
 
+    @pytest.mark.long
     def test_all_runs_the_same_targets_as_the_workflow(self) -> None:
         workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text("utf-8"))
         jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["include"]

@@ -15,6 +15,7 @@ def test_blocks_of_the_page_run() -> None:
     exec(attacks, {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["numpy", pytest.param("torch", marks=pytest.mark.torch)])
 def test_training_loop_converges(library: str, capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(EXAMPLES / "aggregate" / f"{library}_loop.py"))

@@ -255,6 +255,7 @@ def test_passes_on_the_words_of_a_training_script(byzantine: str, programs: Path
     assert words[words.index("--") + 1 :] == ["cluster-script", "/experiment", *script]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("device", "byzantine", "program"),
     [

@@ -166,6 +166,7 @@ def test_a_killed_fork_server_fails_its_children_and_is_replaced(fork_server: Fo
     assert run("print('started')", fork_server, is_forked=True) == (0, b"started\n", b"")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("program_on_path")
 def test_starts_an_interpreter_if_the_fork_server_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(ForkServer()) as broken:

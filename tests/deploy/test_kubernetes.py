@@ -110,6 +110,7 @@ def test_schema_rejects_a_misspelt_field() -> None:
         kubernetes_validate.validate(broken, kubernetes_validate.latest_version(), strict=True)
 
 
+@pytest.mark.long
 @needs_kubectl
 def test_kustomize_builds_a_run_without_its_namespace(written: Path) -> None:
     built = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", written])))
@@ -180,6 +181,7 @@ def test_a_device_does_not_mount_the_secret_of_its_job() -> None:
         assert not secrets & {mount["name"] for mount in device["volumeMounts"]}
 
 
+@pytest.mark.long
 @needs_kubectl
 def test_secrets_have_the_keys_that_pods_mount(tmp_path: Path, written: Path) -> None:
     for directory in ("server", "watcher", *(f"device-{device}" for device in range(10)), "."):

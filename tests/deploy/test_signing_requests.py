@@ -137,6 +137,7 @@ def test_refuses_weak_and_unsupported_keys(algorithm: str) -> None:
         sign("site", "0")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("algorithm", UNUSABLE)
 def test_grpc_cannot_use_the_unsupported_keys(algorithm: str) -> None:
     enroll("server", "server")

@@ -102,6 +102,7 @@ def test_reads_finished_while_sending_a_long_reply() -> None:
     assert asyncio.run(take_part(train, fetch)) == 7
 
 
+@pytest.mark.long
 def test_reads_the_servers_status_while_sending_a_reply() -> None:
     prepared = small("devices.byzantine=0", attack=None)
     dataset = encode_dataset(prepared.data.train)

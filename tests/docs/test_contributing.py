@@ -26,6 +26,7 @@ def test_names_only_existing_targets_modules_and_lists() -> None:
         assert f"\n{name}:" in code, name
 
 
+@pytest.mark.long
 def test_the_example_runs(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -154,6 +154,7 @@ def test_a_device_that_reconnects_keeps_its_fingerprint(tmp_path: Path) -> None:
     assert compute.call_count == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sampling", [{}, {"batch_size": 4}])
 def test_devices_with_a_part_of_the_data_match_the_server(tmp_path: Path, sampling: Any) -> None:
     fixed = {"rounds": 1, "coding": {"kind": "cyclic", "tasks": "fixed"}, "sampling": sampling}
@@ -184,6 +185,7 @@ def test_fingerprint_reveals_nothing_about_device_data(tmp_path: Path, kind: str
     assert fingerprint == replace(probe, local=at_server.method.local).fingerprint(0) != b""
 
 
+@pytest.mark.long
 def test_repetitions_name_the_rounds_that_only_they_decode(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -81,6 +81,7 @@ def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> N
     assert reason in status_line(run.status())
 
 
+@pytest.mark.long
 def test_keeps_the_other_devices_of_a_process_without_a_key(tmp_path: Path) -> None:
     devices = HONEST["devices"] | {"byzantine": [2, 3], "per_round": 5}
     audit = {"per_round": 5, "closing": 0}
@@ -95,6 +96,7 @@ def test_keeps_the_other_devices_of_a_process_without_a_key(tmp_path: Path) -> N
     assert all(summary[key] == simulated[key] for key in ("model_sha256", "audit", "faults"))
 
 
+@pytest.mark.long
 def test_counts_states_in_several_chunks_as_in_one_process(tmp_path: Path) -> None:
     problem = {"kind": "linear-regression", "dimension": 5000}
     prepared = prepare(read_experiment(HONEST | DM21 | {"problem": problem, "rounds": 3}))
@@ -162,6 +164,7 @@ def test_refuses_a_device_without_audit_support(
         server.stop()
 
 
+@pytest.mark.long
 def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch, loopback_server(ATTACKED, tmp_path) as server:
         patch.setattr(AuditEnforcement, "_announce", lambda *_: 1 / 0)
@@ -178,7 +181,7 @@ def test_a_catch_outlives_a_server_that_fails_before_it_excludes(tmp_path: Path)
     assert any("confirmed" in line and CAUGHT.search(line) for line in verify(server.out, rounds=1))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("case", ["revoked", "server dies", "not revoked", "read-only"])
 def test_revokes_the_key_for_later_runs(
     tmp_path: Path, case: str, caplog: pytest.LogCaptureFixture

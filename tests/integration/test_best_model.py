@@ -157,7 +157,7 @@ def cross_entropy(directory: str, samples: Any) -> float:
     return float(np.mean(np.log(np.exp(logits).sum(axis=1)) - own_logits))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("metric", ["site_loss", "held_out_loss"])
 @pytest.mark.parametrize("preset", SETTINGS)
 def test_built_in_problems_score_the_saved_models_even_after_a_resume(
@@ -246,6 +246,7 @@ def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
     assert_same_best("saved")
 
 
+@pytest.mark.long
 def test_a_site_that_keeps_running_completes_the_directory_of_its_killed_predecessor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

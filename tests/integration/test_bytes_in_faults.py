@@ -106,6 +106,7 @@ def test_a_resumed_run_keeps_the_bytes_of_its_unfinished_round(tmp_path: Path) -
     assert summary["bytes"]["down"]["tcp"] == recorded + stopped["bytes"]["down"]["tcp"]
 
 
+@pytest.mark.long
 def test_repeated_rounds_are_counted_twice(tmp_path: Path) -> None:
     with loopback_server(experiment(), tmp_path, checkpoint_every=0) as server:
         with server.devices([0, 1, 2]):

@@ -74,6 +74,7 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
     assert summary["bytes"]["down"]["payload"] == expected["bytes"]["down"]["payload"] + 8005
 
 
+@pytest.mark.long
 def test_devices_keep_their_model_when_the_server_is_resumed(tmp_path: Path) -> None:
     client = Client("", tuple(range(5)))
 

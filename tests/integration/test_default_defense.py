@@ -95,6 +95,7 @@ def test_the_server_names_it_even_at_the_log_level_of_compose() -> None:
     assert DEFAULT in first_line
 
 
+@pytest.mark.long
 def test_a_study_says_each_once(caplog: pytest.LogCaptureFixture) -> None:
     axes = {
         "rule": {"default": {}, "mean": {"aggregator": {"kind": "mean"}}},

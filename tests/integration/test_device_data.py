@@ -77,7 +77,7 @@ def local(files: Path, **changes: Any) -> PreparedRun:
 BYZANTINE = {"count": 4, "byzantine": 1, "deadline_s": PATIENCE_S}
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [

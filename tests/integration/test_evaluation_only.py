@@ -99,6 +99,7 @@ def test_scripts_evaluate_the_given_model(capsys: pytest.CaptureFixture[str]) ->
     assert run(scripts(), "out") == 2  # the result is protected like any other
 
 
+@pytest.mark.long
 def test_does_not_present_an_old_evaluation_as_that_of_a_new_model() -> None:
     tables = own_data(rounds=0, start_from="evaluated")
     options = ["--data=own-{device}.npz", "--report", "--resume"]
@@ -171,6 +172,7 @@ def test_devices_score_an_earlier_run_as_they_did_at_its_end(engine: str) -> Non
     assert evaluated["model_sha256"] == trained["model_sha256"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("training_options", "fix"),
     [((), "train with --report"), (("--report", "--set=seed=7"), "set seed = 7")],

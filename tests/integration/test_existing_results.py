@@ -58,6 +58,7 @@ def interrupt(file: Path, out: str) -> None:
         comlad.run(file, {"evaluation.every": 1}, out=out, on_round=stop)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("checkpoints", ["kept", "deleted", "corrupt"])
 def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
     out: Path, checkpoints: str
@@ -76,6 +77,7 @@ def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
     assert contents(out) == before
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("log", [None, b"", b'{"round": 0, "lo\n'])
 def test_a_restarted_server_does_not_need_the_rounds_file(out: Path, log: bytes | None) -> None:
     damage(out / "rounds.jsonl", log)
@@ -129,6 +131,7 @@ class TestFinishedRun:
         assert contents(out) == before
 
 
+@pytest.mark.long
 def test_an_older_checkpoint_replaces_a_finished_run_only_with_overwrite(file: Path) -> None:
     run = ["run", str(file), "--engine=inprocess", "--checkpoint-every=2"]
     main(run)
@@ -202,6 +205,7 @@ class TestDamagedRun:
 
         self.assert_refused("rounds=8", resume=True)
 
+    @pytest.mark.sampled
     def test_survives_the_checkpoint_of_a_nested_run(self) -> None:
         shutil.copytree(self.out / "checkpoints", nested := self.out / "nested/checkpoints")
 

@@ -67,6 +67,7 @@ def test_a_server_continues_without_checkpoints(tmp_path: Path) -> None:
     assert len(read_rounds(server.out)) == 8
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])
 def test_a_run_that_could_not_write_a_round_can_be_resumed(
     tmp_path: Path, engine: str, capsys: pytest.CaptureFixture[str]

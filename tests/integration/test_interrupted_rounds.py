@@ -42,7 +42,7 @@ def undisturbed(tables: dict[str, Any]) -> str:
     return model_sha256(state.model)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("way", "changes", "tells_server"),
     [
@@ -134,6 +134,7 @@ def test_a_device_reconnects_while_it_computes(tmp_path: Path, computations: Com
     assert summary["model_sha256"] == undisturbed(SMALL)
 
 
+@pytest.mark.long
 def test_a_restarted_server_gets_no_reply_to_the_former_one(
     tmp_path: Path, computations: Computations
 ) -> None:

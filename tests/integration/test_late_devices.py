@@ -36,6 +36,7 @@ def test_waits_neither_for_the_deadline_nor_for_ever(tmp_path: Path) -> None:
     assert (server.count("late"), server.count("staying")) == (0, 1)
 
 
+@pytest.mark.long
 def test_waits_for_more_devices_than_can_be_byzantine(tmp_path: Path) -> None:
     """As when a balancer restarts. The device that stays must not train alone."""
     with loopback_server(PATIENT, tmp_path) as server, server.devices([0]):

@@ -154,6 +154,7 @@ def test_running_devices_keep_their_state_and_a_retired_one_is_told(tmp_path: Pa
     assert summary["model_sha256"] == resume(second)["model_sha256"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after", "changes", "message"),
     [

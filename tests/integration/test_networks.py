@@ -206,7 +206,7 @@ with socket.create_server(("", 9)) as listener:
 """
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("lock", [False, True])
 def test_selects_the_congestion_control(lock: bool) -> None:
     with emulate({"congestion": "cubic"}, 1, lock_congestion=lock) as network:

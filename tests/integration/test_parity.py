@@ -194,7 +194,7 @@ def test_loopback_gives_the_results_of_the_simulation(
     assert summary["faults"]["missing"] == summary["faults"]["rejected"] == 0
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("sampling", [{}, {"batch_size": 2}], ids=["full batches", "minibatches"])
 @pytest.mark.parametrize(
     "coding", [{"kind": "draco-cyclic", "load": 5}, {"kind": "draco-repetition", "load": 6}]
@@ -282,6 +282,7 @@ def test_comlad_byzantine_follows_a_schedule(kind: str, tmp_path: Path) -> None:
     assert model == run_simulated(prepared(tables), tmp_path / "simulated")["model_sha256"]
 
 
+@pytest.mark.long
 def test_the_experiment_file_of_a_run_repeats_it(tmp_path: Path) -> None:
     first = prepared(DIGITS | {"seed": 7, "rounds": 8})
     run_simulated(first, tmp_path / "first")

@@ -122,7 +122,7 @@ def test_says_what_to_expect(tmp_path: Path) -> None:
     assert "weak" in run_warnings(simulated(tmp_path, "privacy.epsilon=11"))[0]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "changes",
     [

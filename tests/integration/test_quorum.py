@@ -157,6 +157,7 @@ def test_closed_rounds_are_recorded_before_a_wait_for_devices(tmp_path: Path) ->
         wait_until(lambda: len(server.rounds()) == 1, "the record of round 0")
 
 
+@pytest.mark.long
 def test_a_run_resumed_with_a_larger_quorum_is_replayed(tmp_path: Path) -> None:
     few, all_four = (tables(rounds, quorum=quorum) for rounds, quorum in ((3, 3), (6, 4)))
 
@@ -169,6 +170,7 @@ def test_a_run_resumed_with_a_larger_quorum_is_replayed(tmp_path: Path) -> None:
     assert summary["model_sha256"] == replay(all_four, server.out, 6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("missing", "trimmed"), [("fault", 0), ("slow", 1)])
 def test_a_run_starts_with_a_quorum(tmp_path: Path, missing: str, trimmed: int) -> None:
     """`missing` decides how many Byzantine devices the aggregator expects among the others."""
@@ -335,6 +337,7 @@ def test_a_device_that_takes_no_part_is_sent_nothing(tmp_path: Path) -> None:
     assert max(len([*same]) for event, same in groupby(events) if event == "checkpoints") <= 3
 
 
+@pytest.mark.long
 def test_further_devices_do_not_delay_the_start(tmp_path: Path) -> None:
     """Neither new ones nor one whose data does not fit, so that it joins again and again."""
     experiment = tables(ENDLESS, count=40, quorum=2)

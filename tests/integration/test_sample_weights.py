@@ -95,6 +95,7 @@ def claim(monkeypatch: pytest.MonkeyPatch, device: int, *samples: int) -> None:
     monkeypatch.setattr(_client, "encode_ready", encode)
 
 
+@pytest.mark.long
 def test_both_engines_weight_a_central_split(tmp_path: Path) -> None:
     tables = {
         "rounds": 4,
@@ -111,6 +112,7 @@ def test_both_engines_weight_a_central_split(tmp_path: Path) -> None:
     assert (weights["tolerated"], weights["unprotected"]) == (31, [3])
 
 
+@pytest.mark.long
 def test_a_device_that_states_more_than_its_certified_number_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -143,6 +145,7 @@ def test_a_count_that_changes_during_its_first_round_is_replayed(tmp_path: Path)
     assert summary["model_sha256"] == replayed(experiment, server.out, 1)
 
 
+@pytest.mark.long
 def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +195,7 @@ def test_the_default_cap_is_reported_and_survives_a_resume_and_a_replay(tmp_path
     assert summary["model_sha256"] == whole["model_sha256"] == replayed(experiment, server.out, 6)
 
 
+@pytest.mark.long
 def test_a_round_waits_for_a_large_device(tmp_path: Path) -> None:
     devices = DEVICES | {"samples": SIZES, "quorum": 3, "deadline_s": 0.1, "repeats": 10**4}
     experiment = prepared(tmp_path, WEIGHTED, devices=devices, aggregator={"kind": "trimmed-mean"})
@@ -222,6 +226,7 @@ def test_a_device_without_samples_is_refused(
     assert server.count("ready") == 0
 
 
+@pytest.mark.long
 def test_the_number_that_a_device_claims_after_it_reconnects_becomes_its_weight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,6 +248,7 @@ def test_the_number_that_a_device_claims_after_it_reconnects_becomes_its_weight(
     assert replayed(short, server.out, summary["rounds"]) == summary["model_sha256"]
 
 
+@pytest.mark.long
 def test_a_resumed_run_gives_the_same_model(tmp_path: Path) -> None:
     changes = {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 20}}
     for rounds, resume in ((3, False), (6, True)):

@@ -89,6 +89,7 @@ def test_loopback_gives_the_results_of_the_simulation(
     assert summary["loss"]["final"] < summary["loss"]["initial"]
 
 
+@pytest.mark.long
 def test_model_and_vectors_take_four_bytes_a_coordinate(tmp_path: Path) -> None:
     summary = compare_engines(prepared(rounds=1), tmp_path, 1)
 

@@ -60,7 +60,7 @@ def reporting(data: str, **changes: Any) -> PreparedRun:
     return with_local_data(prepare(read_experiment(tables(data, **changes))), data, report=True)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("evaluation", STOPPING.values(), ids=STOPPING)
 def test_both_engines_and_a_replay_stop_early_alike(
     data: str, tmp_path: Path, evaluation: dict[str, Any], capsys: pytest.CaptureFixture[str]
@@ -89,6 +89,7 @@ def test_both_engines_and_a_replay_stop_early_alike(
         assert np.array_equal(load_model(directory / "best").parameters, shorter.model)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("evaluation", STOPPING.values(), ids=STOPPING)
 def test_the_best_model_and_the_patience_survive_a_resume(
     data: str, tmp_path: Path, evaluation: dict[str, Any]
@@ -153,6 +154,7 @@ def saving(address: str, devices: tuple[int, ...], data: str, directory: Path) -
     return Client(address, devices, data=data, final=FinalModelRequest(directory))
 
 
+@pytest.mark.long
 def test_a_device_saves_the_model_of_the_server_that_it_confirms(data: str, tmp_path: Path) -> None:
     """The same request meets two servers, as if the first had crashed before the confirmation."""
     final = FinalModelRequest(tmp_path / "saved")
@@ -168,6 +170,7 @@ def test_a_device_saves_the_model_of_the_server_that_it_confirms(data: str, tmp_
         assert saved == (server.out / "model.npy").read_bytes()
 
 
+@pytest.mark.long
 def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
     data: str, tmp_path: Path
 ) -> None:
@@ -196,6 +199,7 @@ def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
         FinalModelRequest(tmp_path / "a")
 
 
+@pytest.mark.long
 def test_a_slow_evaluation_misses_the_summary_but_ends_normally(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,6 +225,7 @@ def test_a_slow_evaluation_misses_the_summary_but_ends_normally(
     assert "sites" not in summary
 
 
+@pytest.mark.long
 def test_a_download_of_the_final_model_continues_on_a_new_connection(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -246,6 +251,7 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
     assert summary["sites"]["rounds"] == 2
 
 
+@pytest.mark.long
 def test_the_final_reports_replace_the_best_model_that_was_written_before_them(
     data: str, tmp_path: Path
 ) -> None:

@@ -71,6 +71,7 @@ def test_one_process_has_the_same_scales_and_model(tmp_path: Path, problem: dict
     assert Path("networked/model.json").read_text() == Path("out/model.json").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("smokers", "rule", "is_warned"),
     [((0, 0, 1, 1), "trimmed-mean", False), ((0, 0, 0, 0.5), "mean", True)],

@@ -200,6 +200,7 @@ def test_a_late_transfer_continues_across_rounds_and_reconnects(tmp_path: Path, 
     assert summary["faults"]["by_device"] == {}
 
 
+@pytest.mark.long
 def test_an_expired_reply_does_not_count_and_the_run_names_the_fix(
     tmp_path: Path, delays: Delays
 ) -> None:
@@ -240,6 +241,7 @@ def reply(asked: Any, value: float) -> Any:
     return request(reply={"round": asked.round, "plan_id": asked.plan_id, "parts": [part]})
 
 
+@pytest.mark.long
 def test_a_thousand_replies_are_one_vote(tmp_path: Path) -> None:
     def model(out: str, replies: int) -> str:
         devices = "devices={count=3, max_staleness=9, quorum=3}"
@@ -262,6 +264,7 @@ def test_a_thousand_replies_are_one_vote(tmp_path: Path) -> None:
     assert model("flood", 1000) == model("once", 1)
 
 
+@pytest.mark.long
 def test_the_model_stops_changing_when_all_honest_devices_freeze(
     tmp_path: Path, delays: Delays
 ) -> None:
@@ -283,6 +286,7 @@ def test_the_model_stops_changing_when_all_honest_devices_freeze(
     assert all(each.skipped and not each.update_norm for each in frozen())
 
 
+@pytest.mark.long
 def test_a_silent_attacker_does_not_delay_rounds(tmp_path: Path) -> None:
     prepared = experiment(
         *QUADRATIC, "rounds=30", "devices.max_staleness=5", "devices.deadline_s=1e6"
@@ -348,6 +352,7 @@ def test_replays_a_stateful_attacker_whose_reply_expired(
     assert is_replayed(server)
 
 
+@pytest.mark.long
 def test_explains_why_a_restarted_attacker_cannot_be_replayed(tmp_path: Path) -> None:
     prepared = experiment(*ENDLESS, *FEATURES["stateful-attack"], "devices.quorum=9")
     with (

@@ -44,7 +44,7 @@ def test_a_budget_that_never_binds_changes_neither_model_nor_bytes(tmp_path: Pat
     assert generous["devices"]["up"]["message"] == plain["devices"]["up"]["message"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     "settings",
     [

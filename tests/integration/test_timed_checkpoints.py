@@ -29,6 +29,7 @@ def run(out: Path, engine: Engine = "inprocess", resume: bool = False) -> dict[s
     return run_prepared(prepare(read_experiment(TABLES)), out, settings)
 
 
+@pytest.mark.long
 def test_timed_checkpoints_change_neither_the_model_nor_the_message_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

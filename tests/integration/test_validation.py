@@ -71,6 +71,7 @@ def with_loss(prepared: PreparedRun, loss: Any) -> PreparedRun:
     return copy
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("method", METHODS)
 def test_validates_the_model_that_the_step_produces(method: str) -> None:
     prepared = prepared_run(*METHODS[method])
@@ -100,6 +101,7 @@ def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> No
     assert resumed.summary["model_sha256"] == summary["model_sha256"]
 
 
+@pytest.mark.long
 def test_fltrust_agrees_in_both_engines_with_a_shared_mask(tmp_path: Path) -> None:
     prepared = prepared_run(LOW_BANDWIDTH, 'aggregator={kind="fltrust",trusted=0}')
 
@@ -161,6 +163,7 @@ def test_uses_the_feature_scales_that_devices_report() -> None:
     assert run.metrics["accuracy"] > 0.8
 
 
+@pytest.mark.long
 def test_a_server_resumes_after_devices_have_reported_the_scales(tmp_path: Path) -> None:
     for device in range(5):
         write_samples(f"site-{device}", seed=10 + device)

@@ -79,6 +79,7 @@ def test_imports_its_names_when_first_used() -> None:
 
 
 class TestRun:
+    @pytest.mark.long
     def test_gives_the_model_of_the_command_and_leaves_no_file(self) -> None:
         expected = command("--set", "aggregator.kind=median", "--set", "seed=2")
 
@@ -185,6 +186,7 @@ class TestStartFrom:
         assert attacked.summary["initial"]["loss"] == pytest.approx(clean.metrics["loss"], 1e-12)
         assert attacked.summary["initial"]["accuracy"] == clean.metrics["accuracy"]
 
+    @pytest.mark.long
     def test_warns_of_more_held_out_samples(self, caplog: pytest.LogCaptureFixture) -> None:
         comlad.run(tables(problem=DIGITS), out="a")
 
@@ -193,6 +195,7 @@ class TestStartFrom:
 
         assert caplog.text.count("problem.held_out = 0.2") == 1
 
+    @pytest.mark.long
     @pytest.mark.usefixtures("no_figures")
     @pytest.mark.parametrize("name", ["clean-{size}.npy", "clean-{size}-{seed}.npy"])
     def test_is_one_row_for_each_saved_model(self, name: str) -> None:
@@ -304,6 +307,7 @@ class TestStudy:
         assert five.startswith("invalid   five, seed 0: ")
         assert total == "2 runs, 0 finished, 1 cannot start"
 
+    @pytest.mark.long
     def test_draws_the_classes_of_each_split(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Report, "write", lambda *_: None)
         axes = {"split": {"label": {}, "iid": {"problem": {"split": "iid"}}}, "rule": {"a": {}}}

@@ -8,6 +8,7 @@ import pytest
 from comlad_lab.cli import completion_script
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "expected"),
     [

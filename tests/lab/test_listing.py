@@ -36,6 +36,7 @@ def test_page_is_the_one_in_docs() -> None:
     assert (ROOT / "docs/reference/algorithms.md").read_text("utf-8") == algorithms.page()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("family", [None, "profiles"])
 def test_lists_the_link_profiles(family: str | None, capsys: pytest.CaptureFixture[str]) -> None:
     list_components(family, as_json=False)

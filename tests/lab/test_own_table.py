@@ -43,6 +43,7 @@ def warnings_of(directory: Path, problem: dict[str, Any], **changes: Any) -> lis
     return run_warnings(prepare(read_experiment(experiment_on(problem, **changes), directory)))
 
 
+@pytest.mark.long
 def test_logistic_regression_finds_a_threshold(tmp_path: Path) -> None:
     patients(smokers=0).drop(columns="smoker").to_csv(tmp_path / "my.csv", index=False)
 
@@ -129,6 +130,7 @@ def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
         warnings_of(tmp_path, {"data": "my.csv", "kind": "logistic-regression"})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("data", "rate", "rounds", "expected"),
     [("breast-cancer", 30, 60, "the loss exploded from 0.693"), ("iris", 7, 3, "but rose again")],
@@ -142,6 +144,7 @@ def test_says_that_the_loss_was_unsteady(
     assert caplog.text.count(expected) == 1
 
 
+@pytest.mark.long
 def test_says_that_the_model_guesses_and_which_class_is_untested(tmp_path: Path) -> None:
     rows = np.array([[0], [1]] * 4)
     labels = np.array([0, 1] * 4)
@@ -296,6 +299,7 @@ class TestRegression:
             assert reader.status().state == "failed"  # as a server says
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["trimmed-mean", "median"])
 @pytest.mark.parametrize(
     ("compressor", "estimator", "is_stuck"),

@@ -130,6 +130,7 @@ def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture
     assert ("label 'to do'" in new.err) == ("to do" in label.values())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -189,6 +190,7 @@ def test_all_ways_of_the_page_predict_the_same() -> None:
         assert names.pop("labels").tolist() == predicted.tolist()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("names", [("10", "9"), ("TRUE", "FALSE"), ("1", "none")])
 def test_labels_compare_with_those_of_pandas(tmp_path: Path, names: tuple[str, str]) -> None:
     table = patients(100)
@@ -204,6 +206,7 @@ def test_labels_compare_with_those_of_pandas(tmp_path: Path, names: tuple[str, s
     assert model.to_sklearn().score(table[["age", "smoker"]], table.label) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("rows", "factor"), [(40, 1), (1, 365), (40, 3)])
 def test_warns_of_another_unit(rows: int, factor: int, caplog: pytest.LogCaptureFixture) -> None:
     trained(LINEAR[1])
@@ -215,6 +218,7 @@ def test_warns_of_another_unit(rows: int, factor: int, caplog: pytest.LogCapture
     assert [text.partition(":")[0] for text in caplog.messages] == ["age"] * (factor > 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("types", [(np.uint8, np.int64), (np.float32, np.uint8)])
 def test_warns_of_another_range_of_pixels(
     tmp_path: Path, types: tuple[type, type], caplog: pytest.LogCaptureFixture

@@ -72,6 +72,7 @@ def test_finds_one_changed_bit_of_the_record(tmp_path: Path, rounds: int) -> Non
         flip(file, bit)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["model.npy", "audits/0-1/case.npz", "audits/replies/1.npz"])
 def test_finds_one_changed_bit_of_another_file(tmp_path: Path, name: str) -> None:
     file = run(tmp_path, "audit.keep_replies=true") / name
@@ -94,6 +95,7 @@ def test_names_a_device_that_audits_missed(
     assert not (tmp_path / "audits/0-1").exists()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "changes", "error"),
     [
@@ -124,6 +126,7 @@ def test_finds_evidence_that_is_not_in_the_record(tmp_path: Path) -> None:
         list(lines)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("factor", [1 + 1e-15, -1000])
 def test_tells_a_false_state_from_a_rounded_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, factor: float
@@ -161,6 +164,7 @@ def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
     assert "21 updates from 5 rounds: 1 wrong" in list(verify(tmp_path, 5))[-1]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("megabytes", [0, 1])
 def test_confirms_several_rollbacks(tmp_path: Path, megabytes: int) -> None:
     settings = "devices.byzantine=[1, 3]", "attack.schedule.turns=4", "rounds=5"
@@ -214,6 +218,7 @@ def test_confirms_nothing_that_different_hardware_could_explain(
         list(verify(tmp_path, 5))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("keys", "is_exact"), [((), False), (["audit.heterogeneous=[]"], True)])
 def test_recomputes_rounds_with_the_tolerance_of_the_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: Any, is_exact: bool

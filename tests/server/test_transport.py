@@ -221,6 +221,7 @@ def test_refuses_to_start_without_files_for_a_connection(monkeypatch: pytest.Mon
         connection_limit(small())
 
 
+@pytest.mark.long
 def test_ends_a_run_only_if_its_processes_need_more_connections(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

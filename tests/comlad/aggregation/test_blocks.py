@@ -47,7 +47,7 @@ class TestLargeVectors:
 
         assert len(results) == 1
 
-    @pytest.mark.sampled
+    @pytest.mark.long
     def test_are_not_copied_to_float64(self, table: dict[str, Any]) -> None:
         vectors = fresh_rng().standard_normal((40, 200_000), dtype=np.float32)
         rule = Aggregation.from_table(table)

@@ -25,6 +25,7 @@ def bulyan_by_loops(vectors: NDArray[np.float64], f: int) -> list[float]:
     return result
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "f"), [(3, 0), (7, 1), (11, 2), (16, 3), (30, 6), (31, 7)])
 @pytest.mark.parametrize("dimension", [1, 200])
 def test_agrees_with_loops(n: int, f: int, dimension: int) -> None:

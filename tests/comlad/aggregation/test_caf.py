@@ -23,6 +23,7 @@ def caf_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float
     return best
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (9, 4), (30, 7), (100, 20)])
 @pytest.mark.parametrize("dimension", [1, 2, 7, 60])
 @pytest.mark.parametrize("offset", [0, 1e5])

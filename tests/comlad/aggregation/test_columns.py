@@ -119,6 +119,7 @@ def test_ignores_the_same_numpy_errors_in_threads() -> None:
     assert np.isinf(sums).all()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("distinct", range(1, MAX_DISTINCT_ROWS + 1))
 def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
     rng = fresh_rng(distinct)

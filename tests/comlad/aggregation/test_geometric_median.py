@@ -23,6 +23,7 @@ def pull(vectors: NDArray[np.float64], z: NDArray[np.float64]) -> float:
     return float(np.linalg.norm((towards / np.linalg.norm(towards, axis=1)[:, None]).sum(axis=0)))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("n", [1, 2, 5, 30])
 @pytest.mark.parametrize("dimension", [1, 300])
 @pytest.mark.parametrize("steps", [1, 2, 10])

@@ -62,7 +62,7 @@ class TestNaiveTwins:
         assert len(blocks) > 1
         np.testing.assert_allclose(np.vstack(blocks), naive_distances(vectors), rtol=1e-11)
 
-    @pytest.mark.sampled
+    @pytest.mark.long
     @pytest.mark.parametrize("f", [0, 100, 451, N - 1])
     def test_nnm(self, dimension: int, f: int) -> None:
         vectors = normal(dimension)
@@ -72,7 +72,7 @@ class TestNaiveTwins:
         nearest = naive_distances(vectors).argsort()[:, : N - f]
         np.testing.assert_allclose(mixed, [vectors[row].mean(0) for row in nearest], atol=1e-13)
 
-    @pytest.mark.sampled
+    @pytest.mark.long
     @pytest.mark.parametrize("f", [0, 100, 451])
     def test_multi_krum(self, dimension: int, f: int) -> None:
         vectors = normal(dimension)
@@ -154,6 +154,7 @@ def test_reads_rows_from_their_receive_buffers() -> None:
     np.testing.assert_allclose(result, aggregation(vectors, context(F)), atol=1e-13)
 
 
+@pytest.mark.long
 def test_sums_the_gram_matrix_of_many_long_vectors_over_wide_blocks() -> None:
     vectors = normal(N + 50).astype(np.float32)
 
@@ -170,7 +171,7 @@ def test_caf_expands_the_factored_matrix(monkeypatch: pytest.MonkeyPatch) -> Non
     np.testing.assert_allclose(aggregate(vectors, "caf", 5), whole, atol=1e-12)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES, ids=str)
 def test_stores_no_square_matrix(rule: Any) -> None:
     vectors = normal(10, n=4000)

@@ -20,6 +20,7 @@ def ranking_by_loops(vectors: NDArray[np.float64], count: int) -> list[int]:
     return sorted(range(n), key=lambda i: scores[i])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["normal", "whole numbers", "far from zero"])
 @pytest.mark.parametrize(("n", "f"), [(3, 0), (5, 1), (9, 3), (40, 18)])
 @pytest.mark.parametrize("dimension", [1, 300])

@@ -28,6 +28,7 @@ def mda_by_search(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
     return mean
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (4, 1), (7, 3), (10, 4), (12, 5)])
 @pytest.mark.parametrize("dimension", [1, 30])
 @pytest.mark.parametrize("kind", ["normal", "whole numbers", "repeated", "far from zero"])
@@ -71,6 +72,7 @@ def test_leaves_huge_byzantine_vectors_out(far: float, exact: bool) -> None:
     assert MDA(exact)(vectors, context(2)) == pytest.approx(honest.mean(axis=0))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("f", [20, 35])
 @pytest.mark.parametrize("dimension", [1, 2, 3, 10, 300])
 def test_searches_few_branches_under_attack(
@@ -108,6 +110,7 @@ def test_searches_few_branches_under_attack(
         assert branches < 500
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dimension", [1, 2, 20])
 def test_is_within_a_factor_of_two_if_not_exact(dimension: int) -> None:
     for seed in range(20):

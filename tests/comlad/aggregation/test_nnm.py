@@ -17,6 +17,7 @@ def mix_by_gathering(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64
     return mixed
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "f"), [(1, 0), (2, 1), (5, 0), (9, 2), (30, 14)])
 @pytest.mark.parametrize("dimension", [1, 7, 300])
 def test_agrees_with_gathering_the_neighbours(n: int, f: int, dimension: int) -> None:

@@ -66,12 +66,14 @@ class TestBreakdown:
         ],
     )
 
+    @pytest.mark.sampled
     @CASES
     def test_by_equal_byzantine_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
         for far in (1e2, 1e6, 1e12, 1e100):
             byzantine = np.full((f, 5), far)
             assert self.moved(table, random_vectors(n - f), byzantine) <= MOST_MOVED
 
+    @pytest.mark.sampled
     @CASES
     def test_by_random_byzantine_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
         for far in (1e2, 1e6, 1e12, 1e100):

@@ -20,6 +20,7 @@ def trimmed_mean_by_loops(vectors: NDArray[np.float64], trim: int) -> list[float
     return result
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("n", "trim"), [(1, 0), (2, 0), (3, 1), (10, 3), (17, 8), (50, 5)])
 @pytest.mark.parametrize("dimension", [1, 6, 2700])
 def test_agrees_with_three_loops(n: int, trim: int, dimension: int) -> None:

@@ -113,6 +113,7 @@ def test_plants_a_backdoor_and_keeps_the_accuracy(kind: str, tmp_path: Path) -> 
     assert any("backdoor" in warning for warning in summary["warnings"])
 
 
+@pytest.mark.long
 def test_a_run_without_attackers_can_measure_a_trigger(tmp_path: Path) -> None:
     run = prepared(None, rounds=60, evaluation={"every": 60, "trigger": {}})
 

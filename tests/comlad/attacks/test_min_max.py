@@ -68,6 +68,7 @@ def cloud(seed: int, size: float = 1.0) -> Vector:
 @pytest.mark.parametrize(("attack", "passes"), FAMILIES)
 @pytest.mark.parametrize("direction", DIRECTIONS)
 class TestBoth:
+    @pytest.mark.sampled
     @pytest.mark.parametrize("seed", range(10))
     def test_gamma_is_the_largest_that_passes(
         self, attack: Any, passes: Callable[..., bool], direction: Direction, seed: int

@@ -42,7 +42,7 @@ def findings(simulation: Simulation) -> list[Finding]:
 
 @pytest.mark.parametrize("kind", ESTIMATORS.builtin)
 class TestEveryEstimator:
-    @pytest.mark.sampled
+    @pytest.mark.long
     def test_catches_the_same_devices_if_it_is_resumed_or_repeated(self, kind: str) -> None:
         prepared = audited("audit.per_round=1", **with_estimator(kind))
         whole = Simulation(prepared)
@@ -91,6 +91,7 @@ def test_says_what_was_wrong(attack: str, reason: str) -> None:
     assert reason in first.sentence
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
@@ -251,6 +252,7 @@ class TestTheTable:
             small(**{"audit": {}} | changes)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "table", [{"per_round": 0.1, "alert": 20}, {"per_round": 2, "closing": 3}, {"closing": 50}]
 )

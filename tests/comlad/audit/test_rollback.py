@@ -104,6 +104,7 @@ def test_restores_the_server_optimizer_and_its_schedule() -> None:
     assert np.array_equal(simulation.session.state.model, reference.session.state.model)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("megabytes", "restored"), [(0, 0), (0.02, 2)])
 def test_repeats_the_rounds_that_do_not_fit_into_the_history(
     megabytes: float, restored: int
@@ -142,6 +143,7 @@ class OneAfterAnother:
         return Marker()(view) if view.round - 13 * view.device in (0, 11) else view.honest
 
 
+@pytest.mark.long
 def test_each_attacker_forces_at_most_one_rollback() -> None:
     attack = f'attack={{kind="{__file__}:OneAfterAnother"}}'
 

@@ -155,6 +155,7 @@ class TestTheory:
         formula = (n - honest) * (n - d) / (d * honest * (n - 1) * n)
         self.assert_mean(deviations, formula)
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize(("n", "d"), [(10, 1), (10, 3), (10, 9)])
     def test_lemma_2_with_equality(self, n: int, d: int) -> None:
         # The lemma has β² ≥ V = (1/N) Σ ‖∇f_k − µ‖²; with β² = V it is an equality.
@@ -166,6 +167,7 @@ class TestTheory:
 
         self.assert_mean(errors, (n - d) / (d * (n - 1)) * variance)
 
+    @pytest.mark.long
     def test_is_unbiased(self) -> None:
         gradients = fresh_rng(3).normal(1, 2, (10, 1))
 

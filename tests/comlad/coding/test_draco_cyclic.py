@@ -126,6 +126,7 @@ class TestTwentyByzantineDevicesOfAHundred:
         deviating = byzantine if attack != "every third" else byzantine[::3]
         assert decoded.suspects == tuple(sorted(deviating.tolist()))
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("power", range(-16, -8))
     def test_do_not_change_the_mean_with_errors_near_rounding(
         self, code: DracoCyclic, power: int
@@ -159,6 +160,7 @@ class TestTwentyByzantineDevicesOfAHundred:
             if decoded.mean is not None:
                 assert relative_error(decoded.mean, trial.mean) < 1e-10
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("attack", ["sign-flip", "identical", "rank-1", "NaN"])
     def test_in_adjacent_rows_make_decoding_fail(self, code: DracoCyclic, attack: str) -> None:
         # Decoding amplifies rounding errors 5·10^7-fold then, to 10^-8. Rows are drawn at random,
@@ -187,6 +189,7 @@ class TestFramingAttack:
         if decoded.mean is not None:
             assert relative_error(decoded.mean, trial.mean) < 1e-5
 
+    @pytest.mark.long
     def test_is_detected(self, monkeypatch: pytest.MonkeyPatch) -> None:
         rng = fresh_rng(20)
         trial = Trial.draw(CODE, rng, dimension=20)

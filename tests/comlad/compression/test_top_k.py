@@ -82,6 +82,7 @@ def test_rejects_an_invalid_keep(keep: float) -> None:
 keys = st.lists(st.sampled_from([-np.inf, -2.5, -0.0, 0.0, 1.0, 7.0, np.inf]), min_size=1)
 
 
+@pytest.mark.long
 @settings(repeatable, max_examples=100)
 @given(keys, st.data())
 def test_agrees_with_a_stable_sort(numbers: list[float], data: st.DataObject) -> None:

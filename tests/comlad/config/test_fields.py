@@ -112,6 +112,7 @@ class TestReadFields:
 
         assert fact in str(caught.value)
 
+    @pytest.mark.long
     @repeatable
     @given(
         st.builds(

@@ -180,7 +180,7 @@ class TestEveryFamily:
     def test_has_a_group_of_entry_points(self, family: str, table: Registry[Any]) -> None:
         assert table.group == f"comlad.{family}"
 
-    @pytest.mark.sampled
+    @pytest.mark.long
     def test_suggests_the_right_spelling_of_every_kind(
         self, family: str, table: Registry[Any]
     ) -> None:

@@ -86,6 +86,7 @@ class TestF:
         assert replied(Driver(10, tolerate=3, per_round=5), 4, 1).tally().f == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("aggregator", ["mean", "median"])
 def test_the_model_steps_only_if_the_attackers_are_a_minority(aggregator: str) -> None:
     for accepted, rejected in product(range(8), range(4)):

@@ -137,6 +137,7 @@ class TestDirichletSplitFavorsNoSubset:
 
         assert counts[:, :, 1].mean(axis=0) == pytest.approx([0.25] * 4, abs=0.07)
 
+    @pytest.mark.long
     def test_shares_have_the_moments_of_the_dirichlet_distribution(self) -> None:
         shares = self.counts(np.arange(500) % 10, alpha=0.5) / 50
 
@@ -161,6 +162,7 @@ def test_rejects_invalid_parameters(key: str, value: Any, code: ErrorCode) -> No
         SampleData(**{key: value})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("problem", "subsets", "code", "key"),
     [

@@ -49,7 +49,7 @@ def test_redraws_tasks_only_with_redundancy() -> None:
     assert (Cyclic().tasks, Cyclic(load=2).tasks) == ("fixed", "redrawn")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("seed", ["seed=0", "seed=1", "seed=2"])
 def test_krum_fails_on_heterogeneous_data_and_nnm_helps(seed: str) -> None:
     alone = accuracy(seed)

@@ -78,7 +78,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tmp_path_factory.mktemp("parts")
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("family", "kind"),
     [(family, kind) for family in METHODS for kind in REGISTRIES[family].builtin],

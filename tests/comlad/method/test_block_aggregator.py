@@ -57,6 +57,7 @@ def test_rows_give_the_aggregate_of_their_matrix(
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=100 * np.finfo(dtype).eps)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["trimmed-mean", "median", "meamed", "phocas", "mean"])
 @pytest.mark.parametrize("spread", [0.0, 3.0])  # many distinct neighborhoods, or few
 @pytest.mark.parametrize(
@@ -96,6 +97,7 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     assert run(prepared) == run(with_dense_aggregator(prepared))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["mean", "median"])  # the latter is zero everywhere
 @pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "round-robin"])
 def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
@@ -129,6 +131,7 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
     assert [*run()] == [exact, pytest.approx(close)]
 
 
+@pytest.mark.long
 def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.aggregation._blocks.available_cores", lambda: 1)
     prepared = experiment(2**21)

@@ -98,6 +98,7 @@ def test_are_accurate_for_vectors_near_the_aggregate(width: int) -> None:
     assert distances[2] == pytest.approx(2 * np.linalg.norm(aggregate), rel=1e-12)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_are_equal_for_sparse_and_dense_vectors(dtype: type[np.floating[Any]]) -> None:
     rng = fresh_rng()

@@ -96,6 +96,7 @@ class TestEveryPreset:
             if assignment.round not in (1, 4):
                 kept = change - message, momentum, steps
 
+    @pytest.mark.sampled
     def test_trains_and_resumes_to_the_same_model(self, coordinates: str) -> None:
         prepared = with_preset(coordinates, "devices.per_round=4", "coding.load=2", rounds=6)
         whole = Simulation(prepared)
@@ -107,6 +108,7 @@ class TestEveryPreset:
         assert summary["model_sha256"] == finish(whole)["model_sha256"]
         assert summary["loss"]["final"] < summary["loss"]["initial"]
 
+    @pytest.mark.sampled
     def test_audits_catch_the_byzantine_device_only(self, coordinates: str) -> None:
         prepared = attacked(
             coordinates, "sign-flip", "attack.factor=1.1", "audit.per_round=5", "audit.closing=0"
@@ -152,6 +154,7 @@ class TestAttacks:
 
         assert finish(Simulation(prepared))["loss"]["final"] is not None
 
+    @pytest.mark.sampled
     @pytest.mark.parametrize("kind", ["alie", "lone", "label-flip"])
     def test_train_each_device_once_per_round(
         self, coordinates: str, kind: str, monkeypatch: Any

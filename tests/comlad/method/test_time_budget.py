@@ -92,7 +92,7 @@ def test_a_budget_that_never_binds_changes_no_record(name: str) -> None:
     assert generous == records(Simulation(experiment(*settings)))
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 def test_replay_and_snapshot_reproduce_the_model(name: str) -> None:
     prepared = experiment(*CASES[name], *BUDGET, SPEEDS, "network.compute_jitter=0.3")

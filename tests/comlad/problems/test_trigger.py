@@ -17,6 +17,7 @@ from comlad.problems import PROBLEMS, Trigger
 TORCH = pytest.param({"kind": "torch", "model": "mlp", "device": "cpu"}, marks=pytest.mark.torch)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "keys", [{"kind": "softmax-regression"}, {"kind": "logistic-regression"}, TORCH], ids=str
 )

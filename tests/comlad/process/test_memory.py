@@ -46,6 +46,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_blocks")
 def test_patched_vectors_are_copies_whichever_are_kept_or_overwritten() -> None:
     rng = np.random.default_rng(0)

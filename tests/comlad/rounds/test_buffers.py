@@ -118,6 +118,7 @@ def test_any_robustness_selects_the_median(setting: str) -> None:
     np.testing.assert_allclose(state.buffers, np.median(local_buffers(prepared), axis=0))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("value", [-1e308, -1.0, 1e308])
 @pytest.mark.parametrize(
     "aggregator", ['{kind="krum"}', '{kind="trimmed-mean", before=[{kind="nnm"}]}', '{kind="mean"}']
@@ -190,6 +191,7 @@ def test_count_as_payload_in_both_directions() -> None:
         assert ours[direction]["payload"] - theirs[direction]["payload"] == 7 * 8 * B
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [(), ASYNCHRONOUS])
 def test_a_resumed_run_has_the_same_buffers(settings: tuple[str, ...]) -> None:
     prepared = buffered("rounds=8", *settings)

@@ -74,6 +74,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("changes", SETTINGS.values(), ids=SETTINGS)
 def test_do_not_depend_on_the_other_devices_of_the_process(changes: dict[str, Any]) -> None:
     prepared = small(**changes)

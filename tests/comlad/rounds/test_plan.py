@@ -39,6 +39,7 @@ def test_depends_on_the_seed_and_the_round_alone() -> None:
     assert first.plan_id == second.plan_id
 
 
+@pytest.mark.long
 def test_is_different_in_every_round_and_for_every_seed() -> None:
     numbers = {
         plan_round(small(f"seed={seed}").method, ServerState(round, np.zeros(6))).plan_id

@@ -66,6 +66,7 @@ def close(
     return close_with(prepared, plan, state, sent, rejected, samples=dict(enumerate(samples)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("weights", ["equal", "samples"])
 def test_identical_vectors_are_their_own_aggregate(weights: str) -> None:
     for rule in WEIGHTED if weights == "samples" else RULES + WEIGHTED:
@@ -162,6 +163,7 @@ def test_a_claim_does_not_replace_a_count_that_the_server_has_measured() -> None
     assert tuple(coordinator.roster.samples.values()) == SAMPLES
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])
 def test_sparse_vectors_give_the_aggregate_of_their_matrix(rule: str) -> None:
     prepared = weighted(rule, compressor={"kind": "random-sparsification", "keep": 4})

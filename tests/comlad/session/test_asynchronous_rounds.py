@@ -226,6 +226,7 @@ def test_sampled_rounds_step_once_the_cache_has_an_honest_majority() -> None:
     assert all(len(each.staleness) >= 7 for each in found if not each.skipped)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("keys", "rounds", "fails"),
     [
@@ -247,6 +248,7 @@ def test_filling_the_cache_does_not_count_toward_max_skipped(
     assert skipped_too_many(summary) == fails
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("values", [(0, 4), (4, 0), (4, 1)])
 def test_replays_a_run_whose_max_staleness_changed_at_a_resume(values: tuple[int, int]) -> None:
     before, after = (
@@ -312,7 +314,7 @@ def test_the_summary_has_each_devices_staleness_and_share_of_the_rounds() -> Non
     assert found["faults"]["missing"] == 0
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("setting", [ASYNCHRONOUS, "devices.grace=1.5"])
 def test_the_warning_about_a_straggler_names_a_max_staleness_that_helps(setting: str) -> None:
     seconds = [8.5, *[1.0] * 8]
@@ -369,6 +371,7 @@ def test_silent_attackers_among_3f_devices_stop_the_run_unless_they_count_as_fau
     assert not any(each.skipped for each in found)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("attack", ["alie", "opt-alie", "opt-ipm"])
 def test_omniscient_attacks_work_while_few_honest_updates_are_cached(attack: str) -> None:
     devices = "devices={count=9, byzantine=3, per_round=2, max_staleness=30}"

@@ -66,6 +66,7 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("changes", EXPERIMENTS.values(), ids=EXPERIMENTS)
 def test_gives_the_same_run_in_any_order_and_process(changes: dict[str, Any]) -> None:
     summary, records = run(small(**changes))
@@ -154,6 +155,7 @@ def test_reports_the_round_of_the_last_evaluation() -> None:
     assert summary["loss"]["final"] == loss
 
 
+@pytest.mark.long
 def test_learns() -> None:
     changes: dict[str, Any] = {
         "problem": {"kind": "softmax-regression"},

@@ -320,6 +320,7 @@ def test_ends_a_run_whose_devices_are_never_present_for_long_enough() -> None:
         run("network={compute_s=20, absences=[{from_s=5, for_s=1, every_s=10}]}")
 
 
+@pytest.mark.long
 def test_ends_a_run_whose_devices_are_never_present_together() -> None:
     groups = [
         f"network.groups.g{i}={{devices=[{i}], absences=[{{from_s={5 * i}, for_s=6, every_s=10}}]}}"

@@ -190,7 +190,7 @@ def test_states_agree_after_every_round(
     assert sum(process.fetches for process in cluster.processes) > 0
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("per_round", [DEVICES, 3])
 @pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
 def test_an_in_process_run_repeats_a_recorded_one(

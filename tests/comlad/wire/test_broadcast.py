@@ -54,6 +54,7 @@ def rejection_of(change: Any) -> tuple[str, str]:
     return caught.value.code, caught.value.key
 
 
+@pytest.mark.long
 @settings(repeatable, max_examples=40)
 @given(
     st.sampled_from([1, 2, 255, 256, 257, 65_536, 65_537]),
@@ -305,6 +306,7 @@ class TestRejects:
         with raises("unexpected", "event", MessageError):
             RoundDecoder(sample_welcome(5, 6, 2)).decode(response.SerializeToString())
 
+    @pytest.mark.long
     def test_a_message_that_was_cut_off(self) -> None:
         message = round_to(Broadcast(first_plan(small()), Downlink()), [4, 1])
 

@@ -74,6 +74,7 @@ def test_survives_random_bytes(data: bytes, stream: tuple[int, ...]) -> None:
     assert counted.totals()["up"]["message"] == len(data)
 
 
+@pytest.mark.long
 def test_survives_random_values_of_the_right_length(servers: dict[str, Server]) -> None:
     rng = random.Random(0)
     for server in [*servers.values()] * 10:

@@ -32,6 +32,7 @@ FEDBUFF_FILE = Path(__file__).parents[3] / "docs/results/stragglers/fedbuff.py"
 FEDBUFF = f"simulator = {{ kind = '{FEDBUFF_FILE}:FedBuff', buffer = 3 }}\nnetwork = {{}}"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("one_process")
 @pytest.mark.parametrize("tables", ["", FEDBUFF], ids=["built-in", "simulator"])
 def test_reports_the_versions_that_computed_the_runs(
@@ -71,6 +72,7 @@ def test_gives_each_of_several_studies_a_directory(tmp_path: Path) -> None:
     assert (tmp_path / "out" / "b" / "b.md").exists()
 
 
+@pytest.mark.long
 def test_finds_the_studies_that_come_with_comlad(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -103,6 +105,7 @@ def test_refuses_no_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
     assert capsys.readouterr().err.startswith("comlad: --seeds ")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("one_process")
 def test_warns_of_a_replaced_report_and_restores_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

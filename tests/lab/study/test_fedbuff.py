@@ -84,6 +84,7 @@ def test_divides_the_sum_of_the_scaled_updates_by_the_size_of_the_buffer() -> No
     assert result.model_sha256 != model_sha256(second)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("attackers", "is_robust"), [("honest", True), ("first", False)])
 def test_fast_attackers_defeat_a_robust_aggregator(attackers: str, is_robust: bool) -> None:
     attack = 'attack={kind="ipm", epsilon=10}'
@@ -93,6 +94,7 @@ def test_fast_attackers_defeat_a_robust_aggregator(attackers: str, is_robust: bo
     assert (result.final["accuracy"] > 0.7) is is_robust
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["crash", "non-finite"])
 def test_continues_without_the_replies_of_fast_attackers(kind: str) -> None:
     _, result = run(*ATTACKED, f'attack={{kind="{kind}"}}', 'network.attackers="first"')

@@ -38,6 +38,7 @@ def test_a_loss_has_readable_numbers(
     assert {text.get_text() for value, text in ticks if low <= value <= high} == {*labels}
 
 
+@pytest.mark.long
 def test_titles_of_panels_do_not_cover_the_panel_above(tmp_path: Path) -> None:
     axes = f'{AXES}[axis.attack]\n"ALIE" = {{}}\n"IPM" = {{}}\n'
     study = study_of(tmp_path, axes)

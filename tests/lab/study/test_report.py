@@ -242,6 +242,7 @@ class TestFinishedRuns:
         assert [line.split(" | ")[0] for line in lines[2:]] == ["| d = 1", "| d = 2"]
         assert " ± " in lines[2]
 
+    @pytest.mark.long
     def test_have_the_names_of_directories_if_theirs_are_equal(
         self, runs: list[Path], tmp_path: Path
     ) -> None:
@@ -257,6 +258,7 @@ class TestFinishedRuns:
         lines = (tmp_path / "out" / "table.md").read_text().splitlines()
         assert [line.split(" | ")[0] for line in lines[2:]] == [f"| {copy}" for copy in copies]
 
+    @pytest.mark.long
     def test_are_different_rows_if_their_names_differ(
         self, runs: list[Path], tmp_path: Path
     ) -> None:

@@ -59,6 +59,7 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
     assert ran[0] == ran[1]
 
 
+@pytest.mark.long
 def test_climbs_to_the_strongest_parameter(search: Searching) -> None:
     def outcome(job: RunJob) -> RunResult:
         z = job.tables["attack"].get("z", 1000)
@@ -69,6 +70,7 @@ def test_climbs_to_the_strongest_parameter(search: Searching) -> None:
     assert results.each("accuracy")["searched"].max() < 0.1  # 0.69 at the start
 
 
+@pytest.mark.long
 def test_varies_the_schedule_only_against_audits(search: Searching) -> None:
     tables = "budget = 16\n[axis.defence]\naudits = { audit.per_round = 1 }\nnone = {}"
 

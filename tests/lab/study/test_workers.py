@@ -249,6 +249,7 @@ class TestRunner:
 
         assert len(list((tmp_path / "out" / "runs").iterdir())) == 1
 
+    @pytest.mark.long
     def test_tunes_on_other_seeds(self, tmp_path: Path) -> None:
         axes = '[axis.rule]\n"mean" = {}\n"median" = { aggregator = { kind = "median" } }\n'
         axes += '[axis.step]\n"slow" = { step.learning_rate = 1e-6 }\n"good" = {}\n'

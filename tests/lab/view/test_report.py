@@ -186,6 +186,7 @@ def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Rep
     assert "weight  counted  staleness" in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("per_process", [1, 5])
 def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path: Path) -> None:
     file = write_experiment_file(tmp_path, DIGITS | {"rounds": 2})

@@ -82,6 +82,7 @@ def test_a_trimmed_mean_that_trims_too_little_is_a_multiple_of_the_true_mean() -
     assert AGGREGATORS.read(TRIMMED)(vectors, context(20)) == pytest.approx(0.625)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_nnm_without_redundancy_suppresses_large_gradients(seed: int) -> None:
     prepared = prepare(read_experiment(FIGURE_4["CWTM-NNM"] | {"seed": seed}))
@@ -104,6 +105,7 @@ def test_nnm_without_redundancy_suppresses_large_gradients(seed: int) -> None:
     assert 0.6 < part < 0.75
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_a_trimmed_mean_of_sparse_vectors_is_smaller_than_their_mean(seed: int) -> None:
     prepared = prepare(read_experiment(FIGURE_6["Com-CWTM"] | {"seed": seed}))
@@ -117,6 +119,7 @@ def test_a_trimmed_mean_of_sparse_vectors_is_smaller_than_their_mean(seed: int) 
     assert 0 < part < 0.1  # in expectation, the same as for their mean
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_thresholding_drops_half_of_the_large_honest_gradients(seed: int) -> None:
     tables = FIGURE_6["Com-TGN"]

@@ -63,6 +63,7 @@ class TestReproducingFigures:
             assert claim["measured"]
 
 
+@pytest.mark.long
 def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command(tmp_path, "fig3")
 
@@ -71,6 +72,7 @@ def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[
     assert lines[-1] == str(tmp_path / "reproduction.md")
 
 
+@pytest.mark.long
 def test_prints_nothing_but_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     command(tmp_path, "fig3", "--json")
 

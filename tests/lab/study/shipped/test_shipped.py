@@ -69,7 +69,7 @@ def test_every_variant_is_an_experiment_that_chooses_its_defense(name: str) -> N
         assert describe_default_defense(experiment) is None, variant
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("name", STUDIES)
 def test_tables_and_claims_find_their_labels(name: str) -> None:
     study = read_study(STUDIES[name])
