@@ -116,5 +116,5 @@ def test_are_equal_for_sparse_and_dense_vectors(dtype: type[np.floating[Any]]) -
 
     expected = [np.linalg.norm(dense(payload, width) - aggregate) for payload in payloads]
     # The last distance is 0, and comes from sums of about 300 squares that cancel.
-    rounding = 300 * np.finfo(float).eps * (aggregate @ aggregate)
+    rounding = float(300 * np.finfo(float).eps * (aggregate @ aggregate))
     assert np.square(distances) == pytest.approx(np.square(expected), rel=1e-12, abs=rounding)

@@ -70,9 +70,15 @@ def test_gives_the_recorded_result_in_every_pair(feature: str) -> None:
             assert_recorded_result(name, tables)
 
 
-# The absences of "missing-replies" exist only on the simulated clock.
+def is_repeatable_on_a_network(tables: Tables) -> bool:
+    """Only the simulated clock has absences, and a real server draws its audits in secret."""
+    return not {"network", "audit"} & tables.keys()
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("name", [name for name in SINGLE_RUNS if name != "missing-replies"])
+@pytest.mark.parametrize(
+    "name", [name for name, tables in SINGLE_RUNS.items() if is_repeatable_on_a_network(tables)]
+)
 def test_both_engines_agree_bit_for_bit(name: str, inputs: Path, tmp_path: Path) -> None:
     prepared = prepare(read_experiment(SINGLE_RUNS[name], inputs))
 
