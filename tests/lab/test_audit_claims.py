@@ -17,7 +17,7 @@ SETTING: dict[str, Any] = {
     "problem": {"kind": "softmax-regression", "data": "digits"},
     "coding": {"tasks": "redrawn"},
     "compressor": {"kind": "random-sparsification", "keep": 0.3},
-    "aggregator": {"before": [{"kind": "arc"}]},
+    "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]},
     "step": {"learning_rate": 0.5},
     "evaluation": {"every": 1000},
     "audit": {},

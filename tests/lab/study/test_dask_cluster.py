@@ -40,7 +40,8 @@ def dask(log: Path, *arguments: str) -> Iterator[subprocess.Popen[str]]:
 
 def test_runs_of_a_worker_that_dies_go_to_the_others(tmp_path: Path) -> None:
     (tmp_path / "gate.py").write_text(GATE)
-    study = written(tmp_path, 'aggregator = { kind = "gate.py:Gate" }\n', seeds=SEEDS)
+    study = written(tmp_path, seeds=SEEDS)
+    study.write_text(study.read_text().replace('"mean"', '"gate.py:Gate"'))
     host, _, port = free_address().partition(":")
     with ExitStack() as stack:
         scheduler = ("scheduler", "--host", host, "--port", port, "--no-dashboard")
