@@ -39,7 +39,7 @@ from comlad_server.side_process import process_environment
 
 # Importing these modules must start no thread, because threads do not survive a fork. gRPC starts
 # its threads only with the first channel or server.
-PRELOADED = (
+_PRELOADED = (
     "comlad_server.cli",
     "comlad_server._server",
     "comlad_device.cli",
@@ -253,7 +253,7 @@ def _serve() -> _Request | None:
 
 def _preload() -> None:
     configure_grpc()
-    for module in PRELOADED:
+    for module in _PRELOADED:
         importlib.import_module(module)
 
     # A child must copy each page of memory that it writes to, even for a reference count. So it

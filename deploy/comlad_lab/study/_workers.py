@@ -96,7 +96,10 @@ _MAIN_MODULE_LOCK = Lock()
 
 
 def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
-    """Run an experiment; a failure is recorded in the result, not raised."""
+    """Run an experiment; a failure is recorded in the result, not raised.
+
+    A networked run forks its processes from `fork_server`, or starts new interpreters without one.
+    """
     try:
         return _compute_or_raise(job, fork_server)
     except ComladError as error:
