@@ -5,7 +5,7 @@ Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Co
 2603.28780. There are N devices and N data subsets, and f_k is the loss on subset k.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
@@ -19,6 +19,8 @@ from comlad.config import PositiveInt, Validated, require
 # The number of gradient values that are copied at a time, chosen to fit in the cache.
 _MAX_COPIED_VALUES = 2**16
 
+TaskMode = Literal["redrawn", "rotating", "fixed"]
+
 
 @dataclass(frozen=True, slots=True)
 class Cyclic(Validated):
@@ -27,18 +29,23 @@ class Cyclic(Validated):
     Each round assigns a random task T_i to device i, and independently draws a permutation p of the
     subsets. The device sends the mean of ∇f_{p_k}(x) over k = T_i, …, T_i + d − 1, modulo N.
 
+    Rotating tasks are our extension, and LAD's proof does not cover them. A device computes every
+    subset within ⌈N/d⌉ rounds, so its momentum averages over all of the data. Unlike redrawn tasks,
+    rotating tasks are predictable for an attacker.
+
     Args:
         load: d, the number of gradients that a device computes per round. 1 means no redundancy, as
             in LAD's baselines.
-        tasks: "redrawn" draws new tasks and a new permutation in every round. "fixed" sets T_i = i
-            and p_k = k, so each device keeps its own data, as in federated learning (default:
-            "fixed" with load 1, otherwise "redrawn").
+        tasks: "redrawn" draws new tasks and a new permutation in every round. "rotating" draws
+            them once, and advances each task by d per round. "fixed" sets T_i = i and p_k = k, so
+            each device keeps its own data, as in federated learning (default: "fixed" with load 1,
+            otherwise "redrawn").
     """
 
     coordinate_wise: ClassVar[bool] = True
 
     load: PositiveInt = 1
-    tasks: Literal["redrawn", "fixed"] | None = None
+    tasks: TaskMode | None = None
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -96,6 +103,33 @@ class Cyclic(Validated):
                 # Divide each vector right away, while it is still in the cache.
                 np.divide(vector, self.load, out=vector)
         return coded
+
+
+def draw_round(
+    coding: Coding, count: int, round: int, rng: Generator, first_rng: Callable[[], Generator]
+) -> tuple[Indices, Indices]:
+    """Return the task of each device and the permutation in one round; both have shape (N,).
+
+    Args:
+        coding: The gradient code of the run.
+        count: N, the number of devices and of subsets in the run.
+        round: t, counted from 0.
+        rng: The generator of round t.
+        first_rng: Creates the generator of round 0.
+    """
+    # Draw even if the result is replaced, so that rotating and redrawn tasks share the later draws.
+    drawn = coding.draw(count, rng)
+    if not (isinstance(coding, Cyclic) and coding.tasks == "rotating"):
+        return drawn
+
+    first_tasks, permutation = coding.draw(count, first_rng())
+    shift = round * coding.load % count
+    return (first_tasks + shift) % count, permutation
+
+
+def task_mode(coding: Coding) -> TaskMode | None:
+    """The `tasks` setting of a cyclic code; None for any other code."""
+    return coding.tasks if isinstance(coding, Cyclic) else None
 
 
 def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indices:

@@ -192,7 +192,7 @@ _NON_PRIVATE_ESTIMATOR = Condition(
     setting="estimator.kind",
 )
 _SHARED_SUBSETS = Condition(
-    "[coding] with redundant or redrawn tasks",
+    "[coding] with redundant or changing tasks",
     lambda run: run.coding != Cyclic(load=1, tasks="fixed"),
     setting="coding",
 )

@@ -8,7 +8,7 @@ import numpy as np
 
 from comlad.aggregation import Aggregation, Mean
 from comlad.audit import CommittedStates, needs_commitments
-from comlad.coding import possible_subsets
+from comlad.coding import possible_subsets, task_mode
 from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.datasets import select_subsets, weights_by_samples
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
@@ -213,7 +213,7 @@ class PreparedRun(LoadedRun):
     def describe_data(self) -> str | None:
         """Describe the samples and their assignment in one line; None if there are no samples."""
         subset_count = self.experiment.subsets_per_device
-        tasks = getattr(self.experiment.coding, "tasks", "")
+        tasks = task_mode(self.experiment.coding)
         subsets = "one subset" if subset_count == 1 else f"{subset_count} subsets"
         if self.data.copies:
             assignment_text = (
@@ -227,6 +227,8 @@ class PreparedRun(LoadedRun):
             assignment_text = f"each device gets {subsets} per round"
             if tasks == "redrawn":
                 assignment_text += ", at random"
+            elif tasks == "rotating":
+                assignment_text += ", in rotation"
         return self.all_data.describe(assignment_text)
 
     def describe(self) -> list[str]:
@@ -325,7 +327,7 @@ def _gradient_metrics(
     metrics = {}
 
     subsets = np.arange(devices.count)
-    is_fixed = getattr(experiment.coding, "tasks", None) == "fixed" and not devices.redraw
+    is_fixed = task_mode(experiment.coding) == "fixed" and not devices.redraw
     if is_fixed and experiment.subsets_per_device == 1:
         subsets = np.setdiff1d(subsets, list(experiment.byzantine))
         # With local training, the server's estimates are not gradients, so they are not compared.

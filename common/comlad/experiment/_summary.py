@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.coding import DecodableCoding
+from comlad.coding import DecodableCoding, task_mode
 from comlad.config import format_ids
 from comlad.coordinator import Devices
 from comlad.errors import join_names
@@ -57,8 +57,7 @@ def summarize(
 
     # Some codings assign the data to the devices anew in every round. Other devices then also train
     # on a straggler's data, so no warning is needed.
-    data_assignment = getattr(experiment.coding, "tasks", None)  # not every coding has this setting
-    if data_assignment != "redrawn":
+    if task_mode(experiment.coding) not in ("redrawn", "rotating"):
         warnings = _staleness_warnings(totals, experiment.devices)
         if warnings:
             result["warnings"] = warnings + result.get("warnings", [])

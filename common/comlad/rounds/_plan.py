@@ -9,12 +9,14 @@ trains on.
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.coding import Coding
+from comlad.coding import Coding, draw_round
 from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
 from comlad.method import NO_EXTRAS, DeviceMethod, Extras, Method, SentModel, Steps
@@ -180,7 +182,7 @@ def plan_round(
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
     rng = server_generator(method.seed, RandomStream.PLAN, state.round)
     # The order of the draws is part of the result. `draw_tasks` repeats the first one.
-    tasks, drawn_permutation = method.coding.draw(method.device_count, rng)
+    tasks, drawn_permutation = _draw_tasks(method, method.seed, state.round, rng)
     plan_id = int(rng.integers(2**32))
     common_mask_key, mask_keys = method.draw_mask_keys(rng, state.round)
     full_round = method.draw_full_round(rng, has_replies=bool(state.last_accepted))
@@ -219,7 +221,14 @@ def plan_round(
 def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
     """Draw a round's tasks and permutation exactly as `plan_round` does; both have shape (N,)."""
     rng = server_generator(seed, RandomStream.PLAN, round)
-    return method.coding.draw(method.device_count, rng)
+    return _draw_tasks(method, seed, round, rng)
+
+
+def _draw_tasks(
+    method: DeviceMethod, seed: int, round: int, rng: Generator
+) -> tuple[_Indices, _Indices]:
+    first_rng = partial(server_generator, seed, RandomStream.PLAN, 0)
+    return draw_round(method.coding, method.device_count, round, rng, first_rng)
 
 
 def _contains(ascending: _Ids, device: int) -> bool:

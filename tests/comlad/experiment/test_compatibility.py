@@ -37,7 +37,7 @@ SETTINGS = {
     '[problem] weights = "samples"': "problem.weights=samples",
     "a problem without per-sample gradient clipping": "problem.kind=quadratic",
     "a variance-reduced or custom estimator": "estimator.kind=byz-vr-dm21",
-    "[coding] with redundant or redrawn tasks": "coding.load=2",
+    "[coding] with redundant or changing tasks": "coding.load=2",
     "DRACO": 'coding={kind="draco-repetition",load=3}',
     "[sampling] batch_size": "sampling.batch_size=2",
     "[local] steps > 1": "local.steps=2",
