@@ -162,14 +162,16 @@ function compress({ kind, parameters }, vector, key) {
   return { values: encode(maskOf(key, vector.length, keep).map((q) => vector[q] * scale)) };
 }
 
-function replyTo(round, { device_count: N, coding, compressors }, gradient) {
+function replyTo(round, welcome, gradient) {
+  const { device_count: N, coding, compressors } = welcome;
   if (round.model === 'model_change') throw new Error('not supported: changes of the model');
   if (round.model === 'model_float16') throw new Error('not supported: a model in float16');
   const { load } = JSON.parse(coding.parameters);
   const x = round.model === 'model_float32'
     ? read(Float32Array, round.model_float32) : read(Float64Array, round.model_float64);
   const index = N <= 2 ** 8 ? Uint8Array : N <= 2 ** 16 ? Uint16Array : Uint32Array;
-  const permutation = read(index, round.permutation), subsets = read(index, round.subsets);
+  const permutation = read(index, (round.permutation.length ? round : welcome).permutation);
+  const subsets = read(index, round.subsets);
   const parts = round.tasks.map((task, i) => {
     const own = subsets.length
       ? subsets.slice(i * load, (i + 1) * load)

@@ -62,6 +62,7 @@ def estimate_needs(prepared: PreparedRun) -> ServerNeeds:
     # The next state is built next to the current one, unless it can take over that memory.
     takes_over = (
         method.downlink.mask_compressor is not None
+        and method.aggregator.uses_shared_mask
         and experiment.audit is None
         and not prepared.evaluates_on_server
         and not _optimizer_vectors(experiment.step)

@@ -177,8 +177,17 @@ class RoundRobin(DataIndependentSparsifier):
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
-        run_bytes = server_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
-        return run_bytes + round.to_bytes(_ROUND_BYTES, "little")
+        return self.round_key(self.run_key(seed), round)
+
+    @staticmethod
+    def run_key(seed: int) -> bytes:
+        """The 12 bytes that the mask keys of all rounds have in common."""
+        return server_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
+
+    @staticmethod
+    def round_key(run_key: bytes, round: int) -> bytes:
+        """The mask key for one round of the run with this `run_key`."""
+        return run_key + round.to_bytes(_ROUND_BYTES, "little")
 
     def mask(self, dimension: int, key: bytes) -> Indices:
         return _round_mask(key, dimension, self.kept_count(dimension))

@@ -299,7 +299,8 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
     aggregator = round_aggregator(
         dense_aggregator, coding, estimator, compressors, device_stages.rounding
     )
-    mask_compressor = compressors[0] if aggregator.uses_shared_mask and optimizer.is_plain else None
+    changes_only_mask = aggregator.is_zero_outside_mask and optimizer.preserves_zeros
+    mask_compressor = compressors[0] if changes_only_mask else None
 
     is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
     return Method(

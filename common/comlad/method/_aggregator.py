@@ -120,8 +120,13 @@ class RoundAggregator:
     allows_columns: bool  # the server optimizer can apply an aggregate with `columns`
     may_overflow: bool  # the server computes the vectors from the replies, which can overflow
 
-    # True if the aggregate is zero outside the round's shared mask.
+    # True if only the columns of the round's shared mask are aggregated.
     uses_shared_mask: ClassVar[bool] = False
+
+    @property
+    def is_zero_outside_mask(self) -> bool:
+        """True if all devices share a mask, and the aggregate is zero in the other coordinates."""
+        return self.uses_shared_mask
 
     @property
     def accepts_encoded_values(self) -> bool:
@@ -211,7 +216,12 @@ def round_aggregator(
     """
     if isinstance(coding, DecodableCoding):
         decoder_settings = {**vars(dense), "may_overflow": True}
-        return _DecodingAggregator(**decoder_settings, coding=coding, rounding=rounding)
+        is_masked = all(mask_scope(compressor) == "round" for compressor in compressors)
+        has_model_width = coding.width(1) == 1  # a complex code has two values per coordinate
+        shares_mask = is_masked and has_model_width and aggregates_messages(estimator)
+        return _DecodingAggregator(
+            **decoder_settings, coding=coding, rounding=rounding, shares_mask=shares_mask
+        )
     if not aggregates_messages(estimator):
         return dense
 
@@ -366,6 +376,11 @@ class _DecodingAggregator(RoundAggregator):
 
     coding: DecodableCoding
     rounding: float
+    shares_mask: bool  # all vectors are zero outside one mask of the model's coordinates
+
+    @property
+    def is_zero_outside_mask(self) -> bool:
+        return self.shares_mask
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None  # only decoding tells whether the vectors suffice

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.blocks import blocks
-from comlad.coding import Coding, Cyclic
+from comlad.coding import Coding, task_mode
 from comlad.compression import (
     ChunkQuantization,
     Compressor,
@@ -61,9 +61,10 @@ class Downlink:
             the exact model. float16 is limited to ±65,504.
         delta: If a device has the previous model, send only the changed coordinates whenever that
             takes fewer bytes. This encoding is lossless.
-        permutation: "broadcast" tells every device how all subsets are assigned, as in LAD. "own"
-            tells a device only its own subsets, so that an attacker cannot compute the other
-            devices' updates. By default, the assignment is broadcast unless tasks are fixed.
+        permutation: "broadcast" tells every device how all subsets are assigned, in every
+            round, as in LAD. "own" tells a device only its own subsets, so that an attacker cannot
+            compute the other devices' updates from redrawn tasks. By default, the assignment is
+            broadcast, but sent only once for rotating tasks, and not at all for fixed tasks.
         bits: Send the change in the model, quantized to 1, 2, 4, 8, 16 or 32 bits per value.
             Coordinates that the server's step did not change are omitted if that saves bytes.
         keep: With `bits`, send only this number or fraction of the largest changes.
@@ -113,9 +114,13 @@ class ModelUpdate(NamedTuple):
     values: bytes
     indices: bytes  # Rice-coded; empty if all coordinates are sent, or a mask determines them
     mask_key: bytes  # the key of that shared mask, or empty
+    round: int | None = None  # of the step; None if an old snapshot does not say
+    # True if no other round has broadcast the base model, and devices cannot compute that model. A
+    # device that has the base model has then also received `mask_key`.
+    base_implies_key: bool = False
 
     @property
-    def payload_bytes(self) -> int:
+    def max_payload_bytes(self) -> int:
         return len(self.values) + len(self.indices) + len(self.mask_key)
 
 
@@ -151,15 +156,19 @@ class SentModel:
         """The arrays for a snapshot, including this many of the newest updates.
 
         The array "numbers" has the model's id, followed by each update's `base` and `value_count`.
+        Each row of "rounds" has an update's `round`, or -1, and its `base_implies_key`.
         """
         arrays = {"model": self.model}
         numbers = [self.id]
+        rounds = []
         newest_first = self.updates[::-1]
         for age, update in enumerate(newest_first[:updates]):
             numbers += [update.base, update.value_count]
+            rounds.append((-1 if update.round is None else update.round, update.base_implies_key))
             for field in _BYTE_FIELDS:
                 arrays[_array_name(field, age)] = np.frombuffer(getattr(update, field), np.uint8)
         arrays["numbers"] = np.array(numbers, np.uint64)
+        arrays["rounds"] = np.array(rounds, np.int64)
         return arrays
 
 
@@ -196,10 +205,19 @@ class DownlinkStage:
         model_id, *numbers = saved["numbers"].tolist()
         bases = numbers[::2]
         value_counts = numbers[1::2]
+        rounds = saved["rounds"].tolist() if "rounds" in saved else [(-1, False)] * len(bases)
         newest_first = []
         for age, (base, value_count) in enumerate(zip(bases, value_counts, strict=True)):
             data = {field: saved[_array_name(field, age)].tobytes() for field in _BYTE_FIELDS}
-            newest_first.append(ModelUpdate(base, value_count, **data))
+            round, base_implies_key = rounds[age]
+            update = ModelUpdate(
+                base=base,
+                value_count=value_count,
+                round=None if round < 0 else round,
+                base_implies_key=bool(base_implies_key),
+                **data,
+            )
+            newest_first.append(update)
         return SentModel(saved_model, model_id, tuple(reversed(newest_first)))
 
     def broadcast(
@@ -246,7 +264,8 @@ class DownlinkStage:
             largest = TopK(self.settings.keep).compress(new_model - sent.model, draws)
             indices = largest.indices
             targets = new_model[indices]
-            index_bytes = largest.index_bytes
+            if len(targets) < dimension:
+                index_bytes = largest.index_bytes
         elif self.mask_compressor is not None:
             if isinstance(stepped.model, Patch):  # its indices are the mask
                 indices, targets = stepped.model.changes
@@ -266,6 +285,8 @@ class DownlinkStage:
             values=value_bytes,
             indices=index_bytes,
             mask_key=sent_mask_key,
+            round=round,
+            base_implies_key=bool(sent.updates) and sent.updates[-1].round == round - 1,
         )
         return sent.with_update(update, new_sent)
 
@@ -329,8 +350,11 @@ class DownlinkStage:
 
     def omits_identity(self, coding: Coding) -> bool:
         """Return True if the permutation of the subsets is omitted whenever it is the identity."""
-        is_fixed = isinstance(coding, Cyclic) and coding.tasks == "fixed"
-        return is_fixed and self.settings.permutation is None
+        return task_mode(coding) == "fixed" and self.settings.permutation is None
+
+    def announces_permutation(self, coding: Coding) -> bool:
+        """Return True if devices are told the run's permutation once, when they join."""
+        return task_mode(coding) == "rotating" and self.settings.permutation is None
 
 
 def model_checksum(model: Vector) -> int:
@@ -342,7 +366,7 @@ def _newest_within(updates: tuple[ModelUpdate, ...], max_bytes: int) -> tuple[Mo
     """Drop the oldest updates until the rest take at most `max_bytes` in a message."""
     size = 0
     for index in reversed(range(len(updates))):
-        size += updates[index].payload_bytes + _FRAMING_BYTES
+        size += updates[index].max_payload_bytes + _FRAMING_BYTES
         if size > max_bytes:
             return updates[index + 1 :]
     return updates

@@ -199,6 +199,11 @@ class Method(DeviceMethod):
         sizes = [compressor.max_bytes(self.width) for compressor in self.possible_compressors]
         return max(sizes) + self.extra_bytes
 
+    @property
+    def derives_mask_keys(self) -> bool:
+        """True if devices compute each round's mask key from `RoundRobin.run_key`."""
+        return type(chain_stages(self.compressor)[0]) is RoundRobin  # a subclass may use other keys
+
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
         """Draw the keys from which a sparsifier derives its random masks in this round.
 

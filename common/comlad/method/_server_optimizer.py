@@ -8,11 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.blocks import blocks
+from comlad.config import can_use_shortcut
 from comlad.estimators import Vector
 from comlad.method._aggregator import Skipped
 from comlad.process.memory import patched
 from comlad.process.patches import Patch
-from comlad.steps import Adam, Sgd, Step, StepState
+from comlad.steps import Adam, MayPreserveZeros, Sgd, Step, StepState
 
 # If a sum of float32 squares is below this value, some terms may have underflowed to zero.
 _MIN_EXACT_SQUARE = 1e-25
@@ -34,8 +35,18 @@ class ServerOptimizer:
 
     @property
     def is_plain(self) -> bool:
+        """True if a step can skip the coordinates in which the aggregate is zero."""
+        return type(self.step) is Sgd and self.step.preserves_zeros
+
+    @property
+    def preserves_zeros(self) -> bool:
         """True if a step changes the model only where the aggregate is not zero."""
-        return type(self.step) is Sgd and self.step.is_plain
+        step = self.step
+        # An inherited declaration need not hold for a subclass that computes its own step.
+        is_declared = can_use_shortcut(type(step), method="__call__", shortcut="preserves_zeros")
+        if is_declared and isinstance(step, MayPreserveZeros) and step.preserves_zeros:
+            return True
+        return self.is_plain
 
     def __call__(
         self,

@@ -49,6 +49,7 @@ from comlad.rounds._plan import (
     RoundPlan,
     ServerState,
     UpdateCache,
+    draw_tasks,
     plan_round,
 )
 from comlad.rounds._replies import Replies, read_buffers
@@ -98,6 +99,7 @@ __all__ = [
     "describe_build",
     "device_group",
     "device_messages",
+    "draw_tasks",
     "is_omniscient",
     "next_assignment",
     "plan_from_arrays",

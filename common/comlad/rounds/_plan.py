@@ -140,6 +140,10 @@ class RoundPlan(Assignment):
     sent: SentModel | None = field(default=None, metadata={BROADCAST_ONLY: True})
     checksum: int | None = None  # the `model_checksum` against which devices verify their copy
     omits_identity: bool = False  # the permutation is not sent while it is the identity
+    # The permutation that devices were told when they joined. It is not sent again.
+    announced_permutation: _Indices | None = field(default=None, metadata={BROADCAST_ONLY: True})
+    # Devices compute the key of each round's shared mask, so no such key is sent.
+    omits_mask_keys: bool = field(default=False, metadata={BROADCAST_ONLY: True})
 
     def slots_for(self, devices: Sequence[int]) -> tuple[int, ...] | None:
         """The slots of a process's participating devices; None if all of them participate."""
@@ -189,6 +193,7 @@ def plan_round(
 
     model, checksum = method.downlink.broadcast(state.model, state.sent, state.round)
     permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn_permutation)
+    is_announced = method.downlink.announces_permutation(method.coding)
 
     last_accepted = None
     if method.state.needs_last_accepted:
@@ -215,6 +220,8 @@ def plan_round(
         sent=state.sent,
         checksum=checksum,
         omits_identity=method.downlink.omits_identity(method.coding),
+        announced_permutation=drawn_permutation if is_announced else None,
+        omits_mask_keys=method.derives_mask_keys,
     )
 
 

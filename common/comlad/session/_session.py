@@ -282,7 +282,8 @@ class Session:
         for hook in self.hooks:
             plan = hook.opened(plan, self.state, cohort, self.plans)
 
-        broadcast = Broadcast(plan, self.method.downlink.settings, self.delta_base)
+        downlink = self.method.downlink
+        broadcast = Broadcast(plan, downlink.settings, self.delta_base, downlink.mask_compressor)
         self.delta_base = broadcast.as_base
         is_measured = self._job.evaluation.measures_replies(
             plan.round + 1,

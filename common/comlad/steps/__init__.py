@@ -8,7 +8,7 @@ FedAdam and FedYogi.
 from comlad.config import Registry
 from comlad.steps._fedopt import FedAdam, FedYogi
 from comlad.steps._local_optimizers import Optimizer
-from comlad.steps._protocol import DependsOnRounds, Step, StepState
+from comlad.steps._protocol import DependsOnRounds, MayPreserveZeros, Step, StepState
 from comlad.steps._server_optimizers import ENDED_SCHEDULE, Adam, Sgd, StreamingSgd
 
 __all__ = [
@@ -18,6 +18,7 @@ __all__ = [
     "DependsOnRounds",
     "FedAdam",
     "FedYogi",
+    "MayPreserveZeros",
     "Optimizer",
     "Sgd",
     "Step",

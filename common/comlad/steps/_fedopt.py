@@ -36,6 +36,10 @@ class _AdaptiveStep(ScheduledStep):
     beta2: MomentumFactor = 0.99
     tau: PositiveFloat = 1e-3
 
+    @property
+    def preserves_zeros(self) -> bool:
+        return not self.beta1
+
     def __call__(
         self, model: Vector, aggregate: Vector, round: int, state: StepState
     ) -> tuple[Vector, StepState]:

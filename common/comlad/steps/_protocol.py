@@ -37,6 +37,18 @@ class Step(Protocol):
 
 
 @runtime_checkable
+class MayPreserveZeros(Protocol):
+    """A step that can declare that it leaves the model unchanged wherever the aggregate is zero.
+
+    With a shared mask, the downlink then needs no indices. The step's state may change anywhere.
+    """
+
+    @property
+    def preserves_zeros(self) -> bool:
+        """True if x_{t+1} equals x_t in every coordinate in which g_t is zero."""
+
+
+@runtime_checkable
 class DependsOnRounds(Protocol):
     """A step with a parameter whose default is derived from the number of rounds."""
 

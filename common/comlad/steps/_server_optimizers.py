@@ -117,8 +117,7 @@ class Sgd(ScheduledStep):
             raise ConfigError("nesterov requires momentum > 0", key="nesterov", code="conflict")
 
     @property
-    def is_plain(self) -> bool:
-        """True if a step changes only the coordinates in which the aggregate is not zero."""
+    def preserves_zeros(self) -> bool:
         return not self.momentum and not self.weight_decay
 
     def __call__(
@@ -184,6 +183,10 @@ class Adam(ScheduledStep):
     beta2: MomentumFactor = 0.999
     epsilon: PositiveFloat = 1e-8
     weight_decay: NonNegativeFloat = 0.0
+
+    @property
+    def preserves_zeros(self) -> bool:
+        return not self.beta1 and not self.weight_decay
 
     def __call__(
         self,

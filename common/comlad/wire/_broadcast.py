@@ -10,19 +10,19 @@ with the model.
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from functools import cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.blocks import blocks
-from comlad.compression import Buffer, encode_indices
+from comlad.compression import Buffer, Compressor, encode_indices, mask_for
 from comlad.method import MASK_KEY_BYTES, Downlink
 from comlad.rounds import RoundPlan
 from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, group_by_message_size
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import largest_chunk, small_chunks
+from comlad.wire._permutations import encode_permutation, index_type
 from comlad.wire._pieces import (
     NextSize,
     as_field,
@@ -65,10 +65,15 @@ class Broadcast:
         downlink: The settings that determine how the model is encoded.
         previous: The `as_base` attribute of the previous broadcast. A stream that received that
             round gets only the changed coordinates of the model, if they take fewer bytes.
+        mask_compressor: As in `DownlinkStage`. Its mask may replace the indices of those changes.
     """
 
     def __init__(
-        self, plan: RoundPlan, downlink: Downlink, previous: RoundPlan | None = None
+        self,
+        plan: RoundPlan,
+        downlink: Downlink,
+        previous: RoundPlan | None = None,
+        mask_compressor: Compressor | None = None,
     ) -> None:
         self._plan = plan
         self.plan_id = plan.plan_id
@@ -82,10 +87,11 @@ class Broadcast:
 
         self._full = _encode_shared(plan, downlink)
         self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
-        if previous is not None and _may_save_bytes(plan, previous, downlink):
-            change = _encode_shared(plan, downlink, previous)
-            if total_size(change.pieces) < total_size(self._full.pieces):
-                self._changes[previous.plan_id] = change
+        if previous is not None:
+            choices = [self._full, *_encode_changes(plan, previous, downlink, mask_compressor)]
+            shortest = min(choices, key=lambda choice: total_size(choice.pieces))
+            if shortest is not self._full:
+                self._changes[previous.plan_id] = shortest
 
         self._device_payload, self._device_sizes = _device_bytes(plan)
         self._chunks: dict[Hashable, bytes] = {}  # by `_Encoded.key`, oldest first
@@ -209,49 +215,64 @@ class Broadcast:
                 counter.add_message(Direction.DOWN, alike, size, whole.payload, whole.parts)
 
 
-def _encode_shared(plan: RoundPlan, downlink: Downlink, base: RoundPlan | None = None) -> _Encoded:
-    """Encode the fields that all streams share; with `base`, the model is sent as a delta."""
-    dtype_name = downlink.dtype or f"float{8 * plan.model.itemsize}"
-    model = np.ascontiguousarray(plan.model, np.dtype(dtype_name).newbyteorder("<"))
+def _encode_shared(plan: RoundPlan, downlink: Downlink) -> _Encoded:
+    """Encode the fields that all streams share, with the whole model."""
+    dtype = _sent_type(plan, downlink)
+    model = np.ascontiguousarray(plan.model, dtype)
     others, payload = _without_model(plan)
-    if base is None:
-        # If the model comes first, it has offset 8 in messages of 16 KiB to 2 MiB. It is then
-        # aligned, and a device can use it without a copy.
-        field = as_field(MODEL_FIELDS[dtype_name], [model.view(np.uint8).data])
-        return _Encoded([*field, *others], payload + model.nbytes)
+    # If the model comes first, it has offset 8 in messages of 16 KiB to 2 MiB. It is then aligned,
+    # and a device can use it without a copy.
+    field = as_field(MODEL_FIELDS[dtype.name], [model.view(np.uint8).data])
+    return _Encoded([*field, *others], payload + model.nbytes)
 
+
+def _sent_type(plan: RoundPlan, downlink: Downlink) -> np.dtype[np.floating]:
+    return np.dtype(downlink.dtype or plan.model.dtype).newbyteorder("<")
+
+
+def _encode_changes(
+    plan: RoundPlan, base: RoundPlan, downlink: Downlink, mask_compressor: Compressor | None
+) -> Iterator[_Encoded]:
+    """Yield the shared fields with each form of a delta that may be shorter than the model."""
     # Compare bit patterns, because 0.0 and -0.0 are equal as floats.
-    bits = np.dtype(f"u{plan.model.itemsize}")
-    changed = np.flatnonzero(plan.model.view(bits) != base.model.view(bits))
-    values = model[changed].tobytes()
-    indices = encode_indices(changed, len(model))
-    field = _change_field(base.plan_id, indices, values, dtype_name)
-    return _Encoded([*field, *others], payload + len(values) + len(indices))
-
-
-def _change_field(base_plan_id: int, indices: bytes, values: Buffer, dtype: str) -> list[Buffer]:
-    """The field Round.model_change. Protobuf itself cannot serialize more than 2 GiB."""
-    pieces: list[Buffer] = [pb.ModelChange(base_plan_id=base_plan_id).SerializeToString()]
-    if indices:
-        pieces += as_field(pb.ModelChange.INDICES_FIELD_NUMBER, [indices])
-    pieces += as_field(pb.ModelChange.DESCRIPTOR.fields_by_name[dtype].number, [values])
-    return as_field(pb.Round.MODEL_CHANGE_FIELD_NUMBER, pieces)
-
-
-def _may_save_bytes(plan: RoundPlan, base: RoundPlan, downlink: Downlink) -> bool:
-    """Return False if too many coordinates have changed for a delta to be shorter than the model.
-
-    Building a delta of nearly all coordinates would take six times the model's memory.
-    """
     bits = np.dtype(f"u{plan.model.itemsize}")
     new = plan.model.view(bits)
     old = base.model.view(bits)
     changed = sum(int(np.count_nonzero(new[block] != old[block])) for block in blocks(len(new)))
 
-    value_bytes = np.dtype(downlink.dtype or bits).itemsize
+    dtype = _sent_type(plan, downlink)
+
+    def encode(coordinates: NDArray[Any], *, uses_mask: bool) -> _Encoded:
+        values = plan.model[coordinates].astype(dtype, copy=False).tobytes()
+        indices = b"" if uses_mask else encode_indices(coordinates, len(new))
+        field = _change_field(base.plan_id, indices, values, dtype.name, uses_mask=uses_mask)
+        others, payload = _without_model(plan)
+        return _Encoded([*field, *others], payload + len(values) + len(indices))
+
+    max_values = len(new)
+    if mask_compressor is not None:
+        mask = mask_for(mask_compressor, len(new), base.common_mask_key)
+        # A rollback can change coordinates outside the mask.
+        if mask is not None and np.count_nonzero(new[mask] != old[mask]) == changed:
+            max_values = len(mask)
+            yield encode(mask, uses_mask=True)
+
+    # Building a delta of nearly all coordinates would take six times the model's memory.
     min_index_bytes = changed // 8  # a Rice code takes at least one bit per index
-    # The delta's own fields take more bytes than a shorter length prefix can save.
-    return changed * value_bytes + min_index_bytes < len(new) * value_bytes
+    if changed * dtype.itemsize + min_index_bytes < max_values * dtype.itemsize:
+        yield encode(np.flatnonzero(new != old), uses_mask=False)
+
+
+def _change_field(
+    base_plan_id: int, indices: bytes, values: Buffer, dtype: str, *, uses_mask: bool = False
+) -> list[Buffer]:
+    """The field Round.model_change. Protobuf itself cannot serialize more than 2 GiB."""
+    head = pb.ModelChange(base_plan_id=base_plan_id, uses_mask=uses_mask)
+    pieces: list[Buffer] = [head.SerializeToString()]
+    if indices:
+        pieces += as_field(pb.ModelChange.INDICES_FIELD_NUMBER, [indices])
+    pieces += as_field(pb.ModelChange.DESCRIPTOR.fields_by_name[dtype].number, [values])
+    return as_field(pb.Round.MODEL_CHANGE_FIELD_NUMBER, pieces)
 
 
 def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
@@ -262,15 +283,22 @@ def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
     base = updates[0].base if updates else plan.sent.id
 
     pieces: list[Buffer] = [pb.ModelUpdates(base_id=base, crc32=plan.checksum).SerializeToString()]
-    for update in updates:
+    for position, update in enumerate(updates):
         fields = as_field(pb.ModelUpdate.VALUES_FIELD_NUMBER, [update.values])
         if update.indices:
             fields += as_field(pb.ModelUpdate.INDICES_FIELD_NUMBER, [update.indices])
-        rest = pb.ModelUpdate(
-            count=update.value_count, mask_key=update.mask_key
-        ).SerializeToString()
-        pieces += as_field(pb.ModelUpdates.UPDATES_FIELD_NUMBER, [*fields, rest])
-        payload += update.payload_bytes
+
+        rest = pb.ModelUpdate(count=update.value_count)
+        # The stream has missed the rounds of all updates after the first, and thus their keys.
+        knows_key = plan.omits_mask_keys or (position == 0 and update.base_implies_key)
+        if update.mask_key and knows_key and update.round is not None:
+            rest.mask_round = update.round
+        else:
+            rest.mask_key = update.mask_key
+        fields.append(rest.SerializeToString())
+
+        pieces += as_field(pb.ModelUpdates.UPDATES_FIELD_NUMBER, fields)
+        payload += len(update.values) + len(update.indices) + len(rest.mask_key)
 
     field = as_field(pb.Round.MODEL_UPDATES_FIELD_NUMBER, pieces)
     return _Encoded([*field, *others], payload)
@@ -281,29 +309,31 @@ def _without_model(plan: RoundPlan) -> tuple[list[Buffer], int]:
     message = pb.Round(
         round=plan.round,
         plan_id=plan.plan_id,
-        common_mask_key=plan.common_mask_key,
+        common_mask_key=b"" if plan.omits_mask_keys else plan.common_mask_key,
         full_round=plan.full_round,
         max_staleness=plan.max_staleness,
         model_id=0 if plan.sent is None else plan.sent.id,
         extras=plan.extras.data,
     )
-    # Even with fixed tasks, audits change the permutation when they exclude a device.
-    permutation = plan.permutation
-    if permutation is not None:
-        is_omitted = plan.omits_identity and _is_identity(permutation)
-        if not is_omitted:
-            message.permutation = permutation.astype(index_type(len(plan.tasks))).tobytes()
+    if plan.permutation is not None and not _is_known(plan.permutation, plan):
+        message.permutation = encode_permutation(plan.permutation)
 
     pieces: list[Buffer] = [message.SerializeToString()]
     if len(plan.buffers):
         pieces += as_field(pb.Round.BUFFERS_FIELD_NUMBER, [plan.buffers.tobytes()])
-    payload = len(plan.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
+    payload = len(message.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
     return pieces, payload
 
 
-def _is_identity(permutation: NDArray[np.intp]) -> bool:
-    """Return True for the identity, which is the only permutation in ascending order."""
-    return bool((permutation[1:] > permutation[:-1]).all())
+def _is_known(permutation: NDArray[np.intp], plan: RoundPlan) -> bool:
+    """Return True if devices assume this permutation when a Round has none.
+
+    Even with fixed or rotating tasks, audits change the permutation when they exclude a device.
+    """
+    if plan.announced_permutation is not None:
+        return np.array_equal(permutation, plan.announced_permutation)
+    # The identity is the only permutation in ascending order.
+    return plan.omits_identity and bool((permutation[1:] > permutation[:-1]).all())
 
 
 def _encode_stream_fields(plan: RoundPlan, devices: Sequence[int]) -> bytes:
@@ -345,9 +375,3 @@ def _device_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
         participates[list(plan.participants)] = True
         sizes[~participates] = 0
     return payload, sizes.tolist()
-
-
-@cache
-def index_type(count: int) -> np.dtype[np.unsignedinteger]:
-    """The smallest type for subset indices below `count`."""
-    return np.min_scalar_type(count - 1).newbyteorder("<")

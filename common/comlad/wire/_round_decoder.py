@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.blocks import blocks
-from comlad.compression import Buffer, Payload, decode_indices, mask_for, mask_scope
+from comlad.compression import Buffer, Payload, RoundRobin, decode_indices, mask_for, mask_scope
 from comlad.errors import MessageError
 from comlad.method import (
     MASK_KEY_BYTES,
@@ -27,8 +27,9 @@ from comlad.process.memory import empty_pool, patched
 from comlad.rng import keyed_generator
 from comlad.rounds import Assignment, LastAccepted, read_buffers
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._broadcast import MODEL_FIELDS, index_type
+from comlad.wire._broadcast import MODEL_FIELDS
 from comlad.wire._chunks import Assembly, Chunk, view_chunk
+from comlad.wire._permutations import decode_permutation, index_type
 from comlad.wire._pieces import VARINT_CONTINUES, field_head, require_size
 from comlad.wire._views import NO_VIEWS, Views, parse_large
 from comlad.wire._welcome import Welcome
@@ -86,11 +87,13 @@ class RoundDecoder:
         self._dtype = np.dtype(dtype)
         self._device_count = welcome.device_count
         self._slot_count = len(welcome.devices)
-        self._identity = np.arange(welcome.device_count)
-        self._identity.flags.writeable = False  # all rounds share it
+        self._permutation = _default_permutation(welcome)
+        self._permutation.flags.writeable = False  # all rounds share it
         first_task = np.zeros(1, np.intp)
-        self._subsets_per_task = welcome.coding.subsets(first_task, self._identity).shape[1]
+        self._subsets_per_task = welcome.coding.subsets(first_task, self._permutation).shape[1]
         self._index_type = index_type(welcome.device_count)
+        self._compressor = welcome.compressor
+        self._round_robin_key = welcome.round_robin_key
         self._mask_scope = mask_scope(welcome.compressor)
         self._has_state = welcome.device_state.needs_last_accepted
         # For each type in which a model can be sent: the bytes that precede the model (its tag and
@@ -228,10 +231,15 @@ class RoundDecoder:
         if message.subsets:
             subsets = self._decode_subsets(message.subsets, participants)
         elif message.permutation:
-            permutation = self._decode_permutation(message.permutation)
+            permutation = decode_permutation(
+                message.permutation, self._device_count, "Round.permutation"
+            )
         else:
-            permutation = self._identity
-        self._check_mask_keys(message, participants)
+            permutation = self._permutation
+        common_mask_key = message.common_mask_key
+        if self._round_robin_key and not common_mask_key:
+            common_mask_key = RoundRobin.round_key(self._round_robin_key, message.round)
+        self._check_mask_keys(common_mask_key, message.mask_keys, participants)
         extras = Extras(message.extras)
         extras.check(self._extra_fields)
 
@@ -252,7 +260,7 @@ class RoundDecoder:
             permutation=permutation,
             tasks=tasks,
             subsets=subsets,
-            common_mask_key=message.common_mask_key,
+            common_mask_key=common_mask_key,
             mask_keys=split_keys(message.mask_keys),
             full_round=message.full_round,
             last_accepted=last_accepted,
@@ -281,11 +289,11 @@ class RoundDecoder:
             raise _invalid("tasks", f"must be below {self._device_count}, but contains {highest}")
         return np.array(tasks, np.intp)
 
-    def _check_mask_keys(self, message: pb.Round, participants: int) -> None:
+    def _check_mask_keys(self, common_key: bytes, device_keys: bytes, participants: int) -> None:
         common_bytes = MASK_KEY_BYTES if self._mask_scope == "round" else 0
-        require_size("Round.common_mask_key", len(message.common_mask_key), common_bytes)
+        require_size("Round.common_mask_key", len(common_key), common_bytes)
         device_bytes = MASK_KEY_BYTES if self._mask_scope == "device" else 0
-        require_size("Round.mask_keys", len(message.mask_keys), participants * device_bytes)
+        require_size("Round.mask_keys", len(device_keys), participants * device_bytes)
 
     def _decode_model(self, message: pb.Round, views: Views) -> _Model:
         field = message.WhichOneof("model") or "model_float64"
@@ -311,15 +319,18 @@ class RoundDecoder:
         count, extra_bytes = divmod(len(data), dtype.itemsize)
         if extra_bytes or count > self._dimension:
             raise _invalid("model_change", f"must have at most {self._dimension} {kind} values")
-        changed = decode_indices(bytes(views.of(change.indices)), count, self._dimension)
-        return patched(previous.model, changed, np.frombuffer(data, dtype))
+        values = np.frombuffer(data, dtype)
+        index_bytes = bytes(views.of(change.indices))
+        if not change.uses_mask:
+            changed = decode_indices(index_bytes, count, self._dimension)
+            return patched(previous.model, changed, values)
 
-    def _decode_permutation(self, data: bytes) -> NDArray[np.intp]:
-        require_size("Round.permutation", len(data), self._device_count * self._index_type.itemsize)
-        permutation = np.frombuffer(data, self._index_type).tolist()
-        if set(permutation) != set(range(self._device_count)):
-            raise _invalid("permutation", "must contain every subset exactly once")
-        return np.array(permutation, np.intp)
+        if index_bytes or not previous.common_mask_key:
+            raise _invalid("model_change", "with uses_mask requires a shared mask and no indices")
+        mask = mask_for(self._compressor, self._dimension, previous.common_mask_key)
+        assert mask is not None  # a compressor with a key has a mask
+        require_size("Round.model_change", count, len(mask), unit="values")
+        return patched(previous.model, mask, values)
 
     def _decode_subsets(self, data: bytes, rows: int) -> NDArray[np.intp]:
         count = self._device_count
@@ -368,6 +379,8 @@ class ModelCopy:
         self._quantizer = Downlink(bits=welcome.downlink_bits).quantizer
         self._compressor = welcome.compressor
         self._dimension = welcome.dimension
+        self._round_robin_key = welcome.round_robin_key
+        self._received_keys: dict[int, bytes] = {}  # the last Round's shared mask key, by its round
         self._model = None if script_weights is None else script_weights.copy()
         self._owns_model = script_weights is not None  # false if others may refer to its memory
         self._lent: weakref.ref[_Model] | None = None  # the view that `updated` returned last
@@ -385,6 +398,7 @@ class ModelCopy:
             self._model = model
             self._owns_model = False
         self.id = message.model_id
+        self._received_keys = {message.round: message.common_mask_key}
 
     @np.errstate(over="ignore", invalid="ignore")
     def updated(self, message: pb.ModelUpdates, views: Views = NO_VIEWS) -> _Model:
@@ -393,7 +407,8 @@ class ModelCopy:
         Until then, the copy has no id. After an error, the device therefore gets the whole model.
 
         Raises:
-            ModelMismatchError: The result does not have the server's checksum.
+            ModelMismatchError: The result does not have the server's checksum, or an update refers
+                to a round that this process has not received.
             MessageError: The updates are malformed, or apply to a different model.
         """
         base = message.base_id
@@ -438,9 +453,25 @@ class ModelCopy:
             reason = f"the model's checksum is {actual:08x}, but the server's is {expected:08x}"
             raise ModelMismatchError(reason, key="crc32", code="mismatch")
 
+    def _mask_key(self, update: pb.ModelUpdate) -> bytes:
+        """The key of the mask that selects an update's coordinates; empty if there is none."""
+        if not update.HasField("mask_round"):
+            return update.mask_key
+        require_size("ModelUpdate.mask_key", len(update.mask_key), 0)
+        round = update.mask_round
+        if self._round_robin_key:
+            return RoundRobin.round_key(self._round_robin_key, round)
+
+        key = self._received_keys.get(round)
+        if not key:  # a restarted server can reach the same model in a different round
+            self._model = None
+            reason = f"the device has not received the mask of round {round}"
+            raise ModelMismatchError(reason, key="mask_round", code="mismatch")
+        return key
+
     def _read(self, update: pb.ModelUpdate, views: Views) -> Payload:
         index_bytes = bytes(views.of(update.indices))
-        mask_key = update.mask_key
+        mask_key = self._mask_key(update)
         dimension = self._dimension
         if not 1 <= update.count <= dimension:
             reason = f"a model update must have 1 to {dimension} values, but has {update.count}"
@@ -461,6 +492,13 @@ class ModelCopy:
         if not np.isfinite(change.values).all():
             raise MessageError("a model update is not finite", key="values", code="not-finite")
         return change
+
+
+def _default_permutation(welcome: Welcome) -> NDArray[np.intp]:
+    """The permutation of a Round that does not contain one."""
+    if not welcome.permutation:
+        return np.arange(welcome.device_count)
+    return decode_permutation(welcome.permutation, welcome.device_count, "Welcome.permutation")
 
 
 def _add_in_place(model: _Model, change: Payload) -> None:

@@ -10,7 +10,13 @@ from typing import Any, TypeVar
 
 from comlad.attacks import Attack, ChecksDevices
 from comlad.coding import CODINGS, Coding, possible_subsets
-from comlad.compression import COMPRESSORS, Compressor, chain_compressors, stages_with_integer_keep
+from comlad.compression import (
+    COMPRESSORS,
+    Compressor,
+    RoundRobin,
+    chain_compressors,
+    stages_with_integer_keep,
+)
 from comlad.config import Registry, load_server_references, read_fields, without_directories
 from comlad.datasets import (
     SCALE_KEYS,
@@ -44,16 +50,19 @@ from comlad.rounds import (
     Secrets,
     describe_build,
     device_group,
+    draw_tasks,
 )
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._arrays import DatasetDigest
 from comlad.wire._control import PROTOCOL, check_protocol, parse_response
+from comlad.wire._permutations import decode_permutation, encode_permutation
 from comlad.wire._pieces import require_size
 from comlad.wire._run_id import UNRECORDED_RUN_ID, check_run_id
 
 T = TypeVar("T")
 
 _RANDOM_KEY_BYTES = 16
+_ROUND_ROBIN_KEY_BYTES = 12
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +91,8 @@ class Welcome:
     overlap: bool = False
     downlink_bits: int | None = None
     initial_key: bytes = b""
+    permutation: bytes = b""
+    round_robin_key: bytes = b""
     privacy: Privacy | None = None
     run_id: str = UNRECORDED_RUN_ID
     run_name: str = ""
@@ -268,6 +279,13 @@ def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
         welcome.downlink_bits = experiment.downlink.bits
         if prepared.shares_initial_model:
             welcome.initial_key = server_key(experiment.seed, RandomStream.INITIAL)
+
+    method = prepared.method
+    if method.downlink.announces_permutation(method.coding):
+        _, permutation = draw_tasks(method, method.seed, round=0)
+        welcome.permutation = encode_permutation(permutation)
+    if method.derives_mask_keys:
+        welcome.round_robin_key = RoundRobin.run_key(method.seed)
     return welcome
 
 
@@ -292,6 +310,9 @@ def decode_welcome(
         raise MessageError(reason, key="Welcome.overlap")
     check_run_id(message.run_id)
     require_size("Welcome.initial_key", len(message.initial_key), 0, _RANDOM_KEY_BYTES)
+    require_size("Welcome.round_robin_key", len(message.round_robin_key), 0, _ROUND_ROBIN_KEY_BYTES)
+    if message.permutation:
+        decode_permutation(message.permutation, message.device_count, "Welcome.permutation")
 
     with _from_server("downlink"):
         downlink = Downlink(bits=message.downlink_bits or None)
@@ -317,6 +338,8 @@ def decode_welcome(
         evaluation_every=max(message.evaluation_every, 1),
         downlink_bits=downlink.bits,
         initial_key=message.initial_key,
+        permutation=message.permutation,
+        round_robin_key=message.round_robin_key,
         token=message.token,
         audited=message.audited,
         overlap=message.overlap,

@@ -141,7 +141,7 @@ def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
     ("field", "value", "code", "key"),
     [
         ("count", 2**32 - 1, "invalid-value", "count"),
-        ("mask_key", b"", "wrong-size", "values"),
+        ("mask_round", None, "wrong-size", "values"),
         ("mask_key", b"1", "wrong-size", "ModelUpdate.mask_key"),
         ("indices", b"1", "wrong-size", "ModelUpdate.mask_key"),
         ("values", b"\x7f" * 6, "not-finite", "values"),
@@ -151,7 +151,11 @@ def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
 def test_rejects_a_wrong_update(field: str, value: Any, code: Any, key: str) -> None:
     device = Device(prepared := run(ROUND_ROBIN))
     response = parse_response(device.message(states(prepared)[1]))
-    setattr(response.round.model_updates.updates[0], field, value)
+    update = response.round.model_updates.updates[0]
+    if value is None:
+        update.ClearField(field)
+    else:
+        setattr(update, field, value)
 
     with raises(code, key, MessageError):
         device.decoder.decode(response.SerializeToString())
