@@ -21,6 +21,7 @@ _RAND_K = 'kind="random-sparsification", keep'
 # Each feature is a list of --set assignments. Two features that set the same key form no pair.
 FEATURES = {
     "lad": ['coding={load=3, tasks="redrawn"}'],
+    "rotating": ['coding={load=2, tasks="rotating"}'],
     "draco-cyclic": ['coding={kind="draco-cyclic", load=3}'],
     "draco-repetition": ['coding={kind="draco-repetition", load=3}'],
     "minibatches": ["sampling.batch_size=8"],

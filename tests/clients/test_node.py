@@ -40,6 +40,7 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
         "problem": {"kind": "linear-regression", "dimension": 20_000},
         "step": {"learning_rate": 1e-8},
     },
+    "rotating tasks": LINEAR | {"coding": {"load": 2, "tasks": "rotating"}},
     "indices": LINEAR | {"compressor": TOP, "estimator": {"kind": "plain", "biased": True}},
     "own masks": LINEAR | {"compressor": MASKED | {"index": "seeded"}},
     "linear regression on some subsets": LINEAR | {"coding": {"load": 2, "tasks": "fixed"}},

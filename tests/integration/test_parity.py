@@ -136,6 +136,19 @@ CASES: dict[str, dict[str, Any]] = {
     | {"devices": SAMPLED | {"redraw": True}, "attack": {"kind": "sign-flip"}},
     "some devices, attacked with knowledge of the others": LAD
     | {"devices": SAMPLED | {"redraw": True}, "attack": {"kind": "min-max"}},
+    "some devices with rotating tasks and round-robin signs": LAD
+    | {
+        "devices": SAMPLED,
+        "coding": {"load": 2, "tasks": "rotating"},
+        "estimator": {"kind": "momentum", "biased": True},
+        "compressor": [
+            {"kind": "round-robin", "keep": 0.3},
+            {"kind": "chunk-quantization", "bits": 1},
+        ],
+        "step": {"kind": "adam", "learning_rate": 0.1, "beta1": 0.0},
+        "downlink": {"bits": 1},
+        "attack": {"kind": "ipm"},
+    },
     "top-k and QSGD": LAD
     | {"compressor": [{"kind": "top-k", "keep": 0.2}, {"kind": "qsgd", "levels": 4}]},
     "redrawn Byzantine devices": LAD | {"devices": REDRAWN},

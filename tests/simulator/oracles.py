@@ -27,7 +27,7 @@ from comlad.coordinator import Coordinator, Devices, ReplyStatus, Tally
 from comlad.errors import RoundError
 from comlad.estimators import Vector
 from comlad.experiment import Experiment
-from comlad.rounds import Replies
+from comlad.rounds import Assignment, DeviceGroup, Replies
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_device.script import ScriptError
 from comlad_server.run_file import RUN_FILE
@@ -93,6 +93,8 @@ class Oracles:
         self._has_stepped: dict[int, bool] = {}
         self._counted: dict[int, dict[int, bytes]] = {}  # `_Round.replies` of each round
         self._last_model = b""
+        # The round, the device, its subsets and its mask key, as any server has planned them.
+        self._tasks: set[tuple[int, int, tuple[int, ...], bytes]] = set()
         self._bases = defaultdict[tuple[int, bytes], set[bytes]](set)  # by device id and update
         self._exposed: set[int] = set()  # the attackers that the server has named as faulty
         self._may_be_suspended: set[int] = set()  # honest devices that may have lost their state
@@ -118,6 +120,14 @@ class Oracles:
         self._starts.may_lose(site.devices)
         if "audit" in self.scenario.tables:
             self._may_be_suspended.update(site.devices)
+
+    def device_assigned(self, group: DeviceGroup, assignment: Assignment) -> None:
+        """Check the subsets and the mask, which a device may have derived from earlier messages."""
+        rows = assignment.task_subsets(group.method.coding).tolist()
+        for row, (device, subsets) in enumerate(zip(group.devices, rows, strict=True)):
+            task = (assignment.round, device, tuple(subsets), assignment.mask_key(row))
+            if task not in self._tasks:
+                self._violate("assignment", f"device {device} has subsets or a mask of its own")
 
     def device_computed(self, device: int, update: bytes, model: Vector) -> None:
         self._bases[device, update].add(model.tobytes())
@@ -240,7 +250,11 @@ class Oracles:
             has_lagging_attacker=not self._attackers.isdisjoint(lagging),
         )
         self._is_training = True
-        self._models[number] = session.state.model.tobytes()
+        state = session.state
+        self._models[number] = (state.sent or state).model.tobytes()
+        coding = session.method.coding
+        for device, subsets in enumerate(opened.plan.task_subsets(coding).tolist()):
+            self._tasks.add((number, device, tuple(subsets), opened.plan.mask_key(device)))
 
     def _received(
         self, errors: Mapping[int, Exception], _: Replies, replies: Any, *__: Any

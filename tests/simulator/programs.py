@@ -294,6 +294,7 @@ class _Client(Client):
         ahead: TrainedAhead | None = None,
     ) -> Computed:
         self.device.log(f"computes round {assignment.round}")
+        self.oracles.device_assigned(group, assignment)
         self.slowdown = Slowdown(
             step_seconds=self.device.compute_s / group.method.local.settings.steps
         )

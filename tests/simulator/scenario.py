@@ -10,6 +10,7 @@ from simulator.attackers import TACTICS
 _Table = dict[str, Any]
 
 _SMALL_DIMENSION = 4
+_MIN_MASKED_DIMENSION = 32  # a smaller model is shorter than a few changes to it
 # Models, replies and states of this dimension are sent in several chunks.
 _LARGE_DIMENSION = 9000
 _HONEST_SAMPLES = 300
@@ -118,6 +119,10 @@ def draw_scenario(seed: int) -> Scenario:
     _draw_overlap(Random(f"overlap {seed}"), tables)
     _draw_validation(Random(f"validation {seed}"), tables)
     _draw_default_defense(Random(f"default defense {seed}"), tables)
+    if not uses_scripts and "overlap" not in devices:
+        _draw_rotation(Random(f"rotation {seed}"), tables)
+        _draw_shared_mask(Random(f"shared mask {seed}"), tables)
+        dimension = tables["problem"]["dimension"]
 
     attackers = rng.sample(range(devices["count"]), devices["tolerate"])
     if attackers and rng.random() < 0.2:
@@ -233,6 +238,29 @@ def _draw_default_defense(rng: Random, tables: _Table) -> None:
     del tables["aggregator"]
     if tables.pop("preset", None):  # fedavg requires a named aggregator
         tables["step"] = {"learning_rate": 1.0}
+
+
+def _draw_rotation(rng: Random, tables: _Table) -> None:
+    """Rotate the tasks in some experiments. Only Welcome then contains the permutation."""
+    if rng.random() < 0.3:
+        tables["coding"] |= {"load": rng.randint(1, 2), "tasks": "rotating"}
+
+
+def _draw_shared_mask(rng: Random, tables: _Table) -> None:
+    """In some experiments, send changes of the model whose coordinates a device must know."""
+    is_possible = (
+        tables["estimator"]["kind"] in ("plain", "momentum")
+        and "max_staleness" not in tables["devices"]
+    )
+    if not is_possible or rng.random() >= 0.5:
+        return
+    common = {"kind": "random-sparsification", "index": "common"}
+    tables["compressor"] = rng.choice([{"kind": "round-robin"}, common]) | {"keep": 0.25}
+    tables["estimator"]["biased"] = True
+    tables["downlink"] = rng.choice([{"bits": 4}, {"bits": 4}, {"delta": True}])
+    tables["step"] |= rng.choice([{}, {"kind": "adam", "beta1": 0.0}])
+    problem = tables["problem"]
+    problem["dimension"] = max(problem["dimension"], _MIN_MASKED_DIMENSION)
 
 
 def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tuple[int, ...]]:

@@ -34,8 +34,10 @@ def run_warnings(prepared: PreparedRun) -> list[str]:
     warnings.extend(prepared.data.warnings)
     warnings.extend(encoding_warnings(prepared.experiment.start_from, prepared.data.encoding))
     warnings.extend(_sparsity_warnings(prepared))
+    method = prepared.method
+    warnings.extend(method.downlink.warnings(method.coding, prepared.objective.dimension))
     for feature in prepared.features:
-        warnings.extend(feature.method_warnings(prepared.method))
+        warnings.extend(feature.method_warnings(method))
     return warnings
 
 

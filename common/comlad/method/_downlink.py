@@ -7,7 +7,7 @@ w, whether they received it whole or as a series of updates.
 """
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
@@ -334,6 +334,23 @@ class DownlinkStage:
         quantizer = self.settings.quantizer
         sparse_bytes = quantizer.max_bytes(count) + max_index_bytes(dimension, count)
         return sparse_bytes < quantizer.max_bytes(dimension)
+
+    def warnings(self, coding: Coding, dimension: int) -> Iterator[str]:
+        """Warn about settings that defeat their own purpose in a model of this length."""
+        settings = self.settings
+        if settings.keep is not None:
+            count = TopK(settings.keep).kept_count(dimension)
+            if count < dimension and not self._is_sparse_shorter(count, dimension):
+                yield (
+                    f"[downlink] keep = {settings.keep} saves no bytes, because the indices cost "
+                    "as much as the omitted values; lower or remove downlink.keep"
+                )
+        if settings.permutation == "own" and task_mode(coding) == "rotating":
+            yield (
+                '[downlink] permutation = "own" does not hide rotating tasks, because a device '
+                'gets all subsets in turn; set coding.tasks = "redrawn", or remove '
+                "downlink.permutation"
+            )
 
     def disclose_tasks(
         self, coding: Coding, tasks: _Indices, permutation: _Indices

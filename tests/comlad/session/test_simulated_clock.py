@@ -312,6 +312,7 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
     assert warning.startswith("device 4 counted in 0 of 4 rounds")
     assert f"[devices] {key}" in warning
     assert not warnings(f"devices.{key}=60")
+    assert not warnings('coding.tasks="rotating"')  # other devices train on its data
 
 
 @pytest.mark.long
