@@ -11,6 +11,7 @@ import logging
 import os
 import re
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -23,6 +24,7 @@ from comlad.files import writing
 from comlad.method import LocalUpdate, Scripts
 from comlad.model_files import BEST, EXPORTED, write_model_directory
 from comlad.problems import Arrays
+from comlad.process.resources import available_memory
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     DatasetDigest,
@@ -42,6 +44,8 @@ logger = logging.getLogger(__name__)
 _MAX_CACHE_BYTES = 2**32
 # Each file counts as at least this large, which limits the number of files.
 _MIN_FILE_BYTES = 2**20
+# A dataset may expand to this size even if the system reports less available memory.
+_MIN_UNPACKING_LIMIT = 2**26
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0)  # missing on Windows
 _FILE_NAME = re.compile(r"[0-9a-f]{64}-(?P<size>[0-9]+)")
 
@@ -55,11 +59,19 @@ class Datasets:
         cache: The cache directory, "auto" for the XDG cache directory, or None for no cache. If the
             cache fails, a warning is logged and downloads continue in memory.
         label: The name of the download in log messages.
+        allows_packing: False for a model, whose size is checked before the download.
     """
 
-    def __init__(self, cache: Path | Literal["auto"] | None = None, label: str = "dataset") -> None:
+    def __init__(
+        self,
+        cache: Path | Literal["auto"] | None = None,
+        label: str = "dataset",
+        *,
+        allows_packing: bool = True,
+    ) -> None:
         self._cache = cache
         self._label = label
+        self._allows_packing = allows_packing
         self._name = ""  # the file name of the latest dataset
         self._file: Path | None = None
         self._buffer = memoryview(b"")  # has room for the whole dataset during a download
@@ -100,13 +112,22 @@ class Datasets:
 
             data, digest = self._take_received()
             try:
-                self._arrays = decode_dataset(data, announced.sha256, digest)
+                self._arrays = decode_dataset(
+                    data, announced.sha256, digest, max_unpacked_bytes=self._unpacking_limit()
+                )
             except MessageError:
                 self._delete_cache_file()
-                if offset == 0:  # all bytes came from this server
+                if offset == 0 or digest == announced.sha256:  # another download would not help
                     raise
                 logger.warning("the saved dataset is corrupt; downloading it again")
         return self._arrays
+
+    def _unpacking_limit(self) -> float:
+        """The bytes to which a download may expand; a small one must not exhaust the memory."""
+        if not self._allows_packing:
+            return 0
+        available = available_memory()
+        return inf if available is None else max(available, _MIN_UNPACKING_LIMIT)
 
     async def _fetch_rest(
         self, channel: grpc.aio.Channel, token: bytes, announced: DatasetDigest, offset: int
@@ -260,8 +281,9 @@ class FinalModelRequest:
         self._confirmed_offer: tuple[int, bytes] | None = None  # its rounds and SHA-256
         # The run's number of rounds. It is None until the final model has been received.
         self.rounds: int | None = None
-        self._download = Datasets(label="final model")  # survives a reconnection
-        self._best_download = Datasets(label="best model")
+        # The downloads survive a reconnection.
+        self._download = Datasets(label="final model", allows_packing=False)
+        self._best_download = Datasets(label="best model", allows_packing=False)
         self._saved_in: Path | None = None  # the directory with the latest final model
         self._choice: BestModelChoice | None = None  # None unless the best model is wanted
         # The run for which an earlier process saved the final model, but not yet the best one.

@@ -13,6 +13,7 @@
 const { createHash } = require('node:crypto');
 const { join } = require('node:path');
 const { parseArgs } = require('node:util');
+const { inflateSync } = require('node:zlib');
 const grpc = require('@grpc/grpc-js');
 const { loadSync } = require('@grpc/proto-loader');
 
@@ -37,15 +38,40 @@ const range = (length) => Array.from({ length }, (_, i) => i);
 const sum = (numbers) => numbers.reduce((a, b) => a + b, 0);
 const read = (type, bytes) => Array.from(new type(Uint8Array.from(bytes).buffer), Number);
 
+// Decodes PackedElements. `earlier` maps the names of the preceding arrays to their numbers.
+function unpack({ columns, source, shift, is_copied: isCopied }, type, count, earlier) {
+  const decoded = columns.map(({ table, offset, planes }) => {
+    const bytes = planes.map((plane) => inflateSync(plane, { maxOutputLength: count }));
+    const values = read(type, table);
+    return Array.from(bytes[0], (_, i) => {
+      const code = bytes.reduceRight((high, plane) => (high << 8n) + BigInt(plane[i]), 0n);
+      if (values.length) return values[code];
+      return Number(new type(BigInt64Array.of(code + BigInt(offset)).buffer)[0]);
+    });
+  });
+  const mask = source ? inflateSync(isCopied, { maxOutputLength: count }) : [];
+  let k = 0;
+  return range(count).map((i) => {
+    if ((mask[i >> 3] >> (i % 8)) & 1) return earlier[source][(i + shift) % count];
+    const value = decoded[k % columns.length][Math.floor(k / columns.length)];
+    k += 1;
+    return value;
+  });
+}
+
 async function fetchDataset(client, { dataset_sha256: sha256, token }) {
   const chunks = [];
   for await (const { chunk } of client.FetchDataset({ sha256, token })) chunks.push(chunk);
   const data = Buffer.concat(chunks);
   if (!createHash('sha256').update(data).digest().equals(sha256)) throw new Error('wrong dataset');
   const { arrays } = definition['comlad.v1.Dataset'].deserialize(data);
+  const earlier = {};
   return Object.fromEntries(arrays.map((a) => {
-    const numbers = read(ELEMENTS[a.element_type], a.data)
-      .flatMap((value, i) => Array(a.run_lengths[i] ?? 1).fill(value));
+    const type = ELEMENTS[a.element_type];
+    const numbers = a.packed
+      ? unpack(a.packed, type, a.shape.reduce((m, n) => m * n, 1), earlier)
+      : read(type, a.data).flatMap((value, i) => Array(a.run_lengths[i] ?? 1).fill(value));
+    earlier[a.name] = numbers;
     const isBytes = a.element_type === 'ELEMENT_TYPE_UINT8';
     return [a.name, isBytes ? numbers.map((value) => value / 255) : numbers];
   }));

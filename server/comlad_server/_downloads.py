@@ -24,7 +24,7 @@ _MAX_DOUBLINGS = 4
 # largest download plus `_SPARE_BYTES`.
 _FREE_COPIES = 4
 _SPARE_BYTES = 2**25
-# Every fetch is charged this much in addition, because the server encodes the dataset for it.
+# Every fetch is charged this much in addition, because the server may encode the dataset for it.
 _MIN_FETCH_BYTES = 2**20
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 60.0
@@ -105,7 +105,7 @@ class Downloads:
     async def send(
         self,
         stream: Stream,
-        chunks: Callable[[], Iterator[tuple[bytes, int]]],
+        chunks: Callable[[], Awaitable[Iterator[tuple[bytes, int]]]],
         write: Callable[[bytes, int], Awaitable[None]],
         dataset: range | None = None,
     ) -> None:
@@ -130,7 +130,7 @@ class Downloads:
             self._active_transfers += 1
             sent = 0
             try:
-                for chunk, size in chunks():
+                for chunk, size in await chunks():
                     await write(chunk, size)
                     if dataset is not None:
                         sent += size

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -19,9 +19,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
     DatasetDigest,
-    EncodedDataset,
     ReadyClaims,
-    encode_dataset,
     encode_estimator_state,
     encode_scaled_problem,
     encode_welcome,
@@ -33,6 +31,7 @@ from comlad.wire import (
     starts_with_event,
 )
 from comlad_server._connections import Connections
+from comlad_server._datasets import DatasetCache
 from comlad_server._device_claims import Fingerprints
 from comlad_server._downloads import Downloads
 from comlad_server._peers import Call, Peers, abort
@@ -41,9 +40,6 @@ from comlad_server._stream import Stream
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
 _JOIN_TIMEOUT_S = 20.0
-# The number of dataset digests that are cached, and the size up to which the data is cached too.
-_MAX_DIGESTS = 2**12
-_MAX_CACHED_BYTES = 2**12
 _IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
 
 
@@ -69,9 +65,7 @@ class TrainingService:
             is_script=prepared.experiment.uses_scripts,
         )
 
-        encode_dataset(prepared.data.train)  # fails early if the data cannot be sent
-        # Cached: if every join hashed the data, one process could slow down the server.
-        self._cached_description = lru_cache(_MAX_DIGESTS)(self._describe_dataset)
+        self._datasets = DatasetCache(prepared)
         self._welcome = shared_welcome(prepared)
         self._fingerprints = Fingerprints(prepared)
 
@@ -150,7 +144,10 @@ class TrainingService:
                     )
                     await context.write(chunk)
 
-                await self._downloads.send(stream, lambda: encode_estimator_state(state), write)
+                async def chunks() -> Iterator[tuple[bytes, int]]:
+                    return encode_estimator_state(state)
+
+                await self._downloads.send(stream, chunks, write)
         except MessageError as error:
             await abort(context, error)
 
@@ -182,13 +179,11 @@ class TrainingService:
     async def _send_dataset(
         self, stream: Stream, request: pb.FetchDatasetRequest, context: _Context
     ) -> None:
-        subsets = self._prepared.subsets_for(stream.devices)
         final_model = self._connections.final.begin_download(stream, request.sha256)
-        cached: EncodedDataset | None
         if final_model is None:
-            digest, cached = self._cached_description(subsets)
+            digest = await self._datasets.digest(stream.devices)
         else:
-            _, digest, cached = final_model
+            digest = final_model.digest
 
         offset = request.offset
         if digest.sha256 != request.sha256:
@@ -202,14 +197,19 @@ class TrainingService:
             await context.write(chunk)
             stream.count_sent(len(chunk))
 
-        def chunks() -> Iterator[tuple[bytes, int]]:
-            dataset = cached or self._encode_subsets(subsets)
+        async def chunks() -> Iterator[tuple[bytes, int]]:
+            if final_model is None:
+                dataset = await self._datasets.dataset(stream.devices)
+            else:
+                dataset = final_model.dataset
             return dataset.chunks(offset, stream.chunk_sizer.next_size)
 
         await self._downloads.send(stream, chunks, write, dataset=range(offset, digest.size))
 
     async def _serve(self, context: _Context, call: Call) -> None:
         devices, join = await self._read_join(context, call.identity)
+        # This may wait, so it comes first: nothing may happen between the join and its Welcome.
+        digest = await self._datasets.digest(devices)
         stream = Stream(devices, context.write, peer=context.peer(), process_key=join.process_key)
         stream.wants_model = join.wants_model
 
@@ -222,7 +222,7 @@ class TrainingService:
             return
 
         with self._connections.traffic.counting(stream):
-            await self._serve_stream(stream, context, call)
+            await self._serve_stream(stream, digest, context, call)
 
     def _has_seen_end(self, join: pb.Join) -> bool:
         """Return True if the run is over, and the process has already taken part in its end."""
@@ -231,14 +231,15 @@ class TrainingService:
             return False
         return pb.TrainResponse.FromString(finished).finished.rounds == join.last_run.rounds
 
-    async def _serve_stream(self, stream: Stream, context: _Context, call: Call) -> None:
+    async def _serve_stream(
+        self, stream: Stream, digest: DatasetDigest, context: _Context, call: Call
+    ) -> None:
         if call.identity is not None:  # a suspended certificate must not rejoin with other ids
             stream.backoff_keys = (*stream.devices, call.identity)
         # The certificate's owner may have lost a connection that still looks open here.
         resume = self._connections.join(stream, replace=call.identity is not None)
 
         devices = stream.devices
-        digest, _ = self._cached_description(self._prepared.subsets_for(devices))
         stream.send(
             encode_welcome(
                 self._prepared,
@@ -289,19 +290,6 @@ class TrainingService:
         devices = parse_join(request, settings.count, identity)
         _check_not_retired(devices, settings.retired)
         return devices, request.join
-
-    def _describe_dataset(
-        self, subsets: Sequence[int]
-    ) -> tuple[DatasetDigest, EncodedDataset | None]:
-        """The digest of a dataset, and the dataset itself if it is small enough to cache."""
-        dataset = self._encode_subsets(subsets)
-        digest = dataset.digest()
-        if digest.size > _MAX_CACHED_BYTES:
-            return digest, None
-        return digest, dataset
-
-    def _encode_subsets(self, subsets: Sequence[int]) -> EncodedDataset:
-        return encode_dataset(self._prepared.training_data(subsets))
 
     async def _read_messages(self, stream: Stream, context: _Context) -> None:
         """Forward messages until the stream ends; cut it off if it violates the protocol."""

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from comlad.errors import MessageError
-from comlad.wire import DatasetDigest, encode_dataset
+from comlad.wire import DatasetDigest, encode_arrays
 from comlad_device import _downloads
 from comlad_device._downloads import Datasets
 
@@ -23,7 +23,7 @@ class Server:
 
     def __init__(self, first: int = 0) -> None:
         self.values = np.arange(first, first + 1000)
-        encoded = encode_dataset({"values": self.values})
+        encoded = encode_arrays({"values": self.values})
         self.data = b"".join(encoded.pieces)
         self.sha256 = encoded.digest().sha256
         self.offsets: list[int] = []

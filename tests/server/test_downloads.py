@@ -1,7 +1,7 @@
 """The timeouts of downloads, on an event loop with a simulated clock."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from typing import Any
 
 import pytest
@@ -21,8 +21,10 @@ def stream_of(device: int) -> Stream:
 
 
 async def fetch(downloads: Downloads, stream: Stream, size: int, rate: float) -> None:
-    chunks = [(b"", CHUNK)] * (size // CHUNK)
-    await downloads.send(stream, chunks.__iter__, lambda _, n: asyncio.sleep(n / rate), range(size))
+    async def chunks() -> Iterator[tuple[bytes, int]]:
+        return iter([(b"", CHUNK)] * (size // CHUNK))
+
+    await downloads.send(stream, chunks, lambda _, n: asyncio.sleep(n / rate), range(size))
 
 
 async def times_out(coroutine: Coroutine[Any, Any, Any]) -> None:

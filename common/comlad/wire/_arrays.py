@@ -5,6 +5,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from math import inf, prod
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -21,8 +22,9 @@ from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
 from comlad.wire._control import parse_event
+from comlad.wire._packing import pack, unpack
 from comlad.wire._pieces import NextSize, as_field, field_head, total_size, windows
-from comlad.wire._views import parse_large
+from comlad.wire._views import Views, parse_large
 
 _MAX_DOWNLOAD_CHUNK_BYTES = 2**20  # the protocol's limit for FetchDatasetResponse
 # The chunk size of the states that devices upload for audits. It is below the smallest message
@@ -39,8 +41,10 @@ _CODE_BY_DTYPE = {dtype: code for code, dtype in _DTYPE_BY_CODE.items()}
 # An upper bound on the bytes for the name, type and shape of a state vector.
 _VECTOR_FRAMING_BYTES = 256
 _MAX_DESCRIPTION_BYTES = 2**28  # model.json lists the columns and classes of the data
+_MAX_DIMENSIONS = 64  # NumPy's limit
 _ALIGNMENT = 8  # the size of the widest element
 _MAX_FIELDS = 2**12  # of a Dataset at all levels; each array counts as six
+_MAX_PACKED_FIELDS = 2**19  # each packed column counts as up to eleven
 _CHUNK_FRAMING_BYTES = 80  # an upper bound on the bytes around the data of a StateChunk
 # These arrays of a dataset have one entry per subset, so each of N devices would download 16 N
 # bytes for them. They are therefore run-length encoded if their length is in this range and they
@@ -58,7 +62,7 @@ class DatasetDigest(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class EncodedDataset:
-    """A serialized dataset, as pieces that share memory with its arrays."""
+    """A serialized dataset, as pieces that may share memory with its arrays."""
 
     pieces: list[Buffer]
 
@@ -82,44 +86,57 @@ class EncodedDataset:
 
 
 def encode_dataset(arrays: Arrays) -> EncodedDataset:
-    """Serialize named arrays; raises ConfigError if one has an unsupported dtype."""
+    """Serialize training data, and compress it without loss where that pays off.
+
+    Raises:
+        ConfigError: An array has an unsupported dtype.
+    """
     pieces: list[Buffer] = []
+    earlier: dict[str, NDArray[Any]] = {}
     for name in sorted(arrays):
-        array = arrays[name]
-        dtype = array.dtype.newbyteorder("<")
-        if dtype not in _CODE_BY_DTYPE:
-            message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
-            raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
-        head = dataset_pb2.Array(name=name, element_type=_CODE_BY_DTYPE[dtype], shape=array.shape)
-
-        if name in _PER_SUBSET_ARRAYS and array.ndim == 1 and len(array) in _RUN_CODED_LENGTHS:
-            changes = np.flatnonzero(array[1:] != array[:-1])
-            has_long_runs = len(changes) < len(array) // 4
-            if has_long_runs:
-                run_ends = [*changes.tolist(), len(array) - 1]  # the last index of each run
-                run_lengths = [end - previous for previous, end in pairwise([-1, *run_ends])]
-                head.run_lengths.extend(run_lengths)
-                array = array.take(run_ends)
-
-        fields: list[Buffer] = [head.SerializeToString()]
-        if array.size:
-            flat = np.ascontiguousarray(array, dtype).reshape(-1)
-            data = flat.view(np.uint8).data
-            fields += as_field(dataset_pb2.Array.DATA_FIELD_NUMBER, [data])
-        pieces += as_field(dataset_pb2.Dataset.ARRAYS_FIELD_NUMBER, fields)
+        array = _in_wire_layout(name, arrays[name])
+        head = _array_head(name, array)
+        if runs := _long_runs(name, array):
+            values, lengths = runs
+            head.run_lengths.extend(lengths)
+            content = _data_field(values)
+        elif packed := pack(array, earlier):
+            content = as_field(dataset_pb2.Array.PACKED_FIELD_NUMBER, packed)
+        else:
+            content = _data_field(array)
+        pieces += _array_field(head, content)
+        earlier[name] = array
     return EncodedDataset(pieces)
 
 
-def decode_dataset(data: Buffer, sha256: bytes, digest: bytes | None = None) -> Arrays:
-    """Decode a dataset; raises MessageError if it is malformed or its SHA-256 is not `sha256`.
+def encode_arrays(arrays: Arrays) -> EncodedDataset:
+    """Serialize a model or a state, uncompressed; raises ConfigError for an unsupported dtype."""
+    pieces: list[Buffer] = []
+    for name in sorted(arrays):
+        array = _in_wire_layout(name, arrays[name])
+        pieces += _array_field(_array_head(name, array), _data_field(array))
+    return EncodedDataset(pieces)
 
-    Pass the actual SHA-256 of `data` as `digest` if it is already known.
+
+def decode_dataset(
+    data: Buffer, sha256: bytes, digest: bytes | None = None, *, max_unpacked_bytes: float = inf
+) -> Arrays:
+    """Decode a dataset as read-only arrays.
+
+    Args:
+        data: The serialized dataset.
+        sha256: The SHA-256 that the server has announced.
+        digest: The actual SHA-256 of `data`, if it is already known.
+        max_unpacked_bytes: The memory that the compressed arrays may take once they are decoded.
+
+    Raises:
+        MessageError: The dataset is malformed, is too large, or has a different SHA-256.
     """
     digest = digest or hashlib.sha256(data).digest()
     if digest != sha256:
         message = f"the dataset has the SHA-256 {digest.hex()}, but Welcome has {sha256.hex()}"
         raise MessageError(message, key="dataset_sha256", code="mismatch")
-    return _decode(data, allows_run_lengths=True)
+    return _decode(data, allows_run_lengths=True, max_unpacked_bytes=max_unpacked_bytes)
 
 
 class ModelDownload(NamedTuple):
@@ -137,7 +154,7 @@ def encode_final_model(
     text = json.dumps(description).encode()
     while True:
         arrays = {"model": model, "buffers": buffers, "description": np.frombuffer(text, np.uint8)}
-        dataset = encode_dataset(arrays)
+        dataset = encode_arrays(arrays)
         # The model comes last. Spaces align it, so that a device can use it where it has arrived.
         model_offset = total_size(dataset.pieces) - model.nbytes
         if model_offset % _ALIGNMENT == 0:
@@ -197,7 +214,7 @@ def decode_final_model(
 
 def encode_estimator_state(state: StateVectors) -> Iterator[tuple[bytes, int]]:
     """Yield each serialized FetchEstimatorStateResponse and its number of payload bytes."""
-    data = b"".join(encode_dataset(state).pieces)  # a copy: later rounds may change the vectors
+    data = b"".join(encode_arrays(state).pieces)  # a copy: later rounds may change the vectors
     # The first bytes are attributed to the framing (names, types and shapes), so that an
     # interrupted transfer never counts more payload than was sent.
     framing = len(data) - sum(vector.nbytes for vector in state.values())
@@ -242,7 +259,7 @@ def state_chunks(
     """
     # Sorted, so that a restarted process continues with the same bytes.
     vectors = {name: state[name] for name in sorted(state)} if state else {}
-    pieces = encode_dataset(vectors).pieces
+    pieces = encode_arrays(vectors).pieces
     size = total_size(pieces)
     start = offset if offset < size else 0
 
@@ -274,15 +291,59 @@ def count_state_message(
     byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])
 
 
-def _decode(data: Buffer, *, allows_run_lengths: bool = False) -> Arrays:
+def _in_wire_layout(name: str, array: NDArray[Any]) -> NDArray[Any]:
+    """The array in row-major order and little-endian; it is copied only if necessary."""
+    dtype = array.dtype.newbyteorder("<")
+    if dtype not in _CODE_BY_DTYPE:
+        message = f"the array {name!r} has the dtype {array.dtype}, which cannot be sent"
+        raise ConfigError(f"{message}; use float64, float32, int64 or uint8", code="wrong-type")
+    return np.asarray(array, dtype, order="C")
+
+
+def _long_runs(name: str, array: NDArray[Any]) -> tuple[NDArray[Any], list[int]] | None:
+    """The value and the length of each run, if the array should be run-length encoded."""
+    if name not in _PER_SUBSET_ARRAYS or array.ndim != 1 or len(array) not in _RUN_CODED_LENGTHS:
+        return None
+    bits = array.view(f"u{array.itemsize}")  # so that −0.0 differs from 0.0
+    changes = np.flatnonzero(bits[1:] != bits[:-1])
+    if len(changes) >= len(array) // 4:
+        return None
+    run_ends = [*changes.tolist(), len(array) - 1]  # the last index of each run
+    lengths = [end - previous for previous, end in pairwise([-1, *run_ends])]
+    return array.take(run_ends), lengths
+
+
+def _array_head(name: str, array: NDArray[Any]) -> dataset_pb2.Array:
+    return dataset_pb2.Array(name=name, element_type=_CODE_BY_DTYPE[array.dtype], shape=array.shape)
+
+
+def _data_field(array: NDArray[Any]) -> list[Buffer]:
+    if not array.size:
+        return []
+    return as_field(dataset_pb2.Array.DATA_FIELD_NUMBER, [array.reshape(-1).view(np.uint8).data])
+
+
+def _array_field(head: dataset_pb2.Array, content: list[Buffer]) -> list[Buffer]:
+    return as_field(dataset_pb2.Dataset.ARRAYS_FIELD_NUMBER, [head.SerializeToString(), *content])
+
+
+def _decode(
+    data: Buffer, *, allows_run_lengths: bool = False, max_unpacked_bytes: float = 0
+) -> Arrays:
     """Decode read-only arrays. An array that makes up most of `data` shares its memory."""
-    dataset, views = parse_large(dataset_pb2.Dataset, data, _MAX_FIELDS)
+    max_fields = _MAX_PACKED_FIELDS if max_unpacked_bytes else _MAX_FIELDS
+    dataset, views = parse_large(dataset_pb2.Dataset, data, max_fields)
     # Keep only the last array of each name. A short message could otherwise repeat a run-length
     # encoded array, and have it expanded many times.
     by_name = {array.name: array for array in dataset.arrays}
+    packed_arrays = [array for array in by_name.values() if array.HasField("packed")]
+    _check_packed(packed_arrays, max_unpacked_bytes)
 
-    arrays = {}
+    arrays: dict[str, NDArray[Any]] = {}
     for name, array in by_name.items():
+        if array.HasField("packed"):
+            arrays[name] = _unpack_array(array, views, earlier=arrays)
+            continue
         content = views.of(array.data)
         is_aligned = np.frombuffer(content, np.uint8).ctypes.data % _ALIGNMENT == 0
         if not is_aligned or 2 * len(content) < len(data):  # a view keeps all of `data` in memory
@@ -291,13 +352,39 @@ def _decode(data: Buffer, *, allows_run_lengths: bool = False) -> Arrays:
     return arrays
 
 
-def _decode_array(array: dataset_pb2.Array, data: Buffer, allows_run_lengths: bool) -> NDArray[Any]:
-    dtype = _DTYPE_BY_CODE.get(array.element_type)
+def _check_packed(arrays: Sequence[dataset_pb2.Array], max_bytes: float) -> None:
+    """Raise MessageError unless compressed arrays are allowed and fit into `max_bytes`."""
+    size = 0
+    for array in arrays:
+        if not max_bytes or array.data or array.run_lengths or len(array.shape) > _MAX_DIMENSIONS:
+            raise MessageError(f"the array {array.name!r} must not be compressed", key="packed")
+        size += prod(array.shape) * _dtype_of(array).itemsize
+    if size > max_bytes:
+        problem = f"the dataset needs {size} bytes of memory, but only {max_bytes} are available"
+        fix = "free some memory, or use a larger host"
+        raise MessageError(f"{problem}; {fix}", key="shape", code="wrong-size")
+
+
+def _unpack_array(array: dataset_pb2.Array, views: Views, earlier: Arrays) -> NDArray[Any]:
     shape = tuple(array.shape)
+    try:
+        return unpack(array.packed, views, _dtype_of(array), prod(shape), earlier).reshape(shape)
+    except (ValueError, MemoryError) as error:
+        message = f"the compressed array {array.name!r} cannot be decoded: {error}"
+        raise MessageError(message, key="packed") from error
+
+
+def _dtype_of(array: dataset_pb2.Array) -> np.dtype[Any]:
+    dtype = _DTYPE_BY_CODE.get(array.element_type)
     if dtype is None:
         message = f"the array {array.name!r} has the unknown element type {array.element_type}"
         raise MessageError(message, key="element_type")
+    return dtype
 
+
+def _decode_array(array: dataset_pb2.Array, data: Buffer, allows_run_lengths: bool) -> NDArray[Any]:
+    dtype = _dtype_of(array)
+    shape = tuple(array.shape)
     try:
         values = np.frombuffer(data, dtype)
         if runs := array.run_lengths:

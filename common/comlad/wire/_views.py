@@ -36,7 +36,9 @@ _LARGE_FIELDS = {
     "ModelUpdates": {"updates"},
     "ModelUpdate": {"values", "indices"},
     "Dataset": {"arrays"},
-    "Array": {"data"},
+    "Array": {"data", "packed"},
+    "PackedElements": {"columns"},
+    "PackedColumn": {"planes"},
 }
 
 

@@ -21,6 +21,7 @@ from comlad.wire import (
     decode_dataset,
     decode_estimator_state,
     decode_welcome,
+    encode_arrays,
     encode_dataset,
     encode_join,
     encode_ready,
@@ -117,7 +118,7 @@ DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
     "welcome": (encode_welcome(PREPARED, [4, 1], DATASET.digest()), welcome),
     "dataset": (b"".join(DATASET.pieces), dataset),
     "estimator_state": (
-        b"".join(encode_dataset({"estimate": np.arange(6.0)}).pieces),
+        b"".join(encode_arrays({"estimate": np.arange(6.0)}).pieces),
         estimator_state,
     ),
 }

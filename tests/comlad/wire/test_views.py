@@ -14,7 +14,7 @@ from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import RoundDecoder, decode_welcome, encode_dataset, encode_welcome
+from comlad.wire import RoundDecoder, decode_welcome, encode_arrays, encode_welcome
 from comlad.wire._arrays import DatasetDigest, _decode
 from comlad.wire._broadcast import _change_field
 from comlad.wire._pieces import as_field, total_size
@@ -101,7 +101,7 @@ def test_reads_huge_missed_updates(vector: memoryview, join: Join) -> None:
 
 def test_reads_a_huge_array_without_copying_it(vector: memoryview, join: Join) -> None:
     # With a name of this length, the array is aligned.
-    pieces = encode_dataset({"estimates": np.frombuffer(vector, np.float32)}).pieces
+    pieces = encode_arrays({"estimates": np.frombuffer(vector, np.float32)}).pieces
     data = join(pieces)
 
     [array] = _decode(data).values()
@@ -113,7 +113,7 @@ def test_reads_a_huge_array_without_copying_it(vector: memoryview, join: Join) -
 
 def test_a_small_array_does_not_keep_a_large_message_in_memory() -> None:
     arrays: Arrays = {"a": np.zeros(MIN_VIEWED_BYTES), "b": np.zeros(8, np.uint8)}
-    data = b"".join(encode_dataset(arrays).pieces)
+    data = b"".join(encode_arrays(arrays).pieces)
 
     assert not np.may_share_memory(_decode(data)["b"], np.frombuffer(data, np.uint8))
 
