@@ -50,6 +50,11 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
         "coding": {"load": 2, "tasks": "fixed"},
         "step": {"learning_rate": 0.5},
     },
+    "a table for each column": RUN
+    | {
+        "problem": {"kind": "softmax-regression", "standardize": True},
+        "step": {"learning_rate": 0.5},
+    },
     "local steps": RUN
     | {
         "problem": {"kind": "softmax-regression"},

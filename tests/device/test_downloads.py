@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from comlad.errors import MessageError
-from comlad.wire import DatasetDigest, encode_arrays
+from comlad.wire import DatasetDigest, encode_arrays, encode_dataset
 from comlad_device import _downloads
 from comlad_device._downloads import Datasets
 
@@ -21,9 +21,10 @@ CHUNK = 1000
 class Server:
     """Stands in for the channel, and records the offsets of the fetches."""
 
-    def __init__(self, first: int = 0) -> None:
+    def __init__(self, first: int = 0, *, packs: bool = False) -> None:
         self.values = np.arange(first, first + 1000)
-        encoded = encode_arrays({"values": self.values})
+        encode = encode_dataset if packs else encode_arrays
+        encoded = encode({"values": self.values})
         self.data = b"".join(encoded.pieces)
         self.sha256 = encoded.digest().sha256
         self.offsets: list[int] = []
@@ -163,3 +164,32 @@ def test_warns_once_and_continues_if_the_cache_fails(
 
     assert [record.levelname for record in caplog.records] == ["WARNING"]
     assert not any(tmp_path.iterdir())
+
+
+def test_starts_afresh_if_a_restarted_server_compresses_differently(tmp_path: Path) -> None:
+    first = Server()
+    first.breaks_at = 2 * CHUNK
+    second = Server(packs=True)
+    datasets = Datasets(tmp_path)
+    with pytest.raises(ConnectionError):
+        first(datasets)
+
+    second(datasets)
+    second(Datasets(tmp_path))
+
+    assert second.offsets == [0]
+
+
+def test_refuses_a_dataset_that_expands_beyond_the_available_memory(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(_downloads, "available_memory", lambda: 7999)
+    monkeypatch.setattr(_downloads, "_MIN_UNPACKING_LIMIT", 1)
+
+    with pytest.raises(MessageError, match="needs 8000 bytes of memory, but only 7999"):
+        Server(packs=True)(Datasets())
+
+
+def test_refuses_a_compressed_model() -> None:
+    with pytest.raises(MessageError, match="must not be compressed"):
+        Server(packs=True)(Datasets(allows_packing=False))

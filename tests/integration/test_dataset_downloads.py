@@ -4,14 +4,17 @@ import asyncio
 from pathlib import Path
 
 import grpc
+import numpy as np
 import pytest
 from cluster import PATIENCE_S, SMALL, wait_until
-from loopback import loopback_server
+from loopback import loopback_server, run_on_loopback
+from parity import run_simulated
 from stranger import Stranger
 
+from comlad.experiment import prepare, read_experiment
 from comlad_device._client import Client
 from comlad_device._downloads import Datasets
-from comlad_server import _downloads
+from comlad_server import _datasets, _downloads
 
 pytestmark = pytest.mark.integration
 
@@ -47,3 +50,25 @@ def test_a_device_that_timed_out_reconnects_and_finishes(
         asyncio.run(asyncio.wait_for(client.run(), PATIENCE_S))
 
         assert server.finish()["rounds"] == TABLES["rounds"]
+
+
+def test_devices_download_the_digits_compactly_and_train_the_same_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_datasets, "_MAX_INLINE_BYTES", 0)  # as for large data
+    tables = {
+        "rounds": 2,
+        "devices": {"count": 4, "deadline_s": PATIENCE_S},
+        "problem": {"kind": "softmax-regression", "data": "digits", "standardize": True},
+        "coding": {"load": 2, "tasks": "redrawn"},
+        "step": {"learning_rate": 0.5},
+    }
+    prepared = prepare(read_experiment(tables))
+
+    summary = run_on_loopback(prepared, tmp_path / "networked")
+    run_simulated(prepared, tmp_path / "simulated")
+
+    uncompressed = 4 * prepared.data.train["features"].nbytes
+    assert summary["setup"]["down"]["tcp"] < 0.1 * uncompressed
+    model = np.load(tmp_path / "networked" / "model.npy")
+    assert model.tobytes() == np.load(tmp_path / "simulated" / "model.npy").tobytes()

@@ -16,6 +16,7 @@ import numpy as np
 from comlad import save_initial
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from simulator.bugs import BUGS
+from simulator.datasets import changing_datasets
 from simulator.faults import World, inject_faults
 from simulator.machine import StuckError, is_alive, virtual_machine
 from simulator.oracles import Oracles
@@ -58,7 +59,12 @@ def find_violation(seed: int, bug: str | None = None) -> str | None:
 def _simulate(seed: int) -> Result:
     scenario = draw_scenario(seed)
     trace = Trace()
-    with TemporaryDirectory(dir=_DISKS) as disks, _without_logs(), virtual_machine(seed) as loop:
+    with (
+        TemporaryDirectory(dir=_DISKS) as disks,
+        _without_logs(),
+        changing_datasets(seed),
+        virtual_machine(seed) as loop,
+    ):
         try:
             violation = loop.run_until_complete(_run(scenario, Path(disks), trace))
         except StuckError as error:

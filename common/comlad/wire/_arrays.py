@@ -396,6 +396,7 @@ def _decode_array(array: dataset_pb2.Array, data: Buffer, allows_run_lengths: bo
             if not is_allowed or len(runs) != len(values):
                 raise ValueError("invalid run lengths")
             values = values.repeat(runs)
+            values.flags.writeable = False
         return values.reshape(shape)
     except ValueError as error:
         message = f"the {len(data)} bytes of the array {array.name!r} do not fit its shape {shape}"

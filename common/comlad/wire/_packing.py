@@ -71,6 +71,7 @@ class _Column(NamedTuple):
     def planes(self) -> NDArray[np.uint8]:
         """The bytes of the codes, shape (width, n), with the least significant ones first."""
         planes = np.empty((self.width, len(self.bits)), np.uint8)
+        codes: NDArray[np.integer[Any]]
         for part in _steps(len(self.bits)):
             if self.table is None:
                 codes = self.bits[part] - np.int64(self.offset).astype(self.bits.dtype)

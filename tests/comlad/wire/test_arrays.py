@@ -18,6 +18,7 @@ from comlad.wire import (
     check_final_offer,
     decode_dataset,
     decode_estimator_state,
+    encode_arrays,
     encode_dataset,
     encode_estimator_state,
     encode_final_model,
@@ -90,16 +91,16 @@ def test_encodes_a_dataset_independently_of_the_order_of_arrays() -> None:
 def test_splits_a_dataset_into_chunks(numbers: int) -> None:
     arrays = {"a": np.arange(numbers, dtype=np.float64)}
 
-    messages, payloads = zip(*encode_dataset(arrays).chunks(), strict=True)
+    messages, payloads = zip(*encode_arrays(arrays).chunks(), strict=True)
     chunks = [FetchDatasetResponse.FromString(message).chunk for message in messages]
 
-    assert b"".join(chunks) == serialized(arrays)
+    assert b"".join(chunks) == b"".join(encode_arrays(arrays).pieces)
     assert list(payloads) == [len(chunk) for chunk in chunks]
     assert all(len(chunk) <= SMALL_CHUNK_BYTES for chunk in chunks)
 
 
 def test_makes_chunks_that_grpc_accepts_by_default() -> None:
-    encoded = encode_dataset({"a": np.zeros(SMALL_CHUNK_BYTES)})
+    encoded = encode_arrays({"a": np.zeros(SMALL_CHUNK_BYTES)})
 
     assert max(len(message) for message, _ in encoded.chunks()) < 4 * 2**20
 

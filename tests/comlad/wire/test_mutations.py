@@ -105,6 +105,12 @@ def estimator_state(data: bytes) -> None:
 
 
 DATASET = encode_dataset(PREPARED.data.train)
+# A table, integers with an offset, and labels that mostly repeat those integers.
+PACKED = {
+    "features": np.tile([[0.5, 1.5], [2.5, 3.5]], (100, 1)),
+    "ids": np.arange(-50, 250),
+    "labels": np.append(np.arange(-49, 200), [-100] * 51),
+}
 DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
     "join": (encode_join([4, 1]), join),
     "ready": (
@@ -117,6 +123,7 @@ DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
     ),
     "welcome": (encode_welcome(PREPARED, [4, 1], DATASET.digest()), welcome),
     "dataset": (b"".join(DATASET.pieces), dataset),
+    "packed_dataset": (b"".join(encode_dataset(PACKED).pieces), dataset),
     "estimator_state": (
         b"".join(encode_arrays({"estimate": np.arange(6.0)}).pieces),
         estimator_state,
