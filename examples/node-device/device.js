@@ -217,7 +217,7 @@ async function main() {
   if (keys) throw new Error('not supported: TLS');
   const client = new TrainingService(address, grpc.credentials.createInsecure());
   const stream = client.Train();
-  stream.write({ join: { device_ids: ids.split(',').map(Number), protocol: 4 } });
+  stream.write({ join: { device_ids: ids.split(',').map(Number), protocol: 5 } });
   let welcome, gradient, chunks = [];
   for await (let response of stream) {
     if (response.event === 'chunk') {
