@@ -59,6 +59,7 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "opt-alie", "aggregator": TRIMMED_MEAN, "f": 2},
     {"kind": "opt-alie", "aggregator": {"kind": "mean"}, "f": 1, "direction": "minus"},
     {"kind": "opt-ipm", "aggregator": TRIMMED_MEAN, "f": 2, "tolerate": 1},
+    {"kind": "oppose", "aggregator": TRIMMED_MEAN, "f": 2},
     {"kind": "shift"},
     {"kind": "shift", "own": 1, "model": 1, "noise": 1, "adapt": True, "aggregator": TRIMMED_MEAN},
     {"kind": "crash"},

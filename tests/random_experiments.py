@@ -136,7 +136,7 @@ BEFORE: dict[str, Table] = {
 ATTACKS: dict[str, Table] = {
     **{kind: {} for kind in ("constant", "foe", "gradient-ascent", "ipm", "label-flip", "lone")},
     **{kind: {} for kind in ("min-max", "min-sum", "norm-hiding", "opt-alie", "opt-ipm", "zero")},
-    **{kind: {} for kind in ("partial-corruption", "quantizer-range")},
+    **{kind: {} for kind in ("oppose", "partial-corruption", "quantizer-range")},
     "alie": {"z": [1.5]},
     **{kind: {} for kind in ("backdoor", "bounded-backdoor", "distributed-backdoor")},
     **{kind: {} for kind in ("model-replacement", "opt-backdoor", "tolerance-backdoor")},

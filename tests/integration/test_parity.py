@@ -172,6 +172,14 @@ CASES: dict[str, dict[str, Any]] = {
     "label-flip": DM21 | {"attack": {"kind": "label-flip"}},
     "mimic after its warm-up": DM21 | {"attack": {"kind": "mimic", "warmup": 3}},
     "ipm, redrawn": DM21 | {"attack": {"kind": "ipm"}, "devices": REDRAWN},
+    "oppose, which predicts error feedback": DM21 | {"attack": {"kind": "oppose"}},
+    "opt-ipm with error feedback, redrawn": DM21
+    | {"attack": {"kind": "opt-ipm"}, "devices": REDRAWN},
+    "alie on messages with seeded masks": LAD
+    | {
+        "attack": {"kind": "alie", "z": 1.5, "replaces": "message"},
+        "compressor": SPARSE | {"index": "seeded"},
+    },
     "byz-vr-marina": DM21
     | {"estimator": {"kind": "byz-vr-marina", "probability": 0.3}, "compressor": SPARSE},
     "byz-dasha-page with a seeded mask": DM21

@@ -37,6 +37,7 @@ from comlad.attacks._faults import (
 from comlad.attacks._hiding import ALittleIsEnough, Mimic, MinMax, MinSum, Oldest
 from comlad.attacks._honest_vectors import HonestVectors
 from comlad.attacks._optimal import (
+    Oppose,
     OptimalALittleIsEnough,
     OptimalBackdoor,
     OptimalInnerProductManipulation,
@@ -66,6 +67,7 @@ from comlad.attacks._reversed import (
     NormHiding,
     SignFlip,
 )
+from comlad.attacks._uplink import Uplink
 from comlad.config import Registry
 
 __all__ = [
@@ -74,11 +76,13 @@ __all__ = [
     "AttackState",
     "ChecksDevices",
     "HonestVectors",
+    "Oppose",
     "PoisonsData",
     "ReportsNoEffect",
     "Schedule",
     "Shift",
     "StatefulAttack",
+    "Uplink",
     "View",
     "attack",
 ]
@@ -109,6 +113,7 @@ ATTACKS: Registry[Attack] = Registry(
         "non-finite": NonFinite,
         "norm-hiding": NormHiding,
         "oldest": Oldest,
+        "oppose": Oppose,
         "opt-alie": OptimalALittleIsEnough,
         "opt-backdoor": OptimalBackdoor,
         "opt-ipm": OptimalInnerProductManipulation,

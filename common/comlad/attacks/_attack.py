@@ -23,6 +23,7 @@ from comlad.attacks._protocol import (
     StatefulAttack,
     View,
 )
+from comlad.attacks._uplink import Uplink
 from comlad.config import error_context, load_references, require
 from comlad.errors import ConfigError
 from comlad.estimators import StateVectors
@@ -139,6 +140,10 @@ class _LoopView:
     rng: Generator
     state: StateVectors
     participants: None = None
+
+    @property
+    def uplink(self) -> Uplink:
+        return Uplink(self.honest_vectors)
 
     def __getattr__(self, name: str) -> NoReturn:
         is_view_member = name in View.__annotations__ or hasattr(View, name)

@@ -1,5 +1,6 @@
-"""Attacks that simulate the server's aggregator, and send the most damaging of their candidates.
+"""Attacks that simulate the server, and send the most damaging of their candidates.
 
+A candidate is judged by the aggregate that it produces after error feedback and compression.
 There are n devices, f of which are Byzantine and send the same vector. M and σ are the
 coordinate-wise mean and standard deviation of the honest vectors. ByzFL is a library of robust
 aggregators and attacks, from which the line search is taken.
@@ -13,10 +14,11 @@ from typing import Literal
 import numpy as np
 from numpy.random import Generator, Philox
 
-from comlad.aggregation import Aggregation, Context
+from comlad.aggregation import Aggregation
 from comlad.attacks._honest_vectors import HonestVectors, unit
-from comlad.attacks._poisoning import Backdoor
+from comlad.attacks._poisoning import Backdoor, without_local_steps
 from comlad.attacks._protocol import Vector, View
+from comlad.attacks._uplink import aggregator_effect
 from comlad.config import (
     FiniteFloat,
     Fraction,
@@ -28,11 +30,15 @@ from comlad.config import (
     require,
 )
 from comlad.errors import ConfigError
+from comlad.problems import FiniteSumObjective
 
 # The line search of `maximize` starts with this step, as in ByzFL.
 _FIRST_STEP = 10.0
 # Once a step has failed, each later step is this fraction of the previous one, as in ByzFL.
 _STEP_CONTRACTION = 0.8
+# `Oppose` tries these distances from the honest mean, in units of the honest vectors' spread ‖σ‖.
+# The largest one saturates a coordinate-wise rule.
+_OPPOSE_DISTANCES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 100.0)
 # With `adapt = true`, the `Shift` attack tries these multiples of its `size`.
 _SHIFT_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)
 
@@ -56,10 +62,35 @@ class _KnowsAggregator(Validated):
     tolerate: NonNegativeInt | None = None
 
     uses_honest_vectors = True
+    uses_uplink = True
 
 
 @dataclass(frozen=True, slots=True)
-class _OptimalAttack(_KnowsAggregator, ABC):
+class _Search(_KnowsAggregator, ABC):
+    """An attack in which all attackers send the result of one search."""
+
+    @abstractmethod
+    def _most_damaging(self, view: View) -> Vector:
+        """Return the vector that the attackers send in this round, shape (width,)."""
+
+    def check(self, devices: int) -> None:
+        require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
+        with error_context("aggregator"):
+            tolerate = self.f if self.tolerate is None else self.tolerate
+            self.aggregator.check_run(devices, tolerate)
+
+    def no_effect(self, devices: int, rounds: int) -> str | None:
+        # With f = 0, the simulation contains no attacker, so every candidate has the same effect.
+        if self.f == 0:
+            return "f = 0 searches without any Byzantine vector; use at least 1"
+        return None
+
+    def __call__(self, view: View) -> Vector:
+        return view.uplink.honest.cached(self, lambda: self._most_damaging(view))
+
+
+@dataclass(frozen=True, slots=True)
+class _OptimalAttack(_Search):
     """A line search for the factor τ that moves the aggregate farthest from the honest mean.
 
     Args:
@@ -72,22 +103,11 @@ class _OptimalAttack(_KnowsAggregator, ABC):
     def vector(self, honest: HonestVectors, tau: float) -> Vector:
         """Return the vector that the attackers send for the factor τ, shape (width,)."""
 
-    def check(self, devices: int) -> None:
-        require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
-        with error_context("aggregator"):
-            tolerate = self.f if self.tolerate is None else self.tolerate
-            self.aggregator.check_run(devices, tolerate)
-
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        # With f = 0, the simulation contains no attacker, so every τ has the same effect.
-        if self.f == 0:
-            return "f = 0 searches without any Byzantine vector; use at least 1"
-        if self.evaluations == 1:
+        reason = _Search.no_effect(self, devices, rounds)
+        if reason is None and self.evaluations == 1:
             return "evaluations = 1 tries only the factor 0; use at least 2"
-        return None
-
-    def __call__(self, view: View) -> Vector:
-        return view.honest_vectors.cached(self, lambda: self._most_damaging(view))
+        return reason
 
     def _most_damaging(self, view: View) -> Vector:
         honest = view.honest_vectors
@@ -108,7 +128,8 @@ class OptimalALittleIsEnough(_OptimalAttack):
     Opt-ALIE from the ByzFL library, following Allouah et al., AISTATS 2023. M and σ are the mean
     and standard deviation of the honest vectors. The attacker simulates the aggregator on the
     honest vectors plus f copies of M + τ σ. A line search finds the τ ≥ 0 that moves the aggregate
-    farthest from M. The search ignores compression, validation and any state of the aggregator.
+    farthest from the honest mean. Unlike in ByzFL, all vectors first pass through the run's error
+    feedback and compression. The search ignores validation and any state of the aggregator.
 
     Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
 
@@ -137,13 +158,69 @@ class OptimalInnerProductManipulation(_OptimalAttack):
         return -tau * honest.mean
 
 
+@dataclass(frozen=True, slots=True)
+class Oppose(_Search):
+    """Vote against the true gradient in every coordinate, as strongly as the aggregator allows.
+
+    This attack is comlad's own. The attackers estimate the gradient g of the whole loss from fresh
+    samples of every subset, so they know it better than any honest device. They then shift the
+    honest mean M along −sign(g). They try several distances, and send the candidate that moves the
+    aggregate farthest in that direction, after error feedback and compression.
+
+    If all devices share a mask, only its coordinates are shifted. With local steps, g is still the
+    gradient at the global model.
+
+    Attacker knowledge: the data of all subsets, the vectors of all honest devices, the aggregator
+    and its f.
+
+    Args:
+        batch_size: The number of samples per subset from which g is estimated.
+    """
+
+    batch_size: PositiveInt = 60
+
+    uses_gradients = True
+
+    def _most_damaging(self, view: View) -> Vector:
+        honest = view.honest_vectors
+        columns = view.uplink.columns
+        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the gradient to fill them.
+        gradient = np.resize(self.gradient(view), len(honest.mean))
+
+        signs = np.zeros_like(honest.mean, subok=False)
+        signs[columns] = -np.sign(gradient[columns])
+        spread = float(np.linalg.norm(honest.deviation[columns]))
+        if spread == 0:  # the honest devices agree, for example with load N
+            spread = float(np.linalg.norm(honest.mean[columns]))
+
+        effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
+        shift = spread * unit(signs)
+        candidates = (honest.mean + distance * shift for distance in _OPPOSE_DISTANCES)
+        return max(candidates, key=lambda vector: float(effect(vector) @ signs))
+
+    def gradient(self, view: View) -> Vector:
+        """Estimate the gradient of the mean loss at the global model, shape (Q,)."""
+        objective = without_local_steps(view.full_objective)
+        subsets = np.arange(view.device_count)
+        if not isinstance(objective, FiniteSumObjective):
+            return np.asarray(objective.gradients(view.model, subsets).mean(axis=0))
+
+        rng = Generator(Philox(view.round))  # all attackers draw the same samples
+        subsets = subsets[objective.sizes > 0]
+        samples = [
+            rng.choice(size, min(size, self.batch_size), replace=False)
+            for size in objective.sizes[subsets]
+        ]
+        return np.asarray(objective.sampled_gradients(view.model, subsets, samples).mean(axis=0))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptimalBackdoor(_KnowsAggregator, Backdoor):
     """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
 
     This attack is comlad's own. The attacker wants the aggregate to be M + p, where M is the honest
     mean. In every round, it simulates the aggregator on f copies of each of six candidates,
-    ignoring compression, and sends the candidate that comes closest to that goal.
+    after error feedback and compression. It sends the candidate that comes closest to that goal.
 
     One candidate is M + (n/f) p, which reaches the goal exactly against the plain mean. Three are
     M + r p/‖p‖, where r is 0.5, 1 or 2 times the median distance of the honest vectors from M. Two
@@ -176,52 +253,6 @@ class OptimalBackdoor(_KnowsAggregator, Backdoor):
 
         candidates = [honest.mean + shift for shift in shifts]
         return min(candidates, key=distance_from_goal)
-
-
-def aggregator_effect(
-    view: View, aggregator: Aggregation, f: int, tolerate: int | None
-) -> Callable[[Vector], Vector]:
-    """Return a function that simulates the aggregator for a vector that all attackers send.
-
-    That function returns the difference between the aggregate and the honest mean M.
-
-    Args:
-        view: The attacker's view, which provides the honest vectors and their mean M.
-        aggregator: The aggregator to simulate.
-        f: The number of copies of the attackers' vector. More copies are used if the aggregator
-            would otherwise have too few vectors.
-        tolerate: The number of Byzantine devices that the aggregator expects; None means f.
-    """
-    honest = view.honest_vectors
-    honest_count, width = honest.vectors.shape
-    if tolerate is None:
-        tolerate = f
-    # If a round samples more than f attackers, the honest vectors and f copies can be too few for
-    # the aggregator. Add copies until they are enough, or until all devices are accounted for.
-    copies = f
-    while honest_count + copies < view.device_count:
-        if not aggregator.shortfall(honest_count + copies, tolerate):
-            break
-        copies += 1
-
-    rows = np.empty((honest_count + copies, width))
-    rows[:honest_count] = honest.vectors
-
-    # Keep the real IDs of the honest devices, because an aggregator may trust one of them.
-    honest_ids = honest.devices or range(honest_count)
-    taken_ids = set(honest_ids)
-    unused_ids = [device for device in range(len(rows)) if device not in taken_ids]
-    devices = (*honest_ids, *unused_ids[:copies])
-
-    def effect(vector: Vector) -> Vector:
-        rows[honest_count:] = vector
-        # Every candidate gets the same random draws, so that their effects are comparable.
-        rng = Generator(Philox(view.round))
-        # The attacker lacks the server's validation samples, so all candidates look equally good.
-        context = Context(f=tolerate, generator=rng, devices=devices, validation_loss=lambda _: 0.0)
-        return aggregator(rows, context) - honest.mean
-
-    return effect
 
 
 def maximize(function: Callable[[float], float], evaluations: int) -> float:
@@ -271,7 +302,7 @@ class Shift(Validated):
         noise: The weight of σ times Gaussian noise. The noise is fixed, so its effect accumulates.
         signs: If true, replace p with sign(p) σ, which targets coordinate-wise aggregators.
         adapt: If true, try six multiples of `size` from 0.5 to 10 in every round, and send the one
-            that moves the aggregate farthest along p.
+            that moves the aggregate farthest along p, after error feedback and compression.
         aggregator: The aggregator for `adapt` (default in an experiment file: [aggregator]).
         tolerate: The number of Byzantine devices that the aggregator expects (default: the number
             in the run).
@@ -300,10 +331,15 @@ class Shift(Validated):
         if self.adapt and self.aggregator is None:
             raise ConfigError("adapt requires `aggregator`", key="adapt", code="conflict")
 
+    @property
+    def uses_uplink(self) -> bool:
+        return self.adapt
+
     def __call__(self, view: View) -> Vector:
         if self.own:  # each Byzantine device then sends a different vector
             return self._vector(view)
-        return view.honest_vectors.cached(self, lambda: self._vector(view))
+        known = view.uplink.honest if self.adapt else view.honest_vectors
+        return known.cached(self, lambda: self._vector(view))
 
     def _vector(self, view: View) -> Vector:
         honest = view.honest_vectors

@@ -15,6 +15,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.attacks._honest_vectors import HonestVectors
+from comlad.attacks._uplink import Uplink
 from comlad.coding import Coding
 from comlad.compression import Compressor, Payload
 from comlad.config import NonNegativeInt, PositiveInt, Probability, Validated, require
@@ -60,6 +61,7 @@ class View:
             per local step. None means all samples.
         load_objective: Loads the objective with all subsets; None if `objective` has them all.
         participants: The number of devices that participate in a round; None means all.
+        load_uplink: Simulates this round's `uplink`; None if it changes no vector.
     """
 
     honest: Vector
@@ -80,6 +82,7 @@ class View:
     samples: Sequence[NDArray[np.intp]] | None = None
     load_objective: Callable[[], Objective] | None = None
     participants: int | None = None
+    load_uplink: Callable[[], Uplink] | None = None
 
     @cached_property
     def rng(self) -> Generator:
@@ -90,6 +93,11 @@ class View:
     def full_objective(self) -> Objective:
         """The objective with all subsets; raises ConfigError if their data cannot be read."""
         return self.objective if self.load_objective is None else self.load_objective()
+
+    @property
+    def uplink(self) -> Uplink:
+        """The effect of error feedback and compression; requires `uses_uplink = True`."""
+        return Uplink(self.honest_vectors) if self.load_uplink is None else self.load_uplink()
 
     def coded_gradient(
         self, task: int, model: Vector | None = None, weights: Vector | None = None
@@ -142,6 +150,8 @@ class Attack(Protocol):
     These members are optional:
 
     - `uses_honest_vectors = True`: the attack is omniscient, and reads `view.honest_vectors`.
+    - `uses_uplink = True`: an omniscient attack also reads `view.uplink`, to find out which rows
+      the aggregator would receive after error feedback and compression.
     - `uses_gradients = True`: the attack computes gradients or reads data. It then cannot run on
       devices that train with their own script (`problem.kind = "external"`), because comlad has no
       access to their data or loss.

@@ -227,9 +227,6 @@ _RANDOM_COMPRESSOR = Condition(
     lambda run: preserved_structure(run.compressor) == "nothing",
     setting="compressor",
 )
-_PER_DEVICE_MASK = Condition(
-    '[compressor] index = "seeded"', lambda run: mask_scope(run.compressor) == "device"
-)
 _TRUSTED_DEVICE = Condition(
     "an aggregator with a trusted device",
     lambda run: run.aggregator and isinstance(run.aggregator.rule, UsesTrustedDevice),
@@ -257,10 +254,6 @@ _OMNISCIENT_ON_STATE = Condition(
         _OMNISCIENT_ATTACK.applies(run)
         and StateLayout(run.estimator, run.local.optimizer).on_devices
     ),
-)
-_OMNISCIENT_ON_MESSAGES = Condition(
-    "an omniscient attack on compressed messages",
-    lambda run: _OMNISCIENT_ATTACK.applies(run) and _targets_messages(run),
 )
 _REDRAWN_ATTACKERS = Condition("[devices] redraw", lambda run: run.devices.redraw)
 _RETIRED_DEVICES = Condition("[devices] retired", lambda run: run.devices.retired)
@@ -512,10 +505,6 @@ _NOT_IMPLEMENTED = {
     ): "an audited device must upload that state, so rounds would wait for "
     "stragglers and ban devices that are offline; "
     f'{_USE_TIME_BUDGET}, or use estimator.kind = "plain" without a local optimizer',
-    (
-        _PER_DEVICE_MASK,
-        _OMNISCIENT_ON_MESSAGES,
-    ): 'the attacker does not know the honest devices\' masks; set compressor.index = "common"',
     (_RETIRED_DEVICES, _OMNISCIENT_ATTACK): "the attacker simulates the devices of all ids; "
     'set attack = { kind = "sign-flip" } or another attack that is not omniscient',
     (_RETIRED_DEVICES, _REDRAWN_ATTACKERS): "the attackers are drawn from all ids; "

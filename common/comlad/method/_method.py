@@ -169,6 +169,10 @@ class DeviceMethod:
         for_first_reply = self._compressor_for(full_round, is_first=True)
         return [for_first_reply if first else for_later_reply for first in is_first]
 
+    def draw_device_mask_keys(self, rng: Generator) -> tuple[bytes, ...]:
+        """Draw one mask key per device, for a sparsifier that gives each its own mask."""
+        return split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
+
     def _compressor_for(self, full_round: bool, is_first: bool) -> Compressor:
         # Return the cached objects, because callers compare compressors with `is` or `id`.
         if self.estimator.sends_uncompressed(full_round, is_first):
@@ -213,7 +217,7 @@ class Method(DeviceMethod):
         """
         scope = mask_scope(self.compressor)
         if scope == "device":
-            return b"", split_keys(rng.bytes(self.device_count * MASK_KEY_BYTES))
+            return b"", self.draw_device_mask_keys(rng)
         if scope == "none":
             return b"", ()
 

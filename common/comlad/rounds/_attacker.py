@@ -13,7 +13,15 @@ from typing import Literal, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.attacks import Attack, HonestVectors, PoisonsData, Schedule, StatefulAttack, View
+from comlad.attacks import (
+    Attack,
+    HonestVectors,
+    PoisonsData,
+    Schedule,
+    StatefulAttack,
+    Uplink,
+    View,
+)
 from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
 from comlad.config import can_use_shortcut
 from comlad.coordinator import draw_participants
@@ -24,7 +32,13 @@ from comlad.problems import Objective
 from comlad.rng import Purpose, device_generator
 from comlad.rounds._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
 from comlad.rounds._devices import Secrets
-from comlad.rounds._plan import Assignment, draw_tasks
+from comlad.rounds._plan import Assignment, draw_device_mask_keys, draw_tasks
+from comlad.rounds._predicted_uplink import (
+    PredictedUplink,
+    changes_vectors,
+    has_uplink_state,
+    split_attack_state,
+)
 from comlad.rounds._states import NO_STATE, DeviceStates
 
 # An omniscient attack sees uncompressed vectors with "update", and the messages with "message".
@@ -151,6 +165,8 @@ class _Attacker:
         self.schedule = options.schedule or Schedule()
         self.is_omniscient = bool(getattr(attack, "uses_honest_vectors", False))
         self.has_state = isinstance(attack, StatefulAttack)
+        self.uses_uplink = bool(getattr(attack, "uses_uplink", False))
+        self.has_uplink_state = self.uses_uplink and has_uplink_state(method.estimator)
         self.poisons_data = isinstance(attack, PoisonsData)
         self.scale_factor: float | None = (
             None  # set if the attack only scales a device's own vector
@@ -297,7 +313,7 @@ class _AttackedRound(Interceptor):
         """The slots that attack, and those that only update the state of a stateful attack."""
         attacker = self.attacker
         devices = self.group.devices
-        if not attacker.has_state:
+        if not (attacker.has_state or attacker.has_uplink_state):
             return [slot for slot, device in enumerate(devices) if device in self._attacking]
         if attacker.secrets is not None and attacker.secrets.devices.redraw:
             return list(range(len(devices)))  # any device may attack in a later round
@@ -374,6 +390,10 @@ class _AttackedRound(Interceptor):
         attack_states: dict[int, StateVectors] = {}
         for slot in slots:
             device = self.group.devices[slot]
+            own_state, uplink_state = split_attack_state(self.states.get(device, NO_STATE).attack)
+            load_uplink = None
+            if changes_vectors(method):
+                load_uplink = partial(self._predict_uplink, honest_vectors, uplink_state)
             view = View(
                 honest=honest[slot],
                 round=plan.round,
@@ -390,9 +410,10 @@ class _AttackedRound(Interceptor):
                 compress=partial(compress, slot),
                 generator=partial(device_generator, keys[slot], Purpose.ATTACK, plan.round),
                 honest_vectors=honest_vectors,
-                state=self.states.get(device, NO_STATE).attack,
+                state=own_state,
                 samples=self._batch.samples_of(slot),
                 participants=participant_count,
+                load_uplink=load_uplink,
             )
             try:
                 if device in self._attacking:
@@ -403,8 +424,40 @@ class _AttackedRound(Interceptor):
                 raise
             except Exception as error:
                 raise AttackError(device, describe_exception(error)) from error
+
+            if attacker.has_uplink_state:
+                uplink_state = _next_uplink_state(view, messages.get(slot))
+                attack_states[device] = {**attack_states.get(device, {}), **uplink_state}
         self.attack_states = attack_states
         return messages
+
+    def _predict_uplink(self, honest_vectors: HonestVectors, state: StateVectors) -> Uplink:
+        """Simulate this round's uplink once for all attackers with the same uplink state."""
+        if not self.attacker.uses_uplink:
+            message = (
+                "the attack reads view.uplink; set uses_uplink = True in its class, so that error "
+                "feedback is simulated in every round"
+            )
+            raise ConfigError(message, key="attack", code="missing")
+
+        def predict() -> Uplink:
+            secrets = self._require_secrets()
+            method = self.group.method
+            round = self.plan.round
+            drawn = draw_participants(secrets.devices, secrets.seed, round)
+            participating = self._byzantine.intersection(drawn or self._byzantine)
+            mask_keys = draw_device_mask_keys(method, secrets.seed, round)
+            return PredictedUplink(
+                method,
+                plan=replace(self.plan, mask_keys=mask_keys),
+                keys=secrets.keys,
+                vectors=honest_vectors,
+                attackers=sorted(participating or self._byzantine),
+                state=state,
+                after_compression=self.attacker.target == "message",
+            )
+
+        return honest_vectors.cached((Uplink, *map(id, state.values())), predict)
 
     def _compute_honest_vectors(self, visible: Sequence[Message]) -> Vector:
         """Return a matrix with the vector of each honest participant as a row, in order of id.
@@ -471,13 +524,14 @@ class _AttackedRound(Interceptor):
         tasks, permutation = draw_tasks(method, secrets.seed, self.plan.round)
         if self.plan.permutation is not None:  # a hook may have reassigned subsets
             permutation = self.plan.permutation
+        mask_keys = draw_device_mask_keys(method, secrets.seed, self.plan.round)
         plan = replace(
             self.plan,
             tasks=tasks[devices],
             permutation=permutation,
             steps=None,
             subsets=None,
-            mask_keys=(),
+            mask_keys=tuple(mask_keys[device] for device in devices) if mask_keys else (),
             last_accepted=None,
         )
 
@@ -524,6 +578,15 @@ class _UpdateRecorder(Interceptor):
             for state, payload in zip(self.attack_states.values(), payloads, strict=True):
                 cast("Payload", payload).write_to(state[_RECORDED_UPDATE])
         return payloads
+
+
+def _next_uplink_state(view: View, message: Message) -> StateVectors:
+    """Advance an attacker's prediction, assuming that all attackers have sent its message."""
+    uplink = cast("PredictedUplink", view.uplink)
+    if isinstance(message, np.ndarray):
+        return uplink.next_state(message)
+    # The attack has paused, so the honest mean stands in for the attackers' own vectors.
+    return uplink.next_state(view.honest_vectors.mean)
 
 
 def _has_same_gradients(loaded: Objective, received: Objective, subsets: NDArray[np.intp]) -> bool:

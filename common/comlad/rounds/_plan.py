@@ -17,6 +17,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.coding import Coding, draw_round
+from comlad.compression import mask_scope
 from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
 from comlad.method import NO_EXTRAS, DeviceMethod, Extras, Method, SentModel, Steps
@@ -185,9 +186,9 @@ def plan_round(
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
     rng = server_generator(method.seed, RandomStream.PLAN, state.round)
-    # The order of the draws is part of the result. `draw_tasks` repeats the first one.
+    # The order of the draws is part of the result. The functions below repeat the first ones.
     tasks, drawn_permutation = _draw_tasks(method, method.seed, state.round, rng)
-    plan_id = int(rng.integers(2**32))
+    plan_id = _draw_plan_id(rng)
     common_mask_key, mask_keys = method.draw_mask_keys(rng, state.round)
     full_round = method.draw_full_round(rng, has_replies=bool(state.last_accepted))
 
@@ -229,6 +230,20 @@ def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _
     """Draw a round's tasks and permutation exactly as `plan_round` does; both have shape (N,)."""
     rng = server_generator(seed, RandomStream.PLAN, round)
     return _draw_tasks(method, seed, round, rng)
+
+
+def draw_device_mask_keys(method: DeviceMethod, seed: int, round: int) -> tuple[bytes, ...]:
+    """Draw the mask keys of all N devices exactly as `plan_round` does; empty if they have none."""
+    if mask_scope(method.compressor) != "device":
+        return ()
+    rng = server_generator(seed, RandomStream.PLAN, round)
+    _draw_tasks(method, seed, round, rng)
+    _draw_plan_id(rng)
+    return method.draw_device_mask_keys(rng)
+
+
+def _draw_plan_id(rng: Generator) -> int:
+    return int(rng.integers(2**32))
 
 
 def _draw_tasks(

@@ -15,7 +15,7 @@ from comlad.attacks._reversed import SignFlip
 
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}
-NEED_A_RUN |= {"class-swap", "model-negation", "selective-omission"}
+NEED_A_RUN |= {"class-swap", "model-negation", "oppose", "selective-omission"}
 NEED_A_RUN |= BACKDOORS
 
 

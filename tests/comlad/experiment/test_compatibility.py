@@ -49,9 +49,6 @@ SETTINGS = {
     "an estimator whose state the server mirrors": "estimator.kind=ef21",
     "byz-vr-marina": "estimator.kind=byz-vr-marina",
     "a compressor with per-device randomness": "compressor.kind=terngrad",
-    '[compressor] index = "seeded"': (
-        'compressor={kind="random-sparsification",keep=0.5,index="seeded"}'
-    ),
     "an aggregator with a trusted device": 'aggregator={kind="monna",trusted=0}',
     "an aggregator that uses the validation loss": (
         "aggregator.kind=validated-weights problem.validation=validation.csv"
@@ -61,7 +58,6 @@ SETTINGS = {
     '[attack] replaces = "message"': 'attack={kind="zero",replaces="message"}',
     "an omniscient attack": "attack.kind=ipm",
     "an omniscient attack on stateful devices": f"attack.kind=ipm {_OPTIMIZER}",
-    "an omniscient attack on compressed messages": 'attack={kind="ipm",replaces="message"}',
     "[devices] retired": "devices.retired=[2]",
     "[devices] redraw": "devices.redraw=true",
     "[devices] per_round": "devices.per_round=5",
