@@ -140,7 +140,7 @@ CASES: dict[str, dict[str, Any]] = {
     | {
         "devices": SAMPLED,
         "coding": {"load": 2, "tasks": "rotating"},
-        "estimator": {"kind": "momentum", "biased": True},
+        "estimator": {"kind": "plain", "biased": True},
         "compressor": [
             {"kind": "round-robin", "keep": 0.3},
             {"kind": "chunk-quantization", "bits": 1},

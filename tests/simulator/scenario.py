@@ -104,7 +104,7 @@ def draw_scenario(seed: int) -> Scenario:
     dimension = _LARGE_DIMENSION if rng.random() < 0.12 else _SMALL_DIMENSION
     rounds = rng.randint(4, 6)
     devices = _draw_devices(rng)
-    tables = {
+    tables: _Table = {
         "name": "simulated",
         "seed": seed,
         "rounds": rounds,

@@ -149,7 +149,7 @@ class StreamingDiLoCo:
 
         method = {"estimator": {"kind": "ef14", "into": "model"}, "compressor": stages, "step": {}}
         defaults = _with_common_defaults(self, settings, method)
-        if "delta" in defaults["downlink"]:  # unlike a delta, a fragment needs no indices
+        if "delta" in defaults["downlink"]:  # unlike a delta, updates can bridge missed rounds
             defaults["downlink"] = {"bits": 32}
         return defaults | {
             "devices": {"overlap": True},

@@ -148,7 +148,7 @@ def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
         ("values", bytes(6), "mismatch", "crc32"),
     ],
 )
-def test_rejects_a_wrong_update(field: str, value: Any, code: Any, key: str) -> None:
+def test_rejects_a_wrong_update(field: Any, value: Any, code: Any, key: str) -> None:
     device = Device(prepared := run(ROUND_ROBIN))
     response = parse_response(device.message(states(prepared)[1]))
     update = response.round.model_updates.updates[0]
