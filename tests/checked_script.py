@@ -27,7 +27,11 @@ def main(options: list[str]) -> None:
 
     with comlad.join(model, keep_local=["head"], state=state, server="192.0.2.1:1") as run:
         print("joined as", run.device, "of", run.device_count, "with", dict(run.config))
+        if "seed-once" in options:
+            np.random.seed(run.seed)  # noqa: NPY002 (scripts use it)
         for round in run:
+            if "seed-each-round" in options:
+                np.random.seed(round.seed)  # noqa: NPY002 (scripts use it)
             if "raise" in options and round.number == 1:
                 raise ValueError("the disk is full")
             weights = master if "copy" in options else model["w"]

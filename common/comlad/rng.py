@@ -57,6 +57,7 @@ class Purpose(IntEnum):
     HELD_OUT = 4  # the local samples that are held out for evaluation
     PRIVACY = 5  # the noise of [privacy], in simulated runs only
     SCHEDULE = 6  # whether a Byzantine device attacks in a round
+    SCRIPT = 7  # `round.seed` of a training script
 
 
 def server_generator(seed: int, stream: RandomStream, round: int = 0) -> Generator:

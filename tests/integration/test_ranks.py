@@ -1,6 +1,7 @@
 """Sites that consist of several torch.distributed ranks."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -201,6 +202,35 @@ def test_measuring_on_rank_0_alone_keeps_the_ranks_in_step(wrapper: str) -> None
         assert (outcome.error, outcome.log) == ("", [])
         assert_close(outcome.value, expected)
     assert all("mse" in line["sites"] for line in read_rounds(Path("out")))
+
+
+def _read_subsets(rank: int, reading_ranks: list[int]) -> Any:
+    init_process_group()
+    model = wrap(Network(), "ddp")
+    optimizer = new_optimizer(model)
+    seen = []
+
+    with comlad.join(model, keep_local=KEEP_LOCAL) as run:
+        for round in run:
+            torch.manual_seed(round.seed)
+            seen.append((round.seed, round.subsets if rank in reading_ranks else None))
+            train(model, optimizer, run.device)
+            round.send()
+    return seen
+
+
+def test_all_ranks_get_the_same_seed_and_subsets_and_one_must_read_them() -> None:
+    coded = {"coding": {"tasks": "redrawn"}}
+
+    def run_readers(*ranks: int) -> list[Outcome]:
+        shutil.rmtree("out", ignore_errors=True)
+        return run_site(_read_subsets, list(ranks), tables=coded)
+
+    first, second = run_readers(0, 1)
+    assert first == second
+    assert [subsets for _, subsets in first.value] == [[0], [0]]
+    assert errors_of(run_readers(1)) == ["", ""]
+    assert all("has not read round.subsets" in error for error in errors_of(run_readers()))
 
 
 def _load_best(rank: int, loading_ranks: list[int]) -> Any:

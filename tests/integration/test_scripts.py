@@ -599,7 +599,7 @@ def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(
     ("tables", "key"),
     [
-        ({"coding": {"load": 2}}, "coding"),
+        ({"coding": {"kind": "draco-repetition", "load": 3}}, "coding"),
         ({"audit": {}}, "audit"),
         ({"privacy": {"epsilon": 1.0}}, "privacy"),
         ({"local": {"steps": 2}}, "local"),

@@ -201,7 +201,10 @@ _ONE_FIXED_SUBSET = Condition(
     lambda run: not _SHARED_SUBSETS.applies(run),
     setting="coding",
 )
-_DRACO = Condition("DRACO", lambda run: isinstance(run.coding, DecodableCoding))
+_DRACO = Condition("DRACO", lambda run: isinstance(run.coding, DecodableCoding), setting="coding")
+_CUSTOM_CODING = Condition(
+    "a custom gradient code", lambda run: type(run.coding) is not Cyclic, setting="coding.kind"
+)
 _MINIBATCHES = Condition("[sampling] batch_size", lambda run: run.batch_size)
 _LOCAL_STEPS = Condition("[local] steps > 1", lambda run: run.local.steps > 1)
 _TIME_BUDGET = Condition("[local] budget_s", lambda run: run.local.budget_s)
@@ -291,6 +294,10 @@ _TOLERATED_FRACTION = Condition(
 )
 _GRADIENT_METRICS = Condition("[evaluation] gradients", lambda run: run.evaluation.gradients)
 _SCRIPTS = Condition('[problem] kind = "external"', lambda run: isinstance(run.problem, External))
+_CODED_SCRIPTS = Condition(
+    "training scripts with [coding]",
+    lambda run: _SCRIPTS.applies(run) and _SHARED_SUBSETS.applies(run),
+)
 _SITE_DATA = Condition(
     'training scripts or [problem] data = "devices"',
     lambda run: _SCRIPTS.applies(run) or _DATA_ON_DEVICES.applies(run),
@@ -335,6 +342,7 @@ _USE_TIME_BUDGET = (
 _USE_BUILTIN_ATTACK = 'set attack = { kind = "sign-flip" } or another built-in attack'
 _USE_NO_OVERLAP = "set devices.overlap = false"
 _USE_TRIMMED_MEAN = 'set aggregator = { kind = "trimmed-mean" }'
+_USE_LAD = 'set coding = { kind = "cyclic", load = 3 }'
 _USE_GROUP_NORM = "use GroupNorm"
 _USE_SCRIPT_TABLE = "put the script's settings in [script]"
 _OWN_LOOP = "the script runs its own training loop"
@@ -343,7 +351,12 @@ _PRIVATE_PROBLEM_NAMES = ", ".join(PRIVATE_PROBLEMS)
 
 # The three tables below map a pair of conditions to a text of the form "REASON; FIX".
 _IMPOSSIBLE = {
-    (_SHARED_SUBSETS, _SCRIPTS): "a script has only its own data; remove [coding]",
+    (_DRACO, _SCRIPTS): "decoding needs exact combinations of the subsets' gradients, but a script "
+    f"sends the result of its own training; {_USE_LAD}",
+    (_CUSTOM_CODING, _SCRIPTS): "a script combines its subsets itself, so the code could not "
+    f"encode their gradients; {_USE_LAD}",
+    (_SAMPLE_WEIGHTS, _CODED_SCRIPTS): "weights are per device, but the devices share the subsets; "
+    'set problem.weights = "equal"',
     (_AUDIT, _SCRIPTS): "the server cannot recompute a script's update; "
     "remove [audit] and use a robust aggregator",
     (_PRIVACY, _SCRIPTS): "comlad cannot bound the influence of a record on a script's update; "

@@ -87,6 +87,8 @@ def _check_is_possible(experiment: Experiment, earlier_count: int) -> None:
     devices = experiment.devices
     if not experiment.has_site_data:
         reason = "the server splits the data into one subset per device"
+    elif devices.count != earlier_count and not experiment.keeps_subsets:
+        reason = "[coding] divides the scripts' data into one subset per device id"
     elif devices.redraw:
         reason = "[devices] redraw draws the attackers from all ids"
     elif getattr(experiment.attack, "uses_honest_vectors", False):

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_128
 
-from comlad.coding import Coding
+from comlad.coding import Coding, Cyclic
 from comlad.compression import Payload
 from comlad.config import can_use_shortcut
 from comlad.estimators import (
@@ -324,12 +324,14 @@ class Script(Protocol):
         buffers: Vector,
         global_model: Vector | None = None,
         *,
+        subsets: Sequence[int],
         overlaps: bool = False,
     ) -> None:
         """Let the script train from `model`, unless it has just trained this round from `base`.
 
-        `base` is a digest of the global model, its buffers and the plan's extras. The round alone
-        does not identify them, because a restarted server may repeat it with a different model.
+        `base` is a digest of the global model, its buffers, the device's data `subsets` and the
+        plan's extras. The round alone does not identify them, because a restarted server may repeat
+        it with a different model.
         `global_model` is None if `model` is the global model. If the round `overlaps` with the
         previous one, `base` covers the device's start instead, and `score` gets the global model.
         """
@@ -373,14 +375,21 @@ class Scripts(dict[int, Script]):
 
 @dataclass(frozen=True, eq=False, kw_only=True)
 class ScriptUpdate(LocalUpdate):
-    """Returns x_t − y, where y is the model that a device's script has trained."""
+    """Returns x_t − y, where y is the model that a device's script has trained.
+
+    The script combines its subsets itself, so the gradient code only assigns them.
+    """
 
     estimator: Estimator
     scripts: Scripts  # empty until the program that starts the scripts adds them
 
+    @property
+    def is_coded(self) -> bool:
+        """False if device k trains only on subset k, which is then its own data."""
+        return self.coding != Cyclic(load=1, tasks="fixed")
+
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
-        device_ids = batch.subsets[:, 0].tolist()  # with scripts, device k has only subset k
-        scripts = [self.scripts[device] for device in device_ids]
+        scripts = [self.scripts[device] for device in batch.devices]
 
         # Start all scripts before waiting for any, so that they train concurrently.
         tasks = [batch.of_device(row) for row in range(len(states))]
@@ -404,7 +413,7 @@ class ScriptUpdate(LocalUpdate):
 
     def _start(self, task: TaskBatch, state: StateVectors, *, overlaps: bool) -> LazyVector:
         """Start the script of one device's task, and return the model from which it trains."""
-        script = self.scripts[int(task.subsets[0, 0])]
+        script = self.scripts[task.devices[0]]
         start_model = lazy_start_model(self.estimator, task.model, state)
         is_own_model = keeps_own_model(self.estimator) or any(
             (values != task.model[block]).any() for block, values in start_model.blocks()
@@ -416,6 +425,7 @@ class ScriptUpdate(LocalUpdate):
             start_model,
             task.buffers,
             global_model=task.model if is_own_model else None,
+            subsets=task.subsets[0].tolist(),
             overlaps=overlaps,
         )
         return start_model
@@ -463,11 +473,12 @@ class ScriptUpdate(LocalUpdate):
 
 
 def _digest_of(task: TaskBatch) -> bytes:
-    """Identify the model, the buffers and the extras from which a script trains."""
+    """Identify the model, the buffers, the subsets and the extras from which a script trains."""
     # The digest only recognizes a repeated round, so it need not be cryptographic. A SHA-256 of the
     # model would take almost half of a site's CPU time.
     digest = xxh3_128(np.ascontiguousarray(task.model).data)
     digest.update(task.buffers.tobytes())
+    digest.update(task.subsets.astype(np.int64).tobytes())
     digest.update(task.extras.data)
     return digest.digest()
 

@@ -78,6 +78,7 @@ class TaskBatch:
     plan_id: int
     model: Vector
     full_round: bool
+    devices: Sequence[int]  # the id of each device
     keys: Sequence[bytes]  # the random key of each device
     tasks: NDArray[np.intp]
     subsets: NDArray[np.intp]  # the d subsets of each task, shape (M, d)
@@ -115,6 +116,7 @@ class TaskBatch:
         steps = [self.steps[row] for row in rows] if self.steps else self.steps
         return replace(
             self,
+            devices=[self.devices[row] for row in rows],
             keys=[self.keys[row] for row in rows],
             tasks=self.tasks[rows],
             subsets=self.subsets[rows],

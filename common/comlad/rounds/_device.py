@@ -92,6 +92,7 @@ class DeviceGroup:
             plan_id=assignment.plan_id,
             model=assignment.model,
             full_round=assignment.full_round,
+            devices=self.devices,
             keys=self.keys,
             tasks=assignment.tasks,
             subsets=assignment.task_subsets(local.coding),

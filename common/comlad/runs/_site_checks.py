@@ -87,7 +87,8 @@ def find_concerns(
         # holds for Krum, whose aggregate is a single update.
         if not concerns and aggregator.get("kind") != "krum":
             concerns.update(_opposed_site(sites, updates))
-        if not concerns:
+        # With a gradient code, a site's losses may belong to different subsets.
+        if not concerns and _keeps_data_apart(experiment):
             concerns.update(_site_with_risen_loss(sites, updates))
 
     if _keeps_data_apart(experiment):
@@ -221,7 +222,7 @@ def _ignored_sites(sites: Mapping[int, SiteUpdates], steps: int) -> Iterator[tup
 
 
 def _keeps_data_apart(experiment: Mapping[str, Any]) -> bool:
-    """Return False if a gradient code lets other devices train on an ignored device's data."""
+    """Return False if a gradient code lets several devices train on the same data."""
     coding = experiment.get("coding", {})
     return bool(coding.get("load", 1) == 1 and coding.get("tasks", "fixed") == "fixed")
 

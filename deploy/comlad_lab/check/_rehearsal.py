@@ -16,10 +16,11 @@ import numpy as np
 from comlad.estimators import StateVectors
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.method import ScriptResult
+from comlad.rounds import draw_tasks
 from comlad.tensors import Array
 from comlad.wire import RUN_ID_BYTES
 from comlad_device.script import LoggedWarning, RunFacts, ScriptError, TensorEntry
-from comlad_lab.check._session import InspectedScript, RoundInput, started_script
+from comlad_lab.check._session import Checksums, InspectedScript, RoundInput, started_script
 from comlad_lab.check._setup import Setup
 from comlad_lab.check._tracer import Survival, Tracer
 
@@ -32,11 +33,15 @@ class RestartResult(NamedTuple):
     effect: float  # the distance between the uninterrupted script and the restarted script
     noise: float  # the distance between two restarts from the same state
     draws_differently: bool = False  # the restart has changed the use of the global generators
+    # The distance that results from a different seed for the global generators that every start of
+    # the script puts into the same state. It is 0 if the script seeds them in each round.
+    seed_effect: float = 0.0
 
 
 class _Repetition(NamedTuple):
     changes: Changes
-    generators: list[list[int]]
+    generators: list[list[Checksums]]
+    seed_effect: float = 0.0
 
 
 @dataclass
@@ -95,6 +100,7 @@ class Rehearsal:
         self._saved_state: StateVectors = {}
         self._repeated_inputs: list[RoundInput] = []
         self._expected_changes: list[Array | None] = []
+        self._first_generators: Checksums = {}  # of the uninterrupted script
 
     def run(self) -> Observations:
         """Run the script up to three times; raises ScriptError if it fails."""
@@ -109,6 +115,7 @@ class Rehearsal:
         observations.ranks = script.ranks
         observations.unsaved = sorted(script.unsaved)
         observations.warnings += script.warnings
+        self._first_generators = script.first_generators
 
         if any(change is not None and change.any() for change in self._expected_changes):
             expected = _Repetition(self._expected_changes, script.generators[self._restart_round :])
@@ -130,7 +137,12 @@ class Rehearsal:
 
         for number in range(self._setup.rounds):
             self._announce(f"round {number + 1} of {self._setup.rounds}")
-            task = RoundInput(number, tracer.added_to(weights) if tracer else weights, buffers)
+            task = RoundInput(
+                number=number,
+                weights=tracer.added_to(weights) if tracer else weights,
+                buffers=buffers,
+                subsets=_assigned_subsets(prepared, self._setup.device, number),
+            )
             started = time.perf_counter()
             result = _train(script, task, state, is_traced=tracer is not None)
             observations.seconds.append(time.perf_counter() - started)
@@ -157,17 +169,22 @@ class Rehearsal:
 
     def _compare_restarts(self, prepared: PreparedRun, expected: _Repetition) -> RestartResult:
         self._announce("restarting the script")
-        restarted = self._restart(prepared)
+        restarted = self._restart(prepared, varies_seeds=True)
         effect = _relative_distance(expected.changes, restarted.changes)
         if effect == 0:
-            return RestartResult(effect=0, noise=0)
+            return RestartResult(effect=0, noise=0, seed_effect=restarted.seed_effect)
 
         self._announce("restarting the script again, to see whether it is deterministic")
         noise = _relative_distance(restarted.changes, self._restart(prepared).changes)
         draws_differently = restarted.generators != expected.generators
-        return RestartResult(effect=effect, noise=noise, draws_differently=draws_differently)
+        return RestartResult(
+            effect=effect,
+            noise=noise,
+            draws_differently=draws_differently,
+            seed_effect=restarted.seed_effect,
+        )
 
-    def _restart(self, prepared: PreparedRun) -> _Repetition:
+    def _restart(self, prepared: PreparedRun, *, varies_seeds: bool = False) -> _Repetition:
         """Start a new script from the saved state, and let it repeat the remaining rounds."""
         changes = []
         state = self._saved_state
@@ -178,8 +195,31 @@ class Rehearsal:
                 result = script.train(task, state)
                 changes.append(result.change)
                 state = result.state
+            generators = list(script.generators)
+            seed_effect = self._measure_seed_effect(script, changes[0]) if varies_seeds else 0.0
         self._observations.warnings += script.warnings
-        return _Repetition(changes, script.generators)
+        return _Repetition(changes, generators, seed_effect)
+
+    def _measure_seed_effect(self, script: InspectedScript, change: Array | None) -> float:
+        """Repeat the first round of a restarted script, whose update was `change`.
+
+        The check seeds the global generators in every round. That hides a script that seeds them
+        only before its loop, and therefore draws the same numbers again after each restart.
+        """
+        same_starts = script.first_generators.items() & self._first_generators.items()
+        varied = sorted(name for name, _ in same_starts)
+        if not varied:
+            return 0.0
+        result = script.train(self._repeated_inputs[0], self._saved_state, varied)
+        return _relative_distance([change], [result.change])
+
+
+def _assigned_subsets(prepared: PreparedRun, device: int, round: int) -> list[int]:
+    """The subsets that the experiment's server would assign to a device in a round."""
+    method = prepared.method
+    tasks, permutation = draw_tasks(method, method.seed, round)
+    subsets: list[int] = method.coding.subsets(tasks[[device]], permutation)[0].tolist()
+    return subsets
 
 
 def _train(

@@ -4,11 +4,11 @@ import logging
 import os
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO, NamedTuple, cast
+from typing import IO, Any, NamedTuple, cast
 
 from comlad.estimators import StateVectors
 from comlad.experiment import PreparedRun
@@ -35,13 +35,16 @@ _JOIN_WARNING_S = 60.0
 _SHOWN_LINES = 20
 _SHOWN_BYTES = 2**14
 
+Checksums = dict[str, int]  # of the global random generators of one rank, by name
+
 
 class RoundInput(NamedTuple):
-    """The number of a round, and its flat weights and buffers."""
+    """The number of a round, its flat weights and buffers, and the device's data subsets."""
 
     number: int
     weights: Array
     buffers: Array
+    subsets: list[int]
 
 
 class InspectedScript(ScriptProcess):
@@ -53,6 +56,7 @@ class InspectedScript(ScriptProcess):
         warnings: The warnings that comlad has logged in the script.
         unsaved: The class names of the optimizers and schedulers that its `state` lacks.
         generators: For each round, the checksums of all ranks' global random generators at its end.
+        first_generators: Those of rank 0 before the first round, which the check has not seeded.
     """
 
     def __init__(self, setup: Setup, variables: Mapping[str, str], output: IO[bytes] | int) -> None:
@@ -62,7 +66,9 @@ class InspectedScript(ScriptProcess):
         self.ranks = 1
         self.warnings: list[LoggedWarning] = []
         self.unsaved: set[str] = set()
-        self.generators: list[list[int]] = []
+        self.generators: list[list[Checksums]] = []
+        self.first_generators: Checksums = {}
+        self._varied: Sequence[str] = ()
         super().__init__(
             setup.command,
             {**_environment(setup), **variables},
@@ -87,10 +93,18 @@ class InspectedScript(ScriptProcess):
         key = device_key(prepared.experiment.seed, device)
         self.welcome(cast("ScriptUpdate", prepared.method.local), device, key, facts)
 
-    def train(self, task: RoundInput, state: StateVectors) -> ScriptResult:
-        """Run one round from the script's saved `state`; raises ScriptError if the script fails."""
+    def train(
+        self, task: RoundInput, state: StateVectors, varied: Sequence[str] = ()
+    ) -> ScriptResult:
+        """Run one round from the script's saved `state`; raises ScriptError if the script fails.
+
+        The global random generators that `varied` names get a different seed than usual.
+        """
+        self._varied = varied
+        self._task = None  # train even if the round is a repetition
         self.continue_from(state)
-        self.start(task.number, b"", LazyVector.of(task.weights), task.buffers)
+        weights = LazyVector.of(task.weights)
+        self.start(task.number, b"", weights, task.buffers, subsets=task.subsets)
         result = self.result()
         if self.failure.done():
             raise ScriptError(self.failure.result())
@@ -98,12 +112,18 @@ class InspectedScript(ScriptProcess):
             return result
         return result._replace(change=result.change.copy())  # the next round overwrites it
 
+    def _send(self, event: str, *vectors: Array, **fields: Any) -> None:
+        if event == "round":
+            fields["varied"] = list(self._varied)
+        super()._send(event, *vectors, **fields)
+
     def _receive(self) -> Message | None:
         message = super()._receive()
         while message is not None and message.event == "observations":
             self.warnings += [LoggedWarning(*warning) for warning in message.fields["warnings"]]
             self.unsaved.update(message.fields["unsaved"])
             self.generators.append(message.fields["generators"])
+            self.first_generators = message.fields["first_generators"]
             message = super()._receive()
         return message
 

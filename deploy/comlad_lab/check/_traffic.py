@@ -1,6 +1,6 @@
 """Count the bytes of one round, by passing a script's real update through each preset."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -83,6 +83,7 @@ class _RecordedScript:
         buffers: Vector,
         global_model: Vector | None = None,
         *,
+        subsets: Sequence[int],
         overlaps: bool = False,
     ) -> None:
         pass

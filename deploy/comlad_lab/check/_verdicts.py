@@ -8,7 +8,7 @@ from comlad_device.script import FROZEN_LOGGER, RANKS_LOGGER
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import MIN_COORDINATES
 
-Status = Literal["ok", "skipped", "warning", "failed"]
+Status = Literal["ok", "skipped", "note", "warning", "failed"]
 
 # The effect of a restart must exceed the difference between two restarts by this factor.
 _NOISE_FACTOR = 3
@@ -21,7 +21,11 @@ _LOG_PREFIX = re.compile(r"comlad: (device \d+(, round \d+)?: )?")
 
 
 class Verdict(NamedTuple):
-    """The result of one check. A warning is a likely mistake that a correct script can cause."""
+    """The result of one check.
+
+    A warning is a likely mistake that a correct script can cause. A note is a certain finding that
+    is harmless for many scripts.
+    """
 
     check: str
     status: Status
@@ -90,7 +94,7 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
     if observations.restart is None:
         return "skipped", "this check needs a later round in which the script changes the weights"
 
-    effect, _, draws_differently = observations.restart
+    effect = observations.restart.effect
     unsaved = ""
     if observations.unsaved:
         unsaved = f"state= lacks the script's {' and '.join(observations.unsaved)}"
@@ -103,7 +107,7 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
     problem = f"after a restart, the updates differ by {_percent(effect)}"
     if is_systematic and unsaved:
         return "failed", f"{problem}; {unsaved}. {fix}"
-    if is_systematic and not draws_differently:
+    if is_systematic and not observations.restart.draws_differently:
         return "failed", f"{problem}. {fix}"
     if unsaved:
         return "warning", f"{unsaved}, so a restart may change later rounds. {fix}"
@@ -112,7 +116,8 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
 
 def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
     """The verdict for a restart that shows no forgotten state."""
-    effect, noise, _ = restart
+    effect = restart.effect
+    noise = restart.noise
     harmless = "That is not a fault, but it can hide forgotten state"
     if _is_systematic(restart):
         cause = "draws different random numbers after a restart, as with persistent_workers=True"
@@ -120,6 +125,12 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
     if noise > _MAX_NOISE:
         cause = f"is not deterministic: two restarts differ by {_percent(noise)}"
         return "skipped", f"the script {cause}. {harmless}"
+    if restart.seed_effect > max(_NOISE_FACTOR * max(effect, noise), _ROUNDING):
+        return "note", (
+            "the script seeds a global random generator only once, so a restart repeats its "
+            "earliest batches. That matters if a round uses only part of the data. To avoid it, "
+            "seed with round.seed in every round"
+        )
     if effect > 0:
         return "ok", f"a restarted script sends the same updates, within {_percent(effect)}"
     return "ok", "a restarted script sends the same updates"

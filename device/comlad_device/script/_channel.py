@@ -7,7 +7,7 @@ exchange these messages, in order:
     device   share     the descriptor of the shared vector, on Linux
     device   welcome   the layout of the model, and the facts about the run
     script   ready     the model matches the layout; its own weights; whether it evaluates
-    device   round     the model and the buffers               (these two repeat)
+    device   round     the model, the buffers, the subsets and the seed    (these two repeat)
     script   reply     metrics; the change of the model and the new buffers, unless skipped
     device   final     the final model and buffers
     script   reply     metrics of the final model; whether it wants the best model

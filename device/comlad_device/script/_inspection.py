@@ -2,7 +2,7 @@
 
 A script is inspected only if the process that started it sends "inspect" over the local channel. No
 device that is connected to a server does. The script answers "inventory", and from then on sends
-"observations" before each reply.
+"observations" before each reply. Each of its rounds also has the field "varied".
 """
 
 import logging
@@ -10,6 +10,7 @@ import pickle
 import random
 import sys
 import zlib
+from collections.abc import Callable, Collection
 from math import prod
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
@@ -22,6 +23,8 @@ from comlad_device.script._tensors import ModelTensors
 from comlad_device.script._unsaved import UnsavedObjects
 
 TensorKind = Literal["sent", "buffer", "frozen", "local"]
+# Added to the seed of a generator to find out whether the update depends on its earlier state.
+_SEED_OFFSET = 1000
 
 
 class TensorEntry(NamedTuple):
@@ -52,6 +55,7 @@ class Inspection:
         self._site = site
         self._unsaved = UnsavedObjects(state)
         self._recorder = _WarningRecorder()
+        self._first_checksums: dict[str, int] = {}  # of the generators, as the script left them
         logger = logging.getLogger("comlad")
         logger.setLevel(logging.WARNING)  # the script may have silenced it
         logger.addHandler(self._recorder)
@@ -62,12 +66,24 @@ class Inspection:
             write_initial(tensors, Path(path), is_writer=self._site.is_leader)
         self._site.send("inventory", tensors=_list_tensors(tensors), ranks=self._site.size)
 
-    def begin_round(self, number: int) -> None:
-        """Seed the global random generators, so that a restarted script can repeat the round."""
-        random.seed(number)
-        np.random.seed(number)  # noqa: NPY002 (scripts use it)
+    def begin_round(self, number: int, varied: Collection[str]) -> None:
+        """Seed the global random generators, so that a restarted script can repeat the round.
+
+        Args:
+            number: The round's number.
+            varied: The names of the generators that get a different seed than usual.
+        """
+        if not self._first_checksums:
+            self._first_checksums = _generator_checksums()
+
+        seeders: dict[str, Callable[[int], object]] = {
+            "random": random.seed,
+            "numpy.random": np.random.seed,
+        }
         if "torch" in sys.modules:
-            sys.modules["torch"].manual_seed(number)
+            seeders["torch"] = sys.modules["torch"].manual_seed
+        for name, seed in seeders.items():
+            seed(number + _SEED_OFFSET if name in varied else number)
 
     def end_round(self) -> None:
         """Send what all ranks have observed since the last round."""
@@ -78,16 +94,17 @@ class Inspection:
             "observations",
             warnings=warnings,
             unsaved=self._unsaved.after_round(),
-            generators=self._site.exchange(_generators_checksum()),
+            generators=self._site.exchange(_generator_checksums()),
+            first_generators=self._first_checksums,
         )
 
 
-def _generators_checksum() -> int:
-    """A CRC-32 of the global random generators, which changes with every number drawn."""
-    states = [random.getstate(), np.random.get_state()]  # noqa: NPY002 (scripts use it)
+def _generator_checksums() -> dict[str, int]:
+    """A CRC-32 of each global random generator, which changes with every number drawn."""
+    states = {"random": random.getstate(), "numpy.random": np.random.get_state()}  # noqa: NPY002 (scripts use it)
     if "torch" in sys.modules:
-        states.append(sys.modules["torch"].get_rng_state().tolist())
-    return zlib.crc32(pickle.dumps(states))
+        states["torch"] = sys.modules["torch"].get_rng_state().tolist()
+    return {name: zlib.crc32(pickle.dumps(state)) for name, state in states.items()}
 
 
 class _WarningRecorder(logging.Handler):

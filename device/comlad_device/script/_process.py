@@ -18,6 +18,7 @@ from comlad.lazy import LazyVector
 from comlad.method import Failure, FailureReason, ScriptResult, ScriptUpdate, TrainedModel
 from comlad.problems import ExternalObjective
 from comlad.process.watchdog import kill_descendants
+from comlad.rng import Purpose, device_generator
 from comlad.tensors import Array
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 from comlad_device.script._facts import Readings, RunFacts
@@ -27,6 +28,8 @@ from comlad_device.script._snapshots import SnapshotVersions
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
 _EXIT_STATUS_S = 2.0  # the wait for the exit status of a script whose channel has closed
+# A round's seed fits a signed 32-bit integer, and stays a valid seed for numpy if a rank is added.
+_SEED_LIMIT = 2**31
 
 
 class ScriptError(ComladError):
@@ -75,6 +78,7 @@ class ScriptProcess:
         self._inbox: SimpleQueue[Message | None] = SimpleQueue()
         self._process: subprocess.Popen[bytes] | None = None
         self._welcome: dict[str, Any] | None = None  # the fields that are fixed for a run
+        self._key = b""  # the device's random key; known after `welcome`
         self._facts: RunFacts | None = None
         self._seen_facts: Readings = {}  # the facts on which the latest result depends
         self._is_outdated = False
@@ -127,6 +131,7 @@ class ScriptProcess:
         fields = {
             "layout": objective.layout.to_json(),
             "weighs": weights_by_samples(objective.problem),
+            "is_coded": stage.is_coded,
             "run_id": facts.id,
             "seed": int.from_bytes(key[:4]),
         }
@@ -140,6 +145,7 @@ class ScriptProcess:
             return
 
         self._welcome = fields
+        self._key = key
         self._facts = facts
         if self._channel is not None and self._can_pass_files:
             with suppress(OSError):  # `_read` notices that the script has left
@@ -173,6 +179,7 @@ class ScriptProcess:
         buffers: Array,
         global_model: Array | None = None,
         *,
+        subsets: Sequence[int],
         overlaps: bool = False,
     ) -> None:
         """Send a round to the script, unless the script already has it."""
@@ -198,9 +205,14 @@ class ScriptProcess:
             self._to_shared(model),
             buffers,
             number=round,
+            subsets=list(subsets),
+            seed=self._round_seed(round),
             is_global=is_global,
             evaluate=is_due and is_global,
         )
+
+    def _round_seed(self, round: int) -> int:
+        return int(device_generator(self._key, Purpose.SCRIPT, round).integers(_SEED_LIMIT))
 
     def score(self, model: Array, buffers: Array) -> None:
         """Let the script evaluate the global model of the round that it has trained, if due."""

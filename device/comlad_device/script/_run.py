@@ -23,6 +23,7 @@ from comlad_device.script._launch import check_all_ranks_joined, find_site
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._snapshots import SnapshotSender
 from comlad_device.script._state import ScriptState
+from comlad_device.script._subsets import SubsetReader
 from comlad_device.script._tensors import ModelTensors
 from comlad_device.script._version import script_version
 
@@ -130,7 +131,8 @@ class Run:
         config: The experiment's [script] table, as a read-only mapping.
         device: The id of this device, from 0 to `device_count` − 1.
         seed: A 32-bit seed that depends on the experiment's seed and on the device. The server
-            knows it, so it must never determine the noise or the batches of private training.
+            knows it, so it must never determine the noise or the batches of private training. A
+            generator that is seeded once repeats its numbers after a restart; see `Round.seed`.
     """
 
     def __init__(
@@ -169,6 +171,7 @@ class Run:
             self.seed: int = welcome["seed"]
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
+            self._subsets = SubsetReader(self._site, is_coded=welcome["is_coded"])
             self._guards = Guards(self._site, self._layout)
             self._send_ready(tensors)
         except BaseException as error:
@@ -187,7 +190,7 @@ class Run:
 
     @property
     def device_count(self) -> int:
-        """The number of devices in the run."""
+        """The number of devices in the run, which is also the number of data subsets."""
         return self._facts.read("run.device_count").device_count
 
     def _receive_welcome(self, tensors: ModelTensors, state: Any) -> dict[str, Any]:
@@ -262,8 +265,8 @@ class Run:
         start = self._site.read(ModelTensors.read_rounded_into, tensors, shapes, weights)
         self._guards.begin_round(tensors, start)
         if self._inspection is not None:
-            self._inspection.begin_round(message.fields["number"])
-        self._round = Round(self, message.fields["number"], start)
+            self._inspection.begin_round(message.fields["number"], message.fields["varied"])
+        self._round = Round(self, message.fields, start)
         self._buffers = buffers
         return self._round
 
@@ -370,14 +373,27 @@ class Round:
     Attributes:
         number: The round's index, starting at 0. A slow device may skip numbers, and numbers may
             repeat after the server has restarted.
+        seed: A seed from 0 to 2³¹ − 1 that depends on the experiment's seed, the device and the
+            round's number. It is the same on all ranks, and if the round is repeated. The server
+            knows it, so it must never determine the noise or the batches of private training.
         is_open: True until `send` or `skip` is called.
     """
 
-    def __init__(self, run: Run, number: int, start: Array) -> None:
+    def __init__(self, run: Run, task: Mapping[str, Any], start: Array) -> None:
         self._run = run
         self._start: Array | None = start  # None once `send` has begun to overwrite it
-        self.number = number
+        self._subsets: list[int] = task["subsets"]
+        self.number: int = task["number"]
+        self.seed: int = task["seed"]
         self.is_open = True
+
+    @property
+    def subsets(self) -> list[int]:
+        """The data subsets to train on: `coding.load` ascending indices below `run.device_count`.
+
+        All ranks get the same list. Without [coding], it is `[run.device]`.
+        """
+        return self._run._subsets.read(self._subsets)
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Report named numbers, such as the training loss.
@@ -400,6 +416,9 @@ class Round:
             samples: The size of the site's training set, which covers all of its ranks. It is
                 required with [problem] weights = "samples", where it sets the device's weight. It
                 may change between rounds.
+
+        Raises:
+            ConfigError: The run uses [coding], but no rank has read the current `subsets`.
         """
         self._require_open("send")
         skip_reason = "an earlier call of round.send() has failed" if self._start is None else None
@@ -410,6 +429,7 @@ class Round:
         run = self._run
         layout = run._layout
         check_all_ranks_joined(run._site)
+        run._subsets.require_seen(self._subsets)
         tensors = run._tensors()
         count = self._sample_count(samples) if run._is_weighted else 0
 

@@ -8,6 +8,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.aggregation import AGGREGATORS, Mean
+from comlad.coding import CODINGS, Cyclic
 from comlad.config import with_assignments
 from comlad.estimators import ESTIMATORS, Plain
 from comlad.experiment import CONFLICTS, prepare, read_experiment
@@ -39,6 +40,7 @@ SETTINGS = {
     "a variance-reduced or custom estimator": "estimator.kind=byz-vr-dm21",
     "[coding] with redundant or changing tasks": "coding.load=2",
     "DRACO": 'coding={kind="draco-repetition",load=3}',
+    "a custom gradient code": "coding.kind=custom",
     "[sampling] batch_size": "sampling.batch_size=2",
     "[local] steps > 1": "local.steps=2",
     "[local] optimizer": _OPTIMIZER,
@@ -87,6 +89,7 @@ SETTINGS = {
     '[problem] kind = "external"': _SCRIPTS,
     "training scripts in separate device processes": _SCRIPTS,
     "training scripts in asynchronous rounds": "problem.kind=external devices.max_staleness=5",
+    "training scripts with [coding]": "problem.kind=external coding.load=2",
     "[script]": "script.epochs=2",
     "[devices] command": 'devices.command=["./train"]',
     "[local]": "local.steps=2",
@@ -105,8 +108,14 @@ class Stateful(Mean):
     uses_state = True
 
 
+@dataclass(frozen=True, slots=True)
+class CustomCode(Cyclic):
+    pass
+
+
 @pytest.fixture(autouse=True)
-def _with_a_stateful_aggregator(monkeypatch: pytest.MonkeyPatch) -> None:
+def _with_custom_components(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(CODINGS.builtin, "custom", CustomCode)
     monkeypatch.setitem(AGGREGATORS.builtin, "stateful", Stateful)
 
 

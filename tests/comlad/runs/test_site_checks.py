@@ -181,6 +181,7 @@ class TestDirections:
         (warning,) = table_of(risen, restarts=True).warnings()
         assert warning.startswith("check device 4: its loss rose from 2 to 4")
         assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
+        assert concerns(risen, {"coding": {"load": 3, "tasks": "redrawn"}}) == {}
 
     def test_name_an_agreeing_site_only_if_its_loss_and_its_updates_are_large(self) -> None:
         ordinary = self.line(alignment=0.4)

@@ -106,6 +106,16 @@ def test_accepts_a_script_that_is_not_deterministic(check: Check) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("habits", "status"), [("seed-once", "note"), ("seed-once seed-each-round", "ok")]
+)
+def test_notes_that_a_restart_repeats_the_batches(habits: str, status: str, check: Check) -> None:
+    outcome = check("--json", "--strict", "--", *SCRIPT, *habits.split())
+
+    assert (outcome.status, outcome.statuses()["restart"]) == (0, status)
+
+
+@pytest.mark.long
 def test_warns_of_a_copy_of_the_weights(check: Check) -> None:
     outcome = check("--json", "--strict", "--", *SCRIPT, "copy")
 

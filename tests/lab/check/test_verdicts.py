@@ -23,6 +23,8 @@ def verdicts(check: str, **facts: Any) -> list[Verdict]:
         (RestartResult(0, 0), [], "ok", "the same updates"),
         (RestartResult(2e-6, 0), [], "ok", "within 0.0002%"),
         (RestartResult(1e-3, 1e-3), [], "ok", "within 0.1%"),
+        (RestartResult(0, 0, seed_effect=0.5), [], "note", "round.seed"),
+        (RestartResult(1e-3, 1e-3, seed_effect=2e-3), [], "ok", "within 0.1%"),
         (RestartResult(0.4, 1e-3), [], "failed", "differ by 40%"),
         (RestartResult(0.4, 0.3), [], "skipped", "not deterministic"),
         (RestartResult(0.4, 0, draws_differently=True), [], "skipped", "persistent_workers"),

@@ -1,0 +1,48 @@
+"""The data subsets that the server assigns to a script, and the rule that it must follow them.
+
+comlad cannot see on which data a script trains. A script that ignores its subsets would still
+learn, but without the protection of the gradient code. Each read of `round.subsets` is therefore
+recorded, and an update is sent only if the subsets that the script last saw are the current ones.
+The site checks this itself, so a device cannot use the rule to stop the run.
+"""
+
+from collections.abc import Sequence
+
+from comlad.errors import ConfigError
+from comlad_device.script._site import Site
+
+
+class SubsetReader:
+    """Records the subsets that one rank of a script has seen.
+
+    Args:
+        site: The script's site.
+        is_coded: Whether the run uses a gradient code. Otherwise the script need not read them.
+    """
+
+    def __init__(self, site: Site, *, is_coded: bool) -> None:
+        self._site = site
+        self._is_coded = is_coded
+        self._seen: tuple[int, ...] | None = None
+
+    def read(self, subsets: Sequence[int]) -> list[int]:
+        """Record that the script reads these subsets, and return a copy."""
+        self._seen = tuple(subsets)
+        return list(subsets)  # as an index of an array, a tuple would select a single element
+
+    def require_seen(self, subsets: Sequence[int]) -> None:
+        """Raise ConfigError unless a rank has last seen these subsets; all ranks must call this."""
+        if not self._is_coded:
+            return
+        # One rank suffices, because it may load the data for the others.
+        seen_by_rank = self._site.exchange(self._seen)
+        if tuple(subsets) in seen_by_rank:
+            return
+
+        if any(seen_by_rank):
+            problem = "round.subsets has changed since the script last read it"
+            fix = "read it in every round before round.send()"
+        else:
+            problem = "the experiment sets [coding], but the script has not read round.subsets"
+            fix = "train on the subsets that it lists, or remove [coding] from the experiment"
+        raise ConfigError(f"{problem}; {fix}", key="coding", code="conflict")
