@@ -30,6 +30,17 @@ def _absence_lowers_f() -> _Patch:
     return patch.object(TallyPolicy, "_remaining_f", lowered)
 
 
+def _script_keeps_first_subsets() -> _Patch:
+    """A device gives its script the subsets of the script's first round in every round."""
+    original = ScriptProcess.start
+
+    def start(script: ScriptProcess, *arguments: Any, subsets: Any, **flags: Any) -> None:
+        first = vars(script).setdefault("first_subsets", subsets)
+        original(script, *arguments, subsets=first, **flags)
+
+    return patch.object(ScriptProcess, "start", start)
+
+
 def _result_of_older_model() -> _Patch:
     """A device identifies its script's cached result only by the round number."""
     original = ScriptProcess.start
@@ -162,5 +173,6 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "result-of-older-settings": _result_of_older_settings,
     "outdated-script-continues": _outdated_script_continues,
     "script-enters-next-run": _script_enters_next_run,
+    "script-keeps-first-subsets": _script_keeps_first_subsets,
     "start-of-older-round": _start_of_older_round,
 }

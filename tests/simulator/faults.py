@@ -190,6 +190,10 @@ async def _change_members(world: World) -> None:
     quorum = 0 if requires_all else before.quorum or 0
     needed = max(3 * before.tolerated + 1, 2, before.per_round or 0, quorum + before.tolerated)
     adds = before.member_count <= needed or rng.random() < 0.5
+    if world.oracles.scenario.codes_scripts:  # the number of subsets cannot change
+        if before.member_count <= needed:
+            return
+        adds = False
     retires = not adds or rng.random() < 0.7
 
     count = before.count + adds

@@ -36,6 +36,7 @@ from simulator.members import MemberOracle
 from simulator.overlap import StartOracle
 from simulator.run_changes import Facts, FactsOracle
 from simulator.scenario import Scenario, Site
+from simulator.script_tasks import TaskOracle
 from simulator.site_states import StateOracle
 from simulator.trace import Trace
 
@@ -69,6 +70,7 @@ class Oracles:
         states: Checks the states of the scripts.
         members: Checks who counts in a round, and with which weight.
         facts: Checks what the scripts know about their run.
+        subsets: Checks the subsets and the seeds of the scripts.
     """
 
     def __init__(self, scenario: Scenario, devices: Devices, trace: Trace) -> None:
@@ -76,6 +78,7 @@ class Oracles:
         self.verdict: asyncio.Future[str | None] = asyncio.Future()
         self.states = StateOracle(partial(self._violate, "site state"))
         self.facts = FactsOracle(partial(self._violate, "run facts"))
+        self.subsets = TaskOracle(partial(self._violate, "script tasks"))
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._devices = devices
@@ -249,6 +252,7 @@ class Oracles:
             is_calm=now() >= self._calm_from,
             has_lagging_attacker=not self._attackers.isdisjoint(lagging),
         )
+        self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True
         state = session.state
         self._models[number] = (state.sent or state).model.tobytes()
@@ -264,6 +268,7 @@ class Oracles:
             if position not in errors and device in self._honest:
                 self._round.replies[device] = bytes(values)
                 self.facts.accepted(device, bytes(values))
+                self.subsets.accepted(device, bytes(values))
                 self._round.honest_replied_at = now()
 
     def _handled(self, _: Any, coordinator: Coordinator, *__: Any) -> None:

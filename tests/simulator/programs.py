@@ -45,6 +45,7 @@ from simulator.network import TIMEOUT_S, Connection, Link, Listener
 from simulator.oracles import Oracles
 from simulator.run_changes import Facts
 from simulator.scenario import Site
+from simulator.script_tasks import Task
 from simulator.site_states import INITIAL_STATE, state_after
 from simulator.trace import Trace
 
@@ -318,6 +319,7 @@ class _Client(Client):
             if not isinstance(script, _Script):
                 continue
             self.oracles.facts.trained(device, update, script.known_facts)
+            self.oracles.subsets.trained(device, update, script.task)
             if self.device.site.keeps_state:
                 self.oracles.states.trained(device, update, script.state_before, script.state)
         return computed
@@ -372,6 +374,7 @@ class _Script(ScriptProcess):
             self._reader.update(RunFacts(**fields["facts"]))
             if not site.reads_early:
                 self.known_facts = self.known_facts._replace(shift=RunConfig(self._reader)["shift"])
+            self.task = Task(fields["number"], tuple(fields["subsets"]), fields["seed"])
             self._train(fields["number"], model=vectors[0], buffers=vectors[1])
         elif event == "final":
             if site.keeps_state and site.is_honest and is_alive():
@@ -393,6 +396,7 @@ class _Script(ScriptProcess):
             return
 
         drift = int.from_bytes(self.state[:4]) / 2**32 + self.known_facts.shift
+        drift += sum(self.task.subsets) - site.devices[0]
         optimum = np.cos(np.arange(len(model)) + site.devices[0] + round + drift)
         reply = {
             "metrics": {},

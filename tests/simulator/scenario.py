@@ -80,6 +80,11 @@ class Scenario:
         return "overlap" in self.devices
 
     @property
+    def codes_scripts(self) -> bool:
+        """True if the server assigns data subsets to scripts."""
+        return self.uses_scripts and "coding" in self.tables
+
+    @property
     def attackers(self) -> set[int]:
         return {device for site in self.sites if not site.is_honest for device in site.devices}
 
@@ -117,6 +122,7 @@ def draw_scenario(seed: int) -> Scenario:
         tables |= _draw_built_in_method(rng, devices, dimension)
 
     _draw_overlap(Random(f"overlap {seed}"), tables)
+    _draw_script_coding(Random(f"script coding {seed}"), tables)
     _draw_validation(Random(f"validation {seed}"), tables)
     _draw_default_defense(Random(f"default defense {seed}"), tables)
     if not uses_scripts and "overlap" not in devices:
@@ -218,6 +224,17 @@ def _draw_overlap(rng: Random, tables: _Table) -> None:
     devices["overlap"] = True
     if tables["problem"]["kind"] != "external":
         tables["local"] = {"steps": 2}
+
+
+def _draw_script_coding(rng: Random, tables: _Table) -> None:
+    """Assign subsets to the scripts in some of the experiments that allow it."""
+    problem = tables["problem"]
+    is_possible = problem.get("weights") == "equal" and "overlap" not in tables["devices"]
+    if not is_possible or rng.random() >= 0.6:
+        return
+    tables["coding"] = {"load": 2, "tasks": rng.choice(["redrawn", "rotating", "fixed"])}
+    if rng.random() < 0.5:
+        tables["downlink"] = {"permutation": "own"}
 
 
 def _draw_validation(rng: Random, tables: _Table) -> None:

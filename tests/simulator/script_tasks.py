@@ -1,0 +1,49 @@
+"""The promise about a script's tasks: it trains on the subsets that the server has assigned.
+
+Its seed must also be the same whenever a round is repeated, and differ between rounds and devices.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from comlad.coding import Coding
+from comlad.rounds import RoundPlan
+
+
+class Task(NamedTuple):
+    """The values of `round.number`, `round.subsets` and `round.seed`."""
+
+    round: int
+    subsets: tuple[int, ...]
+    seed: int
+
+
+class TaskOracle:
+    """Checks the tasks with which honest scripts have computed their accepted updates.
+
+    Args:
+        violate: Called with the description of a violation.
+    """
+
+    def __init__(self, violate: Callable[[str], None]) -> None:
+        self._violate = violate
+        self._assigned: dict[int, list[list[int]]] = {}  # by round, with one row per device
+        self._used = defaultdict[tuple[int, bytes], set[Task]](set)  # by device id and update
+        self._seeds: dict[tuple[int, int], int] = {}  # by device id and round
+
+    def opened(self, plan: RoundPlan, coding: Coding) -> None:
+        self._assigned[plan.round] = plan.task_subsets(coding).tolist()
+
+    def trained(self, device: int, update: bytes, task: Task) -> None:
+        self._used[device, update].add(task)
+        if self._seeds.setdefault((device, task.round), task.seed) != task.seed:
+            self._violate(f"device {device} has a different seed when it repeats {task.round}")
+        if len(set(self._seeds.values())) < len(self._seeds):
+            self._violate(f"the seed of device {device} in round {task.round} was used before")
+
+    def accepted(self, device: int, update: bytes) -> None:
+        for task in self._used.get((device, update), ()):
+            assigned = self._assigned[task.round][device]
+            if list(task.subsets) != assigned:
+                self._violate(f"device {device} trained on {task.subsets}, not on {assigned}")
