@@ -176,6 +176,8 @@ def test_comlad_check_finds_no_problem(name: str, tmp_path: Path) -> None:
     shutil.copytree(EXAMPLES / name, tmp_path, dirs_exist_ok=True)
     command = [str(Path(sys.executable).with_name("comlad")), "check", "--strict"]
     command += ["--experiment=experiment.toml", "--set=rounds=2"]
+    if name == "shards":  # the script reads the files that initial.py writes
+        subprocess.run([sys.executable, "initial.py"], cwd=tmp_path, check=True)
     if name == "resnet":
         command += ["--", "python", "train.py", "--samples=500"]
     if name == "federation":  # its experiment names no command, because the sites start it

@@ -2,6 +2,8 @@
 
 import runpy
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -58,3 +60,13 @@ def test_statistics_equal_those_of_the_pooled_data(
     np.testing.assert_allclose(statistics["mean"], pooled.mean(axis=0))
     np.testing.assert_allclose(statistics["variance"], pooled.var(axis=0))
     np.testing.assert_allclose(statistics["age_histogram"], counts / len(pooled), atol=1e-15)
+
+
+@pytest.mark.long
+def test_coding_on_shards_of_one_class_withstands_three_attackers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = enter_example("shards", tmp_path, monkeypatch)
+    subprocess.run([sys.executable, "initial.py"], check=True)
+
+    assert script["evaluate"](run())["accuracy"] > 0.9
