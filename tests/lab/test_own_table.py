@@ -325,7 +325,7 @@ def test_warns_if_the_aggregator_removes_sparse_vectors(
 
     *_, (state, _) = simulate(prepared)
 
-    assert any("compressor.index" in warning for warning in run_warnings(prepared)) == is_stuck
+    assert any("as outliers" in warning for warning in run_warnings(prepared)) == is_stuck
     assert (np.count_nonzero(state.model) < 4) == is_stuck
 
 

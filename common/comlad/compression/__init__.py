@@ -21,6 +21,7 @@ from comlad.compression._chain import (
 from comlad.compression._chunk_quantization import ChunkQuantization
 from comlad.compression._float_types import Identity, Natural
 from comlad.compression._lazy import compressor_input, lazy_decoded
+from comlad.compression._overlap import stage_overlaps
 from comlad.compression._protocol import (
     NO_ATTACHMENTS,
     SAMPLES_BYTES,
@@ -83,6 +84,7 @@ __all__ = [
     "preserved_structure",
     "read_all",
     "read_encoded",
+    "stage_overlaps",
     "stages_with_integer_keep",
 ]
 

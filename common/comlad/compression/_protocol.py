@@ -181,7 +181,9 @@ class Compressor(Protocol):
 
     A compressor defines its own wire format. Payloads do not name the format, because device and
     server use the same compressor. If the value bytes start with float64 scales, such as a norm,
-    set `scale_count` to their number to enable the quantizer-range attack.
+    set `scale_count` to their number to enable the quantizer-range attack. A quantizer that rounds
+    many values to zero may define `overlap(dimension)`: the probability that a device's value is
+    nonzero if that of a different device is. Otherwise it is measured on two test vectors.
     """
 
     def check(self, dimension: int) -> None:

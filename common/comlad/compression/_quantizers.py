@@ -18,7 +18,7 @@ import struct
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import copysign, inf, isfinite, nan, sqrt
+from math import copysign, inf, isfinite, log, nan, sqrt
 from typing import Annotated, Any, ClassVar, Literal
 
 import numpy as np
@@ -120,6 +120,10 @@ class Qsgd(Quantizer):
     - δ = Q/(4s²) otherwise, attained when each r_q is an integer plus 1/2, which requires
       that 4s² is a sum of Q odd squares.
 
+    Unlike the paper's Elias codes, our codes have a fixed width, so byte counts overstate QSGD's
+    cost: zlib shrinks a network's payloads 5 to 40 times. If s is far below √Q, most values become
+    zero. The median and the trimmed mean then discard the others, unless NNM comes first.
+
     Args:
         levels: s, from 1 to 65,535. A coordinate takes 1 + ⌈log₂(s + 1)⌉ bits.
     """
@@ -180,6 +184,11 @@ class Qsgd(Quantizer):
             return sqrt(dimension) / s - 1
         return dimension / (4 * s**2)
 
+    def overlap(self, dimension: int) -> float:
+        # A value is nonzero with probability r_q. For exponential r_q, E[r_q²]/E[r_q] = 2 E[r_q].
+        mean_ratio = self.levels / sqrt(2 * dimension)
+        return min(2 * mean_ratio, 1.0)
+
     @property
     def _width(self) -> int:
         """The number of bits in a code: one for the sign, and ⌈log₂(s + 1)⌉ for the level."""
@@ -194,6 +203,9 @@ class TernGrad(Quantizer):
     E‖C(g) − g‖² = ‖g‖∞ ‖g‖₁ − ‖g‖² ≤ δ‖g‖² and δ = (√Q − 1)/2, attained when one magnitude is 1 and
     all others are 1/(√Q + 1). Unlike the paper, we use one scale for the whole vector, and omit
     gradient clipping because it adds bias. Five coordinates take one byte.
+
+    Most values become zero. The median and the trimmed mean then discard the others, unless NNM
+    comes first.
     """
 
     scale_count: ClassVar[int] = 1
@@ -232,6 +244,11 @@ class TernGrad(Quantizer):
 
     def delta(self, dimension: int) -> float:
         return (sqrt(dimension) - 1) / 2
+
+    def overlap(self, dimension: int) -> float:
+        # The largest magnitude is about ln Q + γ times the mean one, where γ is Euler's constant.
+        nonzero_share = 1 / (log(dimension) + np.euler_gamma)
+        return min(2 * nonzero_share, 1.0)  # the factor is that of `Qsgd.overlap`
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,27 +5,19 @@ Throughout, f is the number of Byzantine devices that the aggregator tolerates i
 
 from collections.abc import Iterator
 
-import numpy as np
-
-from comlad.aggregation import AGGREGATORS, Context, UsesTrustedDevice
+from comlad.aggregation import UsesTrustedDevice
 from comlad.attacks import ATTACKS, ReportsNoEffect
-from comlad.compression import RandomSparsification, chain_stages, mask_scope
 from comlad.datasets import SampleData, is_on_devices, weights_by_samples
 from comlad.experiment._defense import ROBUST_LINE
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._features import features_of
-from comlad.experiment._features.local_training import COORDINATE_WISE
 from comlad.experiment._prepared import PreparedRun
+from comlad.experiment._sparse_updates import sparse_update_warnings
 from comlad.experiment._start import encoding_warnings, start_warnings
-from comlad.rng import RandomStream, server_generator
 
 # A run gets a warning if the expected number of rounds that sample more than f attackers reaches
 # this value.
 _MAX_UNSAFE_ROUNDS = 0.01
-# `_sparsity_warnings` tests the aggregator on vectors with this many coordinates.
-_TEST_WIDTH = 500
-# It warns if less than this share of the sent coordinates is nonzero in the aggregate.
-_MIN_SURVIVING_SHARE = 0.1
 
 
 def run_warnings(prepared: PreparedRun) -> list[str]:
@@ -33,9 +25,9 @@ def run_warnings(prepared: PreparedRun) -> list[str]:
     warnings = experiment_warnings(prepared.experiment)
     warnings.extend(prepared.data.warnings)
     warnings.extend(encoding_warnings(prepared.experiment.start_from, prepared.data.encoding))
-    warnings.extend(_sparsity_warnings(prepared))
     method = prepared.method
     warnings.extend(method.downlink.warnings(method.coding, prepared.objective.dimension))
+    warnings.extend(sparse_update_warnings(prepared.experiment, prepared.method.width))
     for feature in prepared.features:
         warnings.extend(feature.method_warnings(method))
     return warnings
@@ -179,39 +171,3 @@ def _attack_warnings(experiment: Experiment) -> Iterator[str]:
         reason = attack.no_effect(devices.aggregated, experiment.rounds)
         if reason is not None:
             yield f"[attack] {ATTACKS.kind_of(attack)} has no effect: {reason}"
-
-
-def _sparsity_warnings(prepared: PreparedRun) -> Iterator[str]:
-    """Warn if a coordinate-wise aggregator would discard most randomly sparsified values.
-
-    The aggregator is tested on identical gradients with an independent mask per device.
-    """
-    experiment = prepared.experiment
-    first_stage = chain_stages(experiment.compressor)[0]
-    estimator = experiment.estimator
-    kind = AGGREGATORS.kind_of(experiment.aggregator.rule)
-    if not isinstance(first_stage, RandomSparsification) or mask_scope(first_stage) == "round":
-        return
-    if kind not in COORDINATE_WISE or estimator.state_size.server or estimator.uses_previous:
-        return  # with server-side state, the aggregator receives dense vectors
-    if experiment.aggregator.uses_validation:  # it cannot be tested without a model
-        return
-
-    n = experiment.devices.aggregated
-    f = experiment.devices.tolerated_per_round
-    rng = server_generator(0, RandomStream.DATA)
-    width = prepared.method.width
-    density = first_stage.kept_count(width) / width
-    vectors = (rng.random((n, _TEST_WIDTH)) < density).astype(np.float64)
-    vectors[0, 0] = 1  # at least one coordinate is sent
-    aggregate = experiment.aggregator(vectors, Context(f, rng, tuple(range(n))))
-
-    sent_coordinates = vectors.any(axis=0).sum()
-    share = np.count_nonzero(aggregate) / sent_coordinates
-    if share < _MIN_SURVIVING_SHARE:
-        yield (
-            f"[compressor] keep = {first_stage.keep}: on average {n * density:.2g} of {n} "
-            f"devices send each coordinate, so {kind} discards {1 - share:.0%} of the coordinates "
-            'as outliers; increase keep, set compressor.index = "common", or set '
-            'aggregator.before = [{ kind = "nnm" }], which weakens the defense against backdoors'
-        )

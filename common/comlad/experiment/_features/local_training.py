@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from comlad.aggregation import AGGREGATORS, MeanOfSenders, NearestNeighborMixing
+from comlad.aggregation import MeanOfSenders
 from comlad.compression import TopK, chain_stages, mask_scope
 from comlad.errors import ConfigError
 from comlad.estimators import Ef14
@@ -13,10 +13,7 @@ from comlad.experiment._loaded import Feature
 from comlad.method import Method
 from comlad.steps import Sgd, StreamingSgd
 
-# These aggregators drop the outliers of each coordinate. Among sparse vectors, most values of a
-# coordinate are zero, so every nonzero value is an outlier.
-COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
-_USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
+USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 
 
 class LocalSteps(Feature):
@@ -61,14 +58,13 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
 
 def _compression_warnings(experiment: Experiment) -> Iterator[str]:
     step = experiment.step
-    aggregator = experiment.aggregator
     estimator = experiment.estimator
     has_mask = mask_scope(experiment.compressor) == "round"
     is_top_k = _sends_top_k(experiment)
     if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
         yield (
             "[estimator] ef14 with local steps and a common mask accumulates the same change in "
-            f"every round until a coordinate is sent; {_USE_ROUND_ROBIN}"
+            f"every round until a coordinate is sent; {USE_ROUND_ROBIN}"
         )
     if not sends_model_changes(experiment):
         return
@@ -78,20 +74,6 @@ def _compression_warnings(experiment: Experiment) -> Iterator[str]:
             f"[step] momentum = {step.momentum} multiplies the learning rate by "
             f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
             "because error feedback already acts as momentum"
-        )
-    if not is_top_k or experiment.is_undefended:  # an undefended run has its own warning
-        return
-
-    kind = AGGREGATORS.kind_of(aggregator.rule)
-    remedy = f"use mean-of-senders after clipping, or {_USE_ROUND_ROBIN}"
-    if kind in COORDINATE_WISE:
-        yield f"[aggregator] {kind} discards most top-k coordinates as outliers; {remedy}"
-    elif any(isinstance(stage, NearestNeighborMixing) for stage in aggregator.before):
-        yield f"[aggregator] nnm fails because top-k updates barely overlap; {remedy}"
-    elif experiment.devices.tolerated and experiment.audit is None:
-        yield (
-            "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
-            f"device sends; add [audit], or {_USE_ROUND_ROBIN}"
         )
 
 
