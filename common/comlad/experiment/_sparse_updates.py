@@ -23,7 +23,7 @@ _MAX_SPARSE_OVERLAP = 0.5
 _MAX_DISCARDED_SHARE = 0.2
 # Each test vector has up to this many nonzero values, and all have at most this many coordinates.
 _TEST_NONZEROS = 500
-_MAX_TEST_COORDINATES = 2**20
+_MAX_TEST_COORDINATES = 2**18
 _TOP_K_REMEDY = f"use mean-of-senders after clipping, or {USE_ROUND_ROBIN}"
 
 

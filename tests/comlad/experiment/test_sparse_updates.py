@@ -2,7 +2,7 @@
 
 import zlib
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -10,8 +10,8 @@ import pytest
 from numpy.typing import NDArray
 from simulated_rounds import simulate
 
-from comlad.aggregation import AGGREGATORS, Context
-from comlad.compression import Draws, Identity, Payload, Qsgd
+from comlad.aggregation import AGGREGATORS, Aggregation, Context
+from comlad.compression import COMPRESSORS, Draws, Identity, Payload, Qsgd
 from comlad.experiment import prepare, read_experiment, run_warnings
 from comlad.experiment._sparse_updates import sparse_update_warnings
 
@@ -57,12 +57,18 @@ class Threshold(Identity):
         return super().compress(vector * (np.abs(vector) > 2 * vector.std()), draws)
 
 
-def custom(name: str) -> dict[str, str]:
-    return {"kind": f"{__name__}:{name}"}
-
-
 def warnings_of(width: int = 7510, **changes: Any) -> list[str]:
-    return list(sparse_update_warnings(read_experiment(DIGITS | changes), width))
+    """The warnings with these tables. Custom components are passed as objects."""
+    tables = {key: value for key, value in changes.items() if isinstance(value, dict | list)}
+    custom = {key: value for key, value in changes.items() if key not in tables}
+    experiment = replace(read_experiment(DIGITS | tables), **custom)
+    return list(sparse_update_warnings(experiment, width))
+
+
+@pytest.fixture(autouse=True)
+def _with_custom_components(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(AGGREGATORS.admitted, "OwnMedian", OwnMedian)
+    monkeypatch.setitem(COMPRESSORS.admitted, "Threshold", Threshold)
 
 
 @pytest.mark.parametrize("kind", sorted(set(AGGREGATORS.builtin) - {"validated-weights"}))
@@ -88,7 +94,7 @@ def test_warns_about_exactly_the_coordinate_wise_aggregators(kind: str) -> None:
         ({"compressor": [RANDOM | {"index": "common"}, QSGD]}, "qsgd"),
         ({"compressor": [RANDOM, QSGD]}, "random-sparsification and qsgd"),
         ({"compressor": TOP_K, "estimator": {"kind": "ef14"}}, "top-k"),
-        ({"compressor": custom("Threshold")}, "Threshold"),
+        ({"compressor": Threshold()}, "Threshold"),
     ],
 )
 def test_names_the_cause_and_suggests_nnm(rule: str, changes: dict[str, Any], cause: str) -> None:
@@ -105,7 +111,7 @@ def test_names_the_cause_and_suggests_nnm(rule: str, changes: dict[str, Any], ca
         {"kind": "median", "before": [{"kind": "bucketing"}]},
         {"kind": "median", "before": [{"kind": "arc"}]},
         {"kind": "median", "before": [{"kind": "clipping", "limit": 0.001}]},
-        custom("OwnMedian"),
+        Aggregation(OwnMedian()),
     ],
 )
 def test_warns_about_other_aggregations(aggregator: Any) -> None:
@@ -128,7 +134,7 @@ def test_warns_about_other_aggregations(aggregator: Any) -> None:
         {"estimator": {"kind": "diana"}},
         {"aggregator": {"kind": "trimmed-mean", "trim": 0}},
         {"aggregator": {"kind": "mean", "before": [{"kind": "clipping", "limit": 0.001}]}},
-        {"aggregator": custom("LayerwiseMean")},
+        {"aggregator": Aggregation(LayerwiseMean())},
     ],
 )
 def test_does_not_warn_if_little_is_discarded(changes: dict[str, Any]) -> None:
