@@ -14,14 +14,6 @@ from matplotlib.figure import Figure
 # The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
 
-# Maps each protocol layer to the legend label and the color of the bytes that it adds.
-PROTOCOL_LAYERS = {
-    "payload": ("payload: values and indices", "#0072B2"),
-    "message": ("message: protobuf fields", "#009E73"),
-    "tcp": ("tcp: gRPC and HTTP/2", "#D55E00"),
-    "link": ("link: packet headers", "#6E6E6E"),
-}
-
 # The color of each part of a round.
 ROUND_PARTS = {
     "download": "#0072B2",

@@ -24,9 +24,22 @@ _MAX_STRAGGLERS = 4
 
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
     """The number of devices that take part in each round of a run."""
+    return int(summary["experiment"]["devices"].get("per_round") or _member_count(summary))
+
+
+def setup_per_device(summary: Mapping[str, Any]) -> dict[str, float]:
+    """The mean TCP bytes per device outside of rounds, by direction; empty if not measured."""
+    counts = {
+        direction: layers.get("tcp") for direction, layers in summary.get("setup", {}).items()
+    }
+    if None in counts.values():
+        return {}
+    return {direction: count / _member_count(summary) for direction, count in counts.items()}
+
+
+def _member_count(summary: Mapping[str, Any]) -> int:
     devices = summary["experiment"]["devices"]
-    member_count = devices["count"] - len(devices.get("retired", ()))
-    return int(devices.get("per_round") or member_count)
+    return int(devices["count"] - len(devices.get("retired", ())))
 
 
 def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) -> str:
@@ -46,6 +59,7 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
     unfinished = summary.get("unfinished", {}).get("bytes", {})
     for direction, layers in unfinished.items():
         lines.append(f"  of which  {direction} in unfinished rounds: {describe_layers(layers)}")
+    lines += _describe_setup(summary.get("setup", {}))
 
     lines.append(f"  faults    {describe_faults(summary['faults'])}")
     lines.append(f"  model     sha256 {summary['model_sha256']}")
@@ -55,6 +69,17 @@ def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) 
         if dashboard.exists():
             lines.append(f"  dashboard {dashboard}")
     return "\n".join(lines)
+
+
+def _describe_setup(setup: Mapping[str, Mapping[str, int | None]]) -> Iterator[str]:
+    """Yield one line about the traffic outside of rounds, unless it was not measured."""
+    texts = []
+    for direction, layers in setup.items():
+        measured = {layer: count for layer, count in layers.items() if count is not None}
+        if measured:
+            texts.append(f"{direction} {describe_layers(measured)}")
+    if texts:
+        yield f"  setup     {'; '.join(texts)} (once, in addition to the rounds)"
 
 
 def describe_outcome(summary: Mapping[str, Any]) -> str:

@@ -5,7 +5,7 @@ import pytest
 
 from comlad.runs import readable_bytes
 from comlad.runs._totals import FAULTS
-from comlad_lab.text import describe_faults, describe_summary
+from comlad_lab.text import describe_faults, describe_summary, setup_per_device
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "rounds": 3, "evaluation": {"samples": "all"}},
@@ -30,6 +30,22 @@ def described(**entries: Any) -> list[str]:
 
 def test_lists_bytes_by_direction_and_layer() -> None:
     assert "  up        payload 900 B, message 950 B, tcp 1.20 kB, link 1.86 kB" in described()
+
+
+def test_lists_the_setup_bytes_if_they_were_measured() -> None:
+    setup = {"up": {"tcp": 700}, "down": {"tcp": 120_000}}
+    line = "  setup     up tcp 700 B; down tcp 120 kB (once, in addition to the rounds)"
+
+    assert line in described(setup=setup)
+    assert described(setup={"up": {"tcp": None}, "down": {}}) == described()
+
+
+def test_divides_the_setup_bytes_among_all_devices() -> None:
+    experiment = {"devices": {"count": 10, "per_round": 2}}
+    setup = {"up": {"tcp": 700}, "down": {"tcp": 5000}}
+
+    assert setup_per_device({"experiment": experiment, "setup": setup}) == {"up": 70, "down": 500}
+    assert not setup_per_device({"experiment": experiment, "setup": {"up": {}, "down": {}}})
 
 
 def test_says_after_how_many_rounds_the_loss_was_measured() -> None:

@@ -26,6 +26,9 @@ TESTED_SEEDS = 5
 ACCURACIES = ("accuracy", "balanced_accuracy")
 # The built-in metrics whose best value is 1.
 SCORES = (*ACCURACIES, "f1", "auc", "r2")
+# The totals that are byte counts of one device, and those that are ratios to float32.
+ROUND_BYTES = ("bytes_up", "bytes_down")
+SAVINGS = ("saving", "two_way_saving")
 # The smallest mean of a column is shown with 3 to 5 significant digits, depending on the errors.
 _MIN_DIGITS = 3
 _MAX_DIGITS = 5
@@ -190,9 +193,11 @@ class Cells:
         value = self.value_of(column)
         is_progress_in_bytes = self.at in ("bytes", "traffic")
         shows_bytes_to_target = is_progress_in_bytes and self._shows_cost_of_target(value)
-        if value == "uplink_bytes" or shows_bytes_to_target:
+        if value in ("uplink_bytes", "setup_bytes", *ROUND_BYTES) or shows_bytes_to_target:
             smallest_mean = min((mean for mean, _ in magnitudes), default=1.0)
             number_format = _byte_format(smallest_mean)
+        elif value == "two_way_saving":
+            number_format = NumberFormat(decimals=1, unit="×")
         elif self.is_percent(value):
             number_format = NumberFormat(decimals=1, scale=100)
         elif value in ACCURACIES and self.target is None:
@@ -214,6 +219,11 @@ class Cells:
     def largest_is_best(self, column: str) -> bool:
         value = self.value_of(column)
         return not self._shows_cost_of_target(value) and self._is_higher_better(value)
+
+    def is_measured_time(self, column: str) -> bool:
+        """Return True if a column depends on measured times, which vary between equal runs."""
+        is_timed = self.value_of(column) == "seconds" or self.at == "seconds"
+        return is_timed and not all(run.is_simulated for run in self.results.finished)
 
     def measure(self, run: RunResult, value: str, target_offset: float = 0.0) -> float:
         """Return the number that one run contributes to a cell, or NaN if the run failed.
@@ -303,7 +313,7 @@ class Cells:
         if self.options.best is not None:
             return self.options.best == "largest"
         name = value.removeprefix(SITE_PREFIX).removeprefix(LOCAL_PREFIX)
-        return name in (*SCORES, "saving")
+        return name in (*SCORES, *SAVINGS)
 
     def _choose_axes(self) -> tuple[list[str], str | None]:
         """The row axes and the column axis; the latter is None if each column shows a value."""
@@ -383,7 +393,8 @@ class Cells:
         """Mark the best cells of a column, and those that are not significantly worse."""
         finished_rows = [row for row in self.table.values() if math.isfinite(row[column].mean)]
         means = [row[column].mean for row in self.table.values()]
-        if not finished_rows:
+        # The setup bytes are TCP counts, which differ by chance between methods with the same data.
+        if not finished_rows or self.value_of(column) == "setup_bytes":
             return
         are_all_tied = np.allclose(means, means[0], rtol=_ROUNDING_NOISE, atol=0)
         if are_all_tied:
@@ -391,12 +402,21 @@ class Cells:
 
         choose = max if self.largest_is_best(column) else min
         best = choose((row[column] for row in finished_rows), key=lambda cell: cell.mean)
+        others = [row[column] for row in finished_rows if row[column] is not best]
+        if self.is_measured_time(column) and not _is_clear_winner(best, others):
+            return
+
         for row in finished_rows:
             cell = row[column]
             if math.isclose(cell.mean, best.mean):
                 row[column] = replace(cell, is_best=True)
             elif len(cell.values) >= TESTED_SEEDS and not differ(cell, best):
                 row[column] = replace(cell, is_within_noise=True)
+
+
+def _is_clear_winner(best: Cell, others: Sequence[Cell]) -> bool:
+    """Return True if a cell has several seeds, and differs significantly from all other cells."""
+    return len(best.values) > 1 and all(differ(best, other) for other in others)
 
 
 def differ(a: Cell, b: Cell) -> bool:

@@ -30,7 +30,7 @@ class TableOptions:
             "common" selects the best value that all runs reach.
         relative_to: The label of a baseline. `target` is then added to the baseline's final value.
         last: If positive, the metric is averaged over this final fraction of the rounds.
-        best: Which value is best (default: "largest" for accuracy, F1, AUC, R² and saving).
+        best: Which value is best (default: "largest" for accuracy, F1, AUC, R² and savings).
         form: How the report shows the cells (default: as a table and a heat map).
         error: The statistic over the seeds that follows "±".
         percent: Whether to show percentages. With several values, this applies only to accuracies

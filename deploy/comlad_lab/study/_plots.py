@@ -14,11 +14,12 @@ from matplotlib.axis import Axis
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.lines import Line2D
 
-from comlad_lab.figures import COLORS, PROTOCOL_LAYERS, ROUND_PARTS, StyledFigure, drawing
+from comlad.runs import readable_bytes
+from comlad_lab.figures import COLORS, ROUND_PARTS, StyledFigure, drawing
 from comlad_lab.study._cells import ACCURACIES, SCORES, Cell, Cells
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._result_tables import mean_parts, value_name
-from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._run_result import RunResult, outermost_bytes
 
 # The number of distinct combinations of color and line style.
 MAX_CURVES = 24
@@ -38,7 +39,17 @@ _LABEL_WIDTH_CHARACTERS = 24
 _LINE_HEIGHT_INCHES = 0.165
 
 _BAR_HEIGHT = 0.66  # as a fraction of a row
+_LABELED_BAR_ROOM = 1.75  # the length of an axis, as a multiple of its longest bar
 _TEXT_COLOR = "#333333"
+
+# The color of each part of the bars of `draw_traffic`.
+_TRAFFIC_COLORS = {
+    "upload": ROUND_PARTS["upload"],
+    "download": ROUND_PARTS["download"],
+    "protocol overhead": "#BBBBBB",
+    "all rounds": "#009E73",
+    "setup (once)": "#E69F00",
+}
 
 
 class _CurveEnd(NamedTuple):
@@ -386,38 +397,88 @@ def _use_logit_scale(axes: Axes) -> None:
 
 
 def draw_traffic(results: StudyResults) -> StyledFigure:
-    """Draw the bytes per round and device in each direction, stacked by protocol layer."""
+    """Draw a device's bytes per round on the left, and in the whole run on the right.
+
+    The left panel compares the payload of both directions with uncompressed float32. The right
+    panel includes the protocol overhead and the setup.
+    """
     bars = {}
     for labels, runs in results.runs.items():
         finished = [run for run in runs if run.failure is None]
         if finished:
             bars[labels] = finished
 
-    def mean_bytes(runs: Sequence[RunResult], direction: str, layer: str) -> float:
-        return float(np.mean([run.per_round(run.bytes[direction][layer]) for run in runs]))
+    def means(value_of: Callable[[RunResult], float]) -> np.ndarray:
+        return np.array([np.mean([value_of(run) for run in runs]) for runs in bars.values()])
 
-    rows = range(len(bars))
-    height = 0.9 + 0.36 * len(bars)
-    with _row_panels(10, height, rows=bars, count=2, gap=0.06) as (figure, panels):
-        for axes, direction, verb in zip(panels, ("up", "down"), ("sent", "received"), strict=True):
-            # Each layer's count includes the layers inside it, so only the difference is drawn.
-            inner = np.zeros(len(bars))
-            for layer, (label, color) in PROTOCOL_LAYERS.items():
-                if all(layer in run.bytes[direction] for run in results.finished):
-                    outer = np.array([mean_bytes(runs, direction, layer) for runs in bars.values()])
-                    drawn = axes.barh(
-                        rows, outer - inner, _BAR_HEIGHT, left=inner, color=color, label=label
-                    )
-                    inner = outer
+    up = means(lambda run: run.payload_per_round("up"))
+    down = means(lambda run: run.payload_per_round("down"))
+    per_round = means(lambda run: run.per_round(_total_bytes(run)))
+    float32 = means(lambda run: run.float32_bytes)
+    rounds = means(lambda run: _total_bytes(run) / run.devices)
+    setup = means(lambda run: run.totals["setup_bytes"])
 
-            totals = inner
-            texts = [f"{total:,.0f}" for total in totals]
-            axes.bar_label(drawn, texts, padding=4, color=_TEXT_COLOR)
-            axes.set(xlim=(0, 1.15 * totals.max()), xlabel=f"bytes {verb} per round and device")
-            axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
-            axes.grid(axis="y", visible=False)
-        panels[0].legend(loc="lower left", bbox_to_anchor=(-0.02, 1), ncols=4, handlelength=1.0)
+    round_parts = {"upload": up, "download": down, "protocol overhead": per_round - up - down}
+    round_texts = list(map(_describe_payload, up + down, float32))
+    run_parts = {"all rounds": rounds}
+    run_texts = list(map(readable_bytes, rounds))
+    if np.isfinite(setup).all():
+        run_parts["setup (once)"] = setup
+        run_texts = [
+            f"{readable_bytes(a)} + {readable_bytes(b)}" for a, b in zip(rounds, setup, strict=True)
+        ]
+
+    height = 0.9 + 0.4 * len(bars)
+    with _row_panels(10, height, rows=bars, count=2, gap=0.08) as (figure, (left, right)):
+        if np.isfinite(float32).any():
+            rows = np.arange(len(bars))
+            style: dict[str, Any] = {"color": _TEXT_COLOR, "linewidth": 1, "linestyle": ":"}
+            left.vlines(float32, rows - 0.5, rows + 0.5, label="float32", **style)
+        _draw_stacked_bytes(left, round_parts, round_texts)
+        _draw_stacked_bytes(right, run_parts, run_texts)
+        left.set_xlabel("bytes per round and device (labels: payload)")
+        right.set_xlabel("bytes per device in the whole run, with overhead")
     return figure
+
+
+def _total_bytes(run: RunResult) -> int:
+    """The bytes of all rounds in both directions, with all measured protocol overhead."""
+    return sum(outermost_bytes(layers) for layers in run.bytes.values())
+
+
+def _describe_payload(payload: float, float32: float) -> str:
+    """A bar's label, such as "87 B: 1.7% of float32"."""
+    share = payload / float32
+    if not np.isfinite(share):
+        return readable_bytes(payload)
+    percent = f"{share:.0%}" if share >= 0.1 else f"{100 * share:.2g}%"
+    return f"{readable_bytes(payload)}: {percent} of float32"
+
+
+def _draw_stacked_bytes(axes: Axes, parts: Mapping[str, np.ndarray], texts: Sequence[str]) -> None:
+    """Stack the parts of each row's bar, and write the row's text to the right of the bar."""
+    ends = np.zeros(len(texts))
+    for name, lengths in parts.items():
+        color = _TRAFFIC_COLORS[name]
+        bars = axes.barh(
+            range(len(texts)), lengths, _BAR_HEIGHT, left=ends, color=color, label=name
+        )
+        ends = ends + lengths
+
+    background = {"facecolor": "white", "edgecolor": "none", "pad": 1}
+    axes.bar_label(bars, texts, padding=5, color=_TEXT_COLOR, bbox=background)
+    axes.set_xlim(0, _LABELED_BAR_ROOM * max(axes.dataLim.x1, 1))
+    axes.xaxis.set_major_locator(ticker.MaxNLocator(5))
+    axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
+    axes.grid(visible=False)
+    axes.legend(
+        loc="lower left",
+        bbox_to_anchor=(-0.02, 1),
+        ncols=4,
+        handlelength=1.0,
+        columnspacing=0.8,
+        handletextpad=0.4,
+    )
 
 
 def draw_times(cells: Cells) -> StyledFigure:

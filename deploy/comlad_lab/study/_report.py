@@ -144,7 +144,7 @@ class Report:
             figures[name] = _PlannedFigure(caption, draw_curves)
 
         if results.study.engine == "processes" and results.rounds > 0:
-            caption = f"Bytes per round and device, by layer{over_seeds}."
+            caption = f"Bytes per device, in both directions{over_seeds}."
             figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
         if results.study.histogram and results.finished:
             caption = "Training samples of each device, by class."

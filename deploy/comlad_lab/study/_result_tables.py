@@ -11,8 +11,8 @@ from typing import Any
 from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.problems import PROBLEMS
 from comlad.runs import readable_bytes
-from comlad_lab.figures import PROTOCOL_LAYERS, ROUND_PARTS
-from comlad_lab.study._cells import TESTED_SEEDS, Cell, Cells
+from comlad_lab.figures import ROUND_PARTS
+from comlad_lab.study._cells import ROUND_BYTES, SAVINGS, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
@@ -20,12 +20,16 @@ from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._tuning import Choices
 from comlad_lab.tables import Table
 
+_PROTOCOL_LAYERS = ("payload", "message", "tcp", "link")
+
 # The column heading of each kind of protocol overhead. A tilde marks an estimate.
 _OVERHEAD_HEADINGS = {
     "grpc_prefix": "gRPC\nprefix",
     "http2_frames": "HTTP/2\nframes ~",
     "rest": "\nother ~",
 }
+
+_SETUP_MEANING = "one-time TCP traffic per device, such as the download of the dataset"
 
 _PARTS_CAPTION = (
     "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
@@ -93,7 +97,7 @@ def value_name(value: str) -> str:
     """The name of a metric or of a "FILE.py:FUNCTION", with spaces instead of underscores."""
     if is_reference(value):
         _, _, value = value.rpartition(":")
-    return value.replace("_", " ")
+    return value.replace("two_way", "two-way").replace("_", " ")
 
 
 def measured(cells: Cells, with_error: bool = True) -> str:
@@ -174,6 +178,8 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += f" {mark}: best in its column."
     if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:
         text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
+    if is_comparison and any(map(cells.is_measured_time, cells.columns)):
+        text += " A measured time is marked only if it wins significantly over several seeds."
 
     if cells.options.target == "common":
         text += " The target is the best value that every run reaches in some round."
@@ -181,6 +187,11 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
     if "saving" in cells.values:
         text += " Saving: the size of a dense float32 vector divided by the payload size."
+    if set(ROUND_BYTES) & set(cells.values):
+        text += " Bytes up and down: payload per round and device."
+    if "two_way_saving" in cells.values:
+        text += " Two-way saving: compared with uncompressed float32 in both directions."
+    text += _setup_caption(cells)
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":
         text += " Seconds are simulated."
 
@@ -190,6 +201,20 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
     if sends_float64 and shows_bytes:
         text += " Dense float64 vectors are twice as large as float32, the usual baseline."
     return text
+
+
+def _setup_caption(cells: Cells) -> str:
+    """Explain the setup bytes; a table of savings that has no column for them states them here."""
+    if "setup_bytes" in cells.values:
+        return f" Setup bytes: {_SETUP_MEANING}; savings exclude them."
+    if not set(SAVINGS) & set(cells.values):
+        return ""
+
+    counts = [run.totals["setup_bytes"] for run in cells.results.finished if run.setup]
+    if not counts:
+        return " Savings exclude the setup bytes, which were not measured in these runs."
+    sizes = dict.fromkeys(map(readable_bytes, (min(counts), max(counts))))
+    return f" Savings exclude {' to '.join(sizes)} of setup: {_SETUP_MEANING}."
 
 
 def search_table(results: StudyResults) -> tuple[Table, str]:
@@ -348,9 +373,10 @@ def to_latex(cells: Cells) -> str:
 def traffic_table(results: StudyResults) -> tuple[Table, str]:
     """The table of each variant's bytes by direction and protocol layer, and its caption."""
     counted = {layer for run in results.finished for layer in run.bytes["up"]}
-    layers = [layer for layer in PROTOCOL_LAYERS if layer in counted]
+    layers = [layer for layer in _PROTOCOL_LAYERS if layer in counted]
     overhead = _OVERHEAD_HEADINGS if any(run.overhead for run in results.finished) else {}
     keys = [*layers, *overhead]
+    has_setup = any(run.setup for run in results.finished)
 
     rows = []
     for labels, runs in results.runs.items():
@@ -358,13 +384,25 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
         if finished:
             up = [_format_mean_bytes(finished, "up", key) for key in keys]
             down = [_format_mean_bytes(finished, "down", key) for key in keys]
+            if has_setup:
+                up.append(_format_mean_setup(finished, "up"))
+                down.append(_format_mean_setup(finished, "down"))
             no_labels = [""] * len(labels)
             rows.append([*labels, "up", *up])
             rows.append([*no_labels, "down", *down])
 
     axes = list(results.study.axes)
-    table = Table([*axes, "", *layers, *overhead.values()], rows, text_columns=len(axes) + 1)
-    return table, "Bytes per round and device."
+    headings = [*axes, "", *layers, *overhead.values()]
+    text = "Bytes per round and device."
+    if has_setup:
+        headings.append("setup")
+        text += f" Setup: {_SETUP_MEANING}."
+    return Table(headings, rows, text_columns=len(axes) + 1), text
+
+
+def _format_mean_setup(runs: Sequence[RunResult], direction: str) -> str:
+    count = fmean(run.setup.get(direction, math.nan) for run in runs)
+    return "–" if math.isnan(count) else readable_bytes(count)
 
 
 def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:

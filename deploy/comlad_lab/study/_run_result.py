@@ -43,11 +43,12 @@ from comlad.runs import (
     translate_read_errors,
 )
 from comlad.tensor_files import files_of_model
-from comlad_lab.text import devices_in_a_round
+from comlad_lab.text import devices_in_a_round, setup_per_device
 
 # Increase this whenever the same experiment gives different results than before.
 _CACHE_VERSION = 7
 _KEY_HEX_DIGITS = 20
+_FLOAT32_BYTES = 4
 
 
 class CurvePoint(NamedTuple):
@@ -103,6 +104,8 @@ class RunResult:
         partial_coverage: The sites that the last site metrics cover, such as "2 of 3 sites". It is
             empty if they cover all sites.
         script_versions: The distinct versions that the sites' scripts have reported, sorted.
+        setup: Maps each direction to the mean TCP bytes per device outside of rounds, such as the
+            download of the dataset. It is empty if they were not measured, as in a single process.
     """
 
     rounds: Sequence[int] = ()
@@ -129,6 +132,7 @@ class RunResult:
     versions: Mapping[str, str] = field(default_factory=dict)
     partial_coverage: str = ""
     script_versions: Sequence[str] = ()
+    setup: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -168,6 +172,8 @@ class RunResult:
         sent_bits, bound_bits = self.bits or (math.nan, math.nan)
         # The compression ratio compared with float32, as the papers define it.
         saving = 32 / sent_bits if sent_bits else math.nan
+        up = self.payload_per_round("up")
+        down = self.payload_per_round("down")
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
             "seconds": self.seconds[-1] if self.seconds else 0.0,
@@ -175,7 +181,26 @@ class RunResult:
             "payload_bits": sent_bits,
             "payload_bits_bound": bound_bits,
             "saving": saving,
+            "bytes_up": up,
+            "bytes_down": down,
+            "two_way_saving": self.float32_bytes / (up + down) if up + down else math.nan,
+            "setup_bytes": sum(self.setup.values()) if self.setup else math.nan,
         }
+
+    @property
+    def float32_bytes(self) -> float:
+        """The size of two float32 copies of the model: an uncompressed round of one device."""
+        sent_bits = self.bits[0] if self.bits else math.nan
+        if not sent_bits:
+            return math.nan
+        parameter_count = 8 * self.payload_per_round("up") / sent_bits
+        return 2 * _FLOAT32_BYTES * parameter_count
+
+    def payload_per_round(self, direction: str) -> float:
+        """The payload bytes per round and device, "up" or "down"; NaN if they are unknown."""
+        if not (self.has_begun and self.devices):
+            return math.nan
+        return self.per_round(self.bytes.get(direction, {}).get("payload"))
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
         """Return the values of a metric in a part of the run. NaN is replaced by infinity.
@@ -436,7 +461,7 @@ class Evaluations:
         # A round's site metrics describe the model before that round, so add them first.
         self._add_site_metrics(record.sites)
 
-        traffic = sum(_outermost_bytes(layers) for layers in totals.bytes.values())
+        traffic = sum(outermost_bytes(layers) for layers in totals.bytes.values())
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
         self._latest = CurvePoint(
             rounds=totals.rounds,
@@ -479,6 +504,7 @@ class Evaluations:
             is_distorted=network.get("is_distorted", False),
             is_simulated="simulated_seconds" in summary,
             closed=summary["rounds"],
+            setup=setup_per_device(summary),
             versions=summary["versions"],
         )
 
@@ -534,7 +560,7 @@ def _partial_coverage(sites: Mapping[str, Any]) -> str:
     return str(narrowest)
 
 
-def _outermost_bytes(layers: Mapping[str, int]) -> int:
+def outermost_bytes(layers: Mapping[str, int]) -> int:
     """The byte count at the outermost protocol layer that was measured."""
     for layer in ("link", "tcp"):
         if layer in layers:

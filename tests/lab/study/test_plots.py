@@ -102,7 +102,7 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
         ("heatmap", "", "Loss after 1 rounds: mean over 2 seeds."),
         ("points", 'form = "points"', "Loss after 1 rounds: mean ± standard error over 2 seeds."),
         ("curves", "", "Loss during training: mean over 2 seeds."),
-        ("bytes", "", "Bytes per round and device, by layer: mean over 2 seeds."),
+        ("bytes", "", "Bytes per device, in both directions: mean over 2 seeds."),
     ],
 )
 def test_names_its_metric_and_conditions_above_the_panels(

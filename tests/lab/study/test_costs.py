@@ -1,0 +1,99 @@
+"""The bytes of both directions, the setup bytes and the times in a study's report."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from study_samples import made_up, result, study_of
+
+from comlad_lab.study import RunResult, StudyResults
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._plots import draw_traffic
+from comlad_lab.study._result_tables import caption, study_table, traffic_table
+
+METHODS = '[axis.method]\n"dense" = {}\n"small" = {}\n'
+
+
+def run_with(up: int, down: int, setup: dict[str, float]) -> RunResult:
+    """Two rounds of ten devices with 100 parameters, and this payload per round and device."""
+    counts = {
+        direction: {"payload": 20 * size, "message": 20 * size + 100, "tcp": 20 * size + 200}
+        for direction, size in (("up", up), ("down", down))
+    }
+    return replace(result(loss=[9, 5, 1]), bytes=counts, bits=(8 * up / 100,) * 2, setup=setup)
+
+
+def results_with(directory: Path, value: str, *, has_setup: bool = True) -> StudyResults:
+    runs = {
+        "dense": run_with(400, 400, {"up": 500, "down": 70_000} if has_setup else {}),
+        "small": run_with(10, 30, {"up": 500, "down": 69_500} if has_setup else {}),
+    }
+    study = study_of(directory, f"{METHODS}[table]\nvalue = {value}", seeds=1)
+    return made_up(study, lambda method, _: runs[method])
+
+
+def cells_of(results: StudyResults) -> Cells:
+    return Cells(results, results.study.tables[0])
+
+
+def test_compares_both_directions_with_float32(tmp_path: Path) -> None:
+    value = '["bytes_up", "bytes_down", "saving", "two_way_saving", "setup_bytes"]'
+
+    table = study_table(cells_of(results_with(tmp_path, value)), lambda text: f"*{text}")
+
+    assert table.rows == [
+        ["dense", "400 B", "400 B", "1", "1.0×", "70.5 kB"],
+        ["small", "*10 B", "*30 B", "*40", "*20.0×", "70.0 kB"],
+    ]
+
+
+@pytest.mark.parametrize("value", ['"saving"', '"two_way_saving"'])
+@pytest.mark.parametrize(
+    ("has_setup", "text"), [(True, "70.0 kB to 70.5 kB of setup"), (False, "not measured")]
+)
+def test_a_table_of_savings_states_the_setup_bytes(
+    tmp_path: Path, value: str, has_setup: bool, text: str
+) -> None:
+    assert text in caption(cells_of(results_with(tmp_path, value, has_setup=has_setup)))
+
+
+def test_the_traffic_table_has_the_setup_bytes(tmp_path: Path) -> None:
+    table, _ = traffic_table(results_with(tmp_path, '"loss"'))
+
+    assert table.columns[-1] == "setup"
+    assert [row[-1] for row in table.rows] == ["500 B", "70.0 kB", "500 B", "69.5 kB"]
+
+
+@pytest.mark.parametrize("has_setup", [True, False])
+def test_the_figure_labels_the_saving_and_the_setup(tmp_path: Path, has_setup: bool) -> None:
+    per_round, whole_run = draw_traffic(results_with(tmp_path, '"loss"', has_setup=has_setup)).axes
+
+    labels = [text.get_text() for text in per_round.texts]
+    assert labels == ["800 B: 100% of float32", "40 B: 5% of float32"]
+    assert whole_run.texts[1].get_text() == ("120 B + 70.0 kB" if has_setup else "120 B")
+
+
+@pytest.mark.parametrize("table", ['value = "seconds"', 'target = 1.0\nat = "seconds"'])
+@pytest.mark.parametrize(
+    ("small", "is_simulated", "is_best"),
+    [
+        ([1.0], False, False),
+        ([1.0], True, True),
+        ([4.0, 5.5, 4.9], False, False),
+        ([4.0, 5.5, 4.9, 5.2, 4.6], False, False),
+        ([1.0, 1.2, 1.1], False, True),
+    ],
+)
+def test_a_measured_time_is_best_only_beyond_noise(
+    tmp_path: Path, table: str, small: list[float], is_simulated: bool, is_best: bool
+) -> None:
+    def outcome(method: str, seed: int) -> RunResult:
+        seconds = small[seed] if method == "small" else 5.0
+        return replace(result(loss=[9, 1]), seconds=[0, seconds], is_simulated=is_simulated)
+
+    study = study_of(tmp_path, f"{METHODS}[table]\n{table}", seeds=len(small))
+
+    cells = cells_of(made_up(study, outcome))
+
+    marks = [cell.is_best for row in cells.table.values() for cell in row.values()]
+    assert marks == [False, is_best]
