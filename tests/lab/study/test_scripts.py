@@ -29,7 +29,7 @@ SCRIPT: dict[str, Any] = {
 }
 RISING = [0.1, 0.6, 0.9]
 FALLING = [0.9, 0.6, 0.1]
-BYTES = ["uplink bytes", "saving", "payload bits", "payload bits bound"]
+BYTES = ["uplink bytes", "saving", "two-way saving", "payload bits", "payload bits bound"]
 TOTALS = ["seconds", "uplink bytes"]
 LINK = "--link=lte"
 
