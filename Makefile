@@ -4,7 +4,7 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 OUT ?= out/demo
-ROUNDS ?= 300
+ROUNDS ?= 100
 # This version has no wheels for Python 3.15; pass a newer one there.
 TORCH ?= 2.13.0
 TIMM_TORCH ?= torch==2.14.1 torchvision==0.29.1
@@ -28,7 +28,7 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 .PHONY: install-test install-dev install-examples timm-digest flower-digest nvflare-digest
 
 help:
-	@echo "make demo    compare five defenses against three Byzantine devices"
+	@echo "make demo    compare the accuracy and bytes of five methods under attack"
 	@echo "make cluster-demo  run the demo's Com-LAD in containers: a server and ten devices (needs Docker)"
 	@echo "make cluster-demo DATA=own  run five hospitals with local data in containers (needs Docker)"
 	@echo "make test    run all tests except the next eight groups"

@@ -86,11 +86,11 @@ COMMANDS = (
     Command(
         "demo",
         "comlad_lab.study.shipped.demo:demo",
-        "compare five defenses under attack",
+        "compare five methods under attack",
         "Train on handwritten digits with a server and ten device processes, three of which "
-        "attack. Runs five defenses and writes tables and figures that compare them.",
+        "attack. Compares the accuracy and the bytes of five methods in tables and figures.",
         option("--out", "DIR", "output directory", type=Path, default=Path("out/demo")),
-        option("--rounds", "T", "rounds per method", type=int, default=300),
+        option("--rounds", "T", "rounds per method", type=int, default=100),
         option("--seed", "S", "random seed", type=int, default=0),
         flag(
             "--no-dashboard", "do not serve the dashboard", dest="dashboard", action="store_false"

@@ -61,7 +61,7 @@ def test_runs_on_emulated_links(page: str, blocks: slice, tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-def test_the_cluster_and_its_baselines_are_the_methods_of_the_demo(tmp_path: Path) -> None:
+def test_the_cluster_runs_the_com_lad_of_the_demo(tmp_path: Path) -> None:
     settings = dict(re.findall(r"(?m)^(\w+)=(.*)", (COMPOSE / ".env").read_text("utf-8")))
     experiment = (COMPOSE / "experiment.toml").read_text("utf-8")
     devices = f"[devices]\ncount = 10\nbyzantine = [{settings['BYZANTINE']}]"
@@ -76,11 +76,11 @@ def test_the_cluster_and_its_baselines_are_the_methods_of_the_demo(tmp_path: Pat
     )
 
     assert settings["ROUNDS"] == "300"
-    assert len(ours) == 5
-    assert demo <= ours
+    assert len(set(ours)) == 5
+    assert ours[-1] == demo[3]
 
 
-def models(study: str, out: Path) -> set[str]:
+def models(study: str, out: Path) -> list[str]:
     """The digest of each method's model after three rounds."""
     main(["study", study, "--engine=inprocess", "--jobs=1", "--set=rounds=3", f"--out={out}"])
-    return {run["model_sha256"] for run in json.loads((out / "results.json").read_text())["runs"]}
+    return [run["model_sha256"] for run in json.loads((out / "results.json").read_text())["runs"]]

@@ -112,9 +112,9 @@ def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
 
 
 @pytest.mark.long
-def test_make_demo_trains_five_defenses(tmp_path: Path) -> None:
+def test_make_demo_trains_five_methods(tmp_path: Path) -> None:
     done = subprocess.run(
-        ["make", "--silent", "demo", f"OUT={tmp_path}", "ROUNDS=15"],
+        ["make", "--silent", "demo", f"OUT={tmp_path}", "ROUNDS=30"],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -125,9 +125,11 @@ def test_make_demo_trains_five_defenses(tmp_path: Path) -> None:
     runs = json.loads((tmp_path / "results.json").read_text())["runs"]
     accuracies = [run["metrics"]["accuracy"][-1] for run in runs]
     assert len(accuracies) == 5
-    assert accuracies[4] > accuracies[2] > max(accuracies[:2])
-    dense = 4 * 650 * 10 * 15  # float32
-    assert all(0 < run["bytes"]["up"]["tcp"] / dense < 0.6 for run in runs)
+    assert min(accuracies[3:]) > accuracies[1] > accuracies[0]
+    dense = 2 * 4 * 650 * 10 * 30  # float32 in both directions
+    shares = [sum(way["tcp"] for way in run["bytes"].values()) / dense for run in runs]
+    assert min(shares[:2]) > 1 > max(shares[2:])
+    assert shares[4] < 0.1
     assert "Com-LAD" in done.stdout
     assert (tmp_path / "curves.png").read_bytes().startswith(b"\x89PNG")
 

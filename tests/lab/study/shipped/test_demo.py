@@ -1,16 +1,70 @@
 import json
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
+from document_text import read_page
 from expected_errors import raises
 
+from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
 from comlad_lab.cli import main
+from comlad_lab.study import read_study, study_file
 from comlad_lab.study.shipped.demo import demo
 
 PNG = b"\x89PNG"
-METHODS = ["mean", "trimmed mean", "NNM + trimmed mean", "NNM + trimmed mean, worker momentum"]
-METHODS += ["Com-LAD: NNM + trimmed mean, load 3"]
+DIGITS = Path(__file__).parents[4] / "examples" / "digits"
+COM_LAD = "Com-LAD (paper), load 3"
+LOW_BANDWIDTH = "low-bandwidth, load 3"
+METHODS = ["no defense (mean)", "NNM + trimmed mean", "Byz-DM21", COM_LAD, LOW_BANDWIDTH]
+
+
+def settings_of(experiment: Experiment) -> dict[str, Any]:
+    """All settings that affect the trained model."""
+    tables = write_experiment(experiment)
+    return {key: value for key, value in tables.items() if key not in ("name", "evaluation")}
+
+
+@pytest.mark.parametrize(
+    ("method", "file"), [(COM_LAD, "digits.toml"), (LOW_BANDWIDTH, "low-bandwidth.toml")]
+)
+def test_a_method_is_its_example(method: str, file: str) -> None:
+    variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}
+
+    experiment = read_experiment(variants[method].tables)
+
+    assert settings_of(experiment) == settings_of(read_experiment_file(DIGITS / file))
+
+
+@pytest.mark.parametrize("name", ["bandwidth", "time-to-accuracy"])
+def test_the_bandwidth_studies_include_the_low_bandwidth_example(name: str) -> None:
+    *_, variant = read_study(study_file(name)).variants()
+    example = read_experiment_file(DIGITS / "low-bandwidth.toml")
+
+    experiment = read_experiment(variant.tables)
+
+    for stage in ("coding", "estimator", "compressor", "aggregator", "step", "downlink"):
+        assert getattr(experiment, stage) == getattr(example, stage)
+
+
+@pytest.mark.long
+def test_the_readme_shows_the_results(tmp_path: Path) -> None:
+    main(["study", "demo.toml", "--engine=inprocess", "--jobs=1", f"--out={tmp_path}"])
+
+    measured = rows_of((tmp_path / "table.md").read_text("utf-8"))
+    shown = rows_of(read_page("README.md"))
+    assert [*measured] == [*shown] == METHODS
+    for method in METHODS:
+        # The last column, the setup bytes, is not measured in one process.
+        expected = [float(cell.rstrip(" B×")) for cell in measured[method][:-1]]
+        numbers = [float(cell.rstrip(" B×")) for cell in shown[method][:-1]]
+        assert numbers == pytest.approx(expected, rel=0.03)
+
+
+def rows_of(markdown: str) -> dict[str, list[str]]:
+    """The cells of each method's row, without emphasis."""
+    rows = [line.replace("*", "").strip("| ").split(" | ") for line in markdown.splitlines()]
+    return {method: cells for method, *cells in rows if method in METHODS}
 
 
 @pytest.mark.long
@@ -28,6 +82,9 @@ def test_compares_five_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str
     for run in results["runs"]:
         assert (run["failure"], run["rounds"][-1]) == (None, 3)
         assert run["bytes"]["up"]["payload"] < run["bytes"]["up"]["message"]
+        assert ("tcp" in run["bytes"]["down"]) == bool(run["setup"])
+    table = (tmp_path / "table.md").read_text("utf-8")
+    assert "| accuracy | bytes up | bytes down | two-way saving | setup bytes |" in table
     for figure in ("curves.png", "bytes.png"):
         assert (tmp_path / figure).read_bytes().startswith(PNG)
 
