@@ -102,7 +102,7 @@ def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) 
     # A replay uses the recorded weights, which need no check.
     weight_warnings = prepared.check_weights() if recorded is None else []
     for warning in (*run_warnings(prepared), *weight_warnings):
-        logger.warning("%s", warning)
+        logger.warning("warning: %s", warning)
     return prepared
 
 

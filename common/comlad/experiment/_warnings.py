@@ -27,7 +27,7 @@ def run_warnings(prepared: PreparedRun) -> list[str]:
     warnings.extend(encoding_warnings(prepared.experiment.start_from, prepared.data.encoding))
     method = prepared.method
     warnings.extend(method.downlink.warnings(method.coding, prepared.objective.dimension))
-    warnings.extend(sparse_update_warnings(prepared.experiment, prepared.method.width))
+    warnings.extend(sparse_update_warnings(prepared.experiment, method.width))
     for feature in prepared.features:
         warnings.extend(feature.method_warnings(method))
     return warnings
