@@ -13,6 +13,7 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.attacks._gradients import subset_gradients
 from comlad.attacks._poisoning import LabelFlip, without_local_steps
 from comlad.attacks._protocol import Gain, Vector, View
 from comlad.compression import (
@@ -43,6 +44,10 @@ _Classes = Annotated[
     tuple[int, ...], lambda classes: len(classes) > 0, "must name at least one class"
 ]
 
+# If devices use minibatches, attackers use at most this many samples per subset for a gradient. A
+# pass over all data in every round could take a hundred times as long as the training itself.
+_MAX_SAMPLES = 256
+
 
 @dataclass(frozen=True, slots=True)
 class _NormBounded(Validated):
@@ -62,8 +67,8 @@ class _NormBounded(Validated):
         The target is `scale` times the largest norm of a subset's update, adjusted for the effect
         that random sparsification has on an honest norm.
         """
-        updates = view.full_objective.gradients(view.model, np.arange(view.device_count))
-        norm = self.scale * float(np.linalg.norm(updates, axis=1).max())
+        largest_norm = view.honest_vectors.cached(_largest_norm, lambda: _largest_norm(view))
+        norm = self.scale * largest_norm
         # With complex-valued gradient coding, an update has two numbers per parameter. `np.resize`
         # then repeats the direction.
         vector = np.resize(direction, len(view.honest))
@@ -94,7 +99,8 @@ class ModelNegation(_NormBounded):
     The attacker trains the first model that it receives, x_0, on all data and obtains x*. In every
     round, it sends x* − x_0 as its gradient, scaled to about the largest honest norm so that
     clipping has little effect. If `random-sparsification` lets devices draw their own coordinates,
-    the attacker picks the largest coordinates instead of random ones.
+    the attacker picks the largest coordinates instead of random ones. If devices use minibatches,
+    the attacker estimates its gradients from 256 samples per subset.
 
     Attacker knowledge: the data of all subsets, which every device receives if the subsets are
     reassigned in each round.
@@ -145,8 +151,12 @@ class ClassSwap(_NormBounded):
     """
 
     def __call__(self, view: View) -> Vector | Payload:
+        gradient = view.honest_vectors.cached(self, lambda: self._swapped_gradient(view))
+        return self._scaled_message(view, gradient)
+
+    def _swapped_gradient(self, view: View) -> Vector:
         swapped = LabelFlip().poisoned(without_local_steps(view.full_objective))
-        return self._scaled_message(view, _mean_gradient(swapped, view.model, view))
+        return _mean_gradient(swapped, view.model, view)
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,8 +203,18 @@ def _has_classes(objective: Any) -> bool:
 
 def _mean_gradient(objective: Objective, model: Vector, view: View) -> Vector:
     """Compute the mean gradient over all data subsets at the given model, shape (Q,)."""
-    all_subsets = np.arange(view.device_count)
-    return np.asarray(objective.gradients(model, all_subsets).mean(axis=0))
+    return np.asarray(_gradients(objective, model, view).mean(axis=0))
+
+
+def _largest_norm(view: View) -> float:
+    """The largest norm of a subset's update at the global model."""
+    updates = _gradients(view.full_objective, view.model, view)
+    return float(np.linalg.norm(updates, axis=1).max())
+
+
+def _gradients(objective: Objective, model: Vector, view: View) -> Vector:
+    uses_minibatches = view.samples is not None
+    return subset_gradients(view, objective, model, _MAX_SAMPLES if uses_minibatches else None)
 
 
 def _with_norm(vector: Vector, norm: float) -> Vector:

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.random import Generator, Philox
 
 from comlad.aggregation import Aggregation
+from comlad.attacks._gradients import subset_gradients
 from comlad.attacks._honest_vectors import HonestVectors, unit
 from comlad.attacks._poisoning import Backdoor, without_local_steps
 from comlad.attacks._protocol import Vector, View
@@ -30,7 +31,6 @@ from comlad.config import (
     require,
 )
 from comlad.errors import ConfigError
-from comlad.problems import FiniteSumObjective
 
 # The line search of `maximize` starts with this step, as in ByzFL.
 _FIRST_STEP = 10.0
@@ -201,17 +201,8 @@ class Oppose(_Search):
     def gradient(self, view: View) -> Vector:
         """Estimate the gradient of the mean loss at the global model, shape (Q,)."""
         objective = without_local_steps(view.full_objective)
-        subsets = np.arange(view.device_count)
-        if not isinstance(objective, FiniteSumObjective):
-            return np.asarray(objective.gradients(view.model, subsets).mean(axis=0))
-
-        rng = Generator(Philox(view.round))  # all attackers draw the same samples
-        subsets = subsets[objective.sizes > 0]
-        samples = [
-            rng.choice(size, min(size, self.batch_size), replace=False)
-            for size in objective.sizes[subsets]
-        ]
-        return np.asarray(objective.sampled_gradients(view.model, subsets, samples).mean(axis=0))
+        gradients = subset_gradients(view, objective, view.model, self.batch_size)
+        return np.asarray(gradients.mean(axis=0))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
