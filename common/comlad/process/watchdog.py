@@ -92,7 +92,8 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
     import psutil
 
     processes = _find_running(marker, known=set())
-    for process in processes:
+    # A server starts before its devices. It must stop first, or it may close rounds without them.
+    for process in sorted(processes, key=lambda process: process.pid):
         with suppress(psutil.Error):
             process.terminate()
 
