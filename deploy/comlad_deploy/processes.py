@@ -80,7 +80,7 @@ async def run_processes(
         network: Provides a link for each of the device processes (default: the links of the
             experiment's [network] table, or loopback if it has none).
         server_options: Additional options of comlad-server.
-        state: The directory in which devices save optimizer or audited state (default: not saved).
+        state: The directory in which devices save their states (default: not saved).
         keys: The directory of `comlad keys`; enables mutual TLS.
         strict: End the run if a training script fails, even if enough devices remain.
         fork_server: Starts the server and the devices much faster than new interpreters would.
@@ -433,9 +433,7 @@ def _device_commands(
 
     options = _security_options(keys)
     options += [f"--code={path}" for path in code_directories(experiment)]
-    audits_need_states = prepared.committed_states() is not None
-    if experiment.device_state.has_training_state or audits_need_states:
-        options += ["--state", str(state or "none")]
+    options += ["--state", str(state or "none"), "--defer-saving"]
     prepared.check_device_data()
     if prepared.device_source:
         options += ["--data", prepared.device_source]

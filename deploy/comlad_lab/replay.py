@@ -172,7 +172,9 @@ def attackers_have_state(experiment: Experiment) -> bool:
     """Return True if attackers have their own state, or simulate that of the honest devices."""
     is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
     simulates = is_omniscient and experiment.device_state.on_devices
-    return isinstance(experiment.attack, StatefulAttack) or bool(simulates)
+    uses_uplink = getattr(experiment.attack, "uses_uplink", False)
+    predicts = uses_uplink and experiment.device_state.is_stateful
+    return isinstance(experiment.attack, StatefulAttack) or bool(simulates or predicts)
 
 
 def check_replayable(experiment: Experiment) -> None:

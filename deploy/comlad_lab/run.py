@@ -4,14 +4,13 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from threadpoolctl import threadpool_limits
 
 from comlad.errors import RoundError
-from comlad.estimators import ESTIMATORS
 from comlad.experiment import PreparedRun, run_warnings, with_device_data
 from comlad.rounds import process_groups
 from comlad.runs import Participation, RoundRecord
@@ -19,11 +18,12 @@ from comlad.session import Simulation
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.processes import Watch, check_per_process, run_processes
 from comlad_deploy.scripts import running_scripts
+from comlad_lab.device_states import networked_resume, state_directory, warn_of_lost_states
 from comlad_lab.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.needs import resource_warnings
-from comlad_lab.replay import attackers_have_state, with_recorded_data
+from comlad_lab.replay import with_recorded_data
 from comlad_server.audit_files import write_audits
-from comlad_server.checkpoint_files import DEVICE_STATES, drop_sent_model, remove_device_states
+from comlad_server.checkpoint_files import drop_sent_model, remove_device_states
 from comlad_server.checkpoints import (
     Checkpoint,
     Checkpoints,
@@ -147,13 +147,20 @@ def run_prepared(
 
     if settings.engine == "inprocess":
         return _run_simulated(prepared, directory, settings, watch, resumed)
+
+    has_states = True
+    if resumed is not None:
+        resume_from, has_states = networked_resume(
+            prepared, directory, resumed, settings.per_process, chosen=settings.resume_from
+        )
+        settings = replace(settings, resume_from=resume_from)
     # Free the checkpoint's memory. The server process reads the checkpoint itself.
     del resumed
-    return _run_networked(prepared, directory, settings, watch)
+    return _run_networked(prepared, directory, settings, watch, has_states=has_states)
 
 
 def _run_networked(
-    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch
+    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch, *, has_states: bool
 ) -> dict[str, Any]:
     options = []
     if settings.checkpoint_every is not None:
@@ -176,19 +183,20 @@ def _run_networked(
         if event["event"] == "resumed":
             if not logger.isEnabledFor(logging.INFO):  # otherwise the server's own log is shown
                 Restart.from_event(event).log()
-            if not (directory / DEVICE_STATES).exists():
-                _warn_of_lost_states(prepared, event["round"])
+            if not has_states:
+                warn_of_lost_states(prepared, event["round"], are_large=_has_large_states(prepared))
         watch(event)
         if event["event"] == "listening" and settings.dashboard and is_emulated:
             _serve_dashboard(dashboard_stack, directory, watch)
 
+    saves_checkpoints = settings.checkpoint_every != 0
     work = run_processes(
         prepared,
         directory,
         settings.per_process,
         observe,
         server_options=options,
-        state=directory.absolute() / DEVICE_STATES if settings.checkpoint_every != 0 else None,
+        state=state_directory(prepared.experiment, directory) if saves_checkpoints else None,
         keys=settings.keys,
         strict=settings.strict,
         fork_server=settings.fork_server,
@@ -217,7 +225,7 @@ def _run_simulated(
         for warning in experiment.simulation_warnings():
             logger.warning("%s", warning)
     if resumed is not None and not resumed.snapshot.device_states():
-        _warn_of_lost_states(prepared, resumed.snapshot.round)
+        warn_of_lost_states(prepared, resumed.snapshot.round, are_large=_has_large_states(prepared))
     saves_checkpoints = settings.checkpoint_every != 0
     for warning in resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints):
         logger.warning("%s", warning)
@@ -384,32 +392,3 @@ def _drop_large_states(prepared: PreparedRun, directory: Path, summary: dict[str
     if "stopped" not in summary and _has_large_states(prepared):
         remove_device_states(directory)
         drop_sent_model(directory, summary["rounds"])
-
-
-def _warn_of_lost_states(prepared: PreparedRun, round: int) -> None:
-    """Warn if a resumed run lacks device state that affects the model."""
-    experiment = prepared.experiment
-    state = experiment.device_state
-    lost = []
-    if state.has_optimizer:
-        lost.append("[local] optimizer")
-    elif state.overlaps and not state.has_script:
-        lost.append("[devices] overlap")
-    elif not (state.is_recoverable or state.has_script):  # a script's loss is reported later
-        lost.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
-    if experiment.devices.byzantine_count and attackers_have_state(experiment):
-        lost.append("[attack]")
-    if not lost or not 0 < round < experiment.rounds:
-        return
-
-    if _has_large_states(prepared):
-        hint = "large states are kept only for unfinished runs resumed with the same --engine"
-    else:
-        hint = "to keep that state, start and resume the run with --engine inprocess"
-    logger.warning(
-        "resumed after %d rounds without the devices' %s state, so the model may differ from an "
-        "uninterrupted run; %s",
-        round,
-        " and ".join(lost),
-        hint,
-    )

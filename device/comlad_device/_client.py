@@ -122,6 +122,7 @@ class Client:
         data: The devices' local data (--data).
         reports: Hold out part of `data`, and report metrics on it (--report).
         state: Where the devices' states are saved; see `open_state_files`.
+        defers_saving: This process restarts only together with its server; see `KeptStates`.
         ledger: Records the spent privacy budget. With a ledger, only protected runs are joined.
         simulates_privacy: Allow local data in a run whose noise is derived from the seed.
         datasets: Downloads and caches the dataset.
@@ -145,6 +146,7 @@ class Client:
     data: str | None = None
     reports: bool = False
     state: Path | Literal["auto"] | None = None
+    defers_saving: bool = False
     ledger: Ledger | None = None
     simulates_privacy: bool = False
     datasets: Datasets = field(default_factory=Datasets)
@@ -174,7 +176,7 @@ class Client:
     _states: KeptStates = field(init=False)
 
     def __post_init__(self) -> None:
-        self._states = KeptStates(self.state)
+        self._states = KeptStates(self.state, may_defer=self.defers_saving)
 
     async def run(self) -> int:
         """Train until the run is over, reconnecting as needed, and return its number of rounds.
@@ -247,6 +249,10 @@ class Client:
         self._forget_derived_values()
         if self.final is not None:
             self.final.reset()
+
+    def prepare_exit(self) -> None:
+        """Save the devices' states before an immediate exit. This may run in any thread."""
+        self._states.save_and_freeze()
 
     def report_failure(self, failure: Failure) -> None:
         """Tell the server why the script has ended. This blocks, and may run in any thread."""
@@ -345,7 +351,7 @@ class Client:
                         download_log = TransferLog("downloading the model", total, done)
                     download_log.advance(done - download_log.done)
                 case pb.Checkpoints(rounds=rounds):
-                    self._states.checkpoints = tuple(rounds)
+                    self._states.keep_checkpoints(tuple(rounds))
                 case pb.StateRequest():
                     await self._upload_state(stream, event)
                 case pb.Unused():

@@ -29,9 +29,13 @@ class DeviceNeeds(NamedTuple):
     disk: int
 
 
-def resource_warnings(method: DeviceMethod, devices: int, directory: Path | None) -> list[str]:
+def resource_warnings(
+    method: DeviceMethod, devices: int, directory: Path | None, *, defers_saving: bool = False
+) -> list[str]:
     """Warn if this many devices may not fit. `directory` holds their states, if they are saved."""
-    needs = estimate_needs(method, devices, saves_states=directory is not None)
+    needs = estimate_needs(
+        method, devices, saves_states=directory is not None, defers_saving=defers_saving
+    )
     memory_fix = "use a machine with more memory, or raise the memory limit"
     warnings = memory_warnings("this process", needs.memory, fix=memory_fix)
     if directory is not None:
@@ -40,7 +44,9 @@ def resource_warnings(method: DeviceMethod, devices: int, directory: Path | None
     return warnings
 
 
-def estimate_needs(method: DeviceMethod, devices: int, *, saves_states: bool) -> DeviceNeeds:
+def estimate_needs(
+    method: DeviceMethod, devices: int, *, saves_states: bool, defers_saving: bool = False
+) -> DeviceNeeds:
     """Estimate the needs of a process that runs this many devices."""
     model = method.width * method.dtype.itemsize
     states = devices * method.state.vector_count * model
@@ -53,6 +59,6 @@ def estimate_needs(method: DeviceMethod, devices: int, *, saves_states: bool) ->
             memory += _OVERLAP_MODELS * model
     else:
         memory = _TRAINING_MODELS * model + states
-    if not saves_states:
+    if defers_saving or not saves_states:
         memory += _SAVED_STATES * states
     return DeviceNeeds(memory=memory + replies, disk=disk)

@@ -229,6 +229,8 @@ def _add_file_options(parser: ArgumentParser) -> None:
         "with a script's state, a [local] optimizer, overlap or audited state use "
         "~/.local/state/comlad",
     )
+    # Set by `comlad run`, whose devices restart only together with their server.
+    parser.add_argument("--defer-saving", action="store_true", help=SUPPRESS)
     parser.add_argument(
         "--cache",
         default=os.environ.get("COMLAD_CACHE"),
@@ -275,6 +277,7 @@ def honest_client(options: Namespace) -> "Client":
         code=tuple(options.code),
         data=options.data,
         state=_directory(options.state),
+        defers_saving=options.defer_saving,
         datasets=Datasets(_directory(options.cache)),
         slowdown=Slowdown(options.step_seconds, options.step_jitter),
     )
@@ -420,7 +423,7 @@ async def _run_until_signal(client: "Client", scripts: ScriptLauncher, options: 
     from comlad_device._participation import join_one_run, keep_running
 
     take_part = keep_running if client.keeps_running else join_one_run
-    with _handling_terminations(scripts, options):
+    with _handling_terminations(client, scripts, options):
         tasks = []
         if client.keys:
             tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
@@ -433,11 +436,13 @@ async def _run_until_signal(client: "Client", scripts: ScriptLauncher, options: 
 
 
 @contextmanager
-def _handling_terminations(scripts: ScriptLauncher, options: Namespace) -> Iterator[None]:
+def _handling_terminations(
+    client: "Client", scripts: ScriptLauncher, options: Namespace
+) -> Iterator[None]:
     """Exit on a termination signal, unless a script decides when the device ends."""
 
     def stop(_: object) -> None:
-        # Exiting immediately is safe, because a device saves its state before each reply.
+        client.prepare_exit()
         script = scripts.current
         if script is not None:
             script.terminate()

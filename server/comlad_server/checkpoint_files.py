@@ -131,7 +131,7 @@ def remove_checkpoint(path: Path) -> None:
 
 
 def remove_device_states(directory: Path) -> None:
-    """Remove the optimizer states that local devices saved in a run's directory."""
+    """Remove the states that local devices saved in a run's directory."""
     for state in (directory / DEVICE_STATES).glob("[0-9a-f]" * 16):
         shutil.rmtree(state, ignore_errors=True)
     with suppress(OSError):  # it is missing, or contains unrelated files

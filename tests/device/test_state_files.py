@@ -18,8 +18,8 @@ from samples import exchanging, first_plan
 from comlad.experiment import prepare, read_experiment
 from comlad.lazy import LazyVector
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
-from comlad_device import _state_files
-from comlad_device._state_files import StateFiles
+from comlad_device import state_files
+from comlad_device.state_files import StateFiles
 
 PREPARED = prepare(read_experiment(exchanging("preset=diloco", "devices.count=1")))
 
@@ -57,7 +57,7 @@ def replies(
 @pytest.mark.parametrize("round", [8, 7, 2], ids=["next", "same", "checkpoint"])
 def test_continues_from_mapped_files(round: int, tmp_path: Path, monkeypatch: Any) -> None:
     whole = replies(tmp_path, range(9), "another run")
-    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
     replies(tmp_path, range(8))
 
     assert replies(tmp_path, range(round, 9), last=whole[round - 1]) == whole[round:]
@@ -130,7 +130,7 @@ def finish(parent: Path, run: str) -> Path:
 
 
 def test_a_large_finished_run_keeps_only_its_last_states(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(_state_files, "_LARGE_RUN_BYTES", 0)
+    monkeypatch.setattr(state_files, "_LARGE_RUN_BYTES", 0)
     last = replies(tmp_path, range(9))[-1]
 
     finish(tmp_path, "a run")
@@ -149,7 +149,7 @@ def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
     finish(tmp_path, "extended")
     for run, days in ages_in_days.items():
         os.utime(directories[run], (0, time.time() - days * 24 * 3600))
-    monkeypatch.setattr(_state_files, "_EARLIER_RUNS_BYTES", _state_files._MIN_RUN_BYTES)
+    monkeypatch.setattr(state_files, "_EARLIER_RUNS_BYTES", state_files._MIN_RUN_BYTES)
 
     with closing(StateFiles(tmp_path, "extended")):
         replies(tmp_path, [0], "a new run")
@@ -163,7 +163,7 @@ def test_stores_a_lazy_vector(is_disk_full: bool, tmp_path: Path, monkeypatch: A
     def fail(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
     if is_disk_full:
         monkeypatch.setattr(os, "fsync", fail)
     error = np.arange(300_000, dtype=np.float32)
@@ -196,7 +196,7 @@ def save_only(files: StateFiles, vector: np.ndarray) -> np.ndarray:
 
 
 def test_overwrites_a_file_that_is_no_longer_used(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
     shorter = np.arange(10.0)
 
     with closing(StateFiles(tmp_path, "a run")) as files:
@@ -215,7 +215,7 @@ def test_overwrites_a_file_that_is_no_longer_used(tmp_path: Path, monkeypatch: A
 
 
 def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
 
     with closing(StateFiles(tmp_path, "a run")) as files:
         view = save_only(files, np.ones(1000))[10:20]
@@ -226,7 +226,7 @@ def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch:
 
 
 def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) -> None:
-    monkeypatch.setattr(_state_files, "_MAPPED_BYTES", 0)
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
     replies(tmp_path, range(9))
     assert any(tmp_path.glob("*/spare"))
 

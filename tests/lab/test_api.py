@@ -145,7 +145,7 @@ class TestRun:
         assert "resumed" not in caplog.text
 
     @pytest.mark.long
-    def test_says_that_processes_lose_their_momentum(
+    def test_says_that_a_different_engine_loses_the_momentum(
         self, caplog: pytest.LogCaptureFixture
     ) -> None:
         comlad.run(MOMENTUM, out="a")

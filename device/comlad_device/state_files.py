@@ -5,6 +5,9 @@ replaced after those files are complete, and before the reply is sent. Large vec
 memory-mapped, so the states of earlier rounds use no memory. A lazy vector is written block by
 block, so it is never in memory as a whole.
 
+A process may also save its history only at the server's checkpoints; see `KeptStates`.
+`history.json` then lists these checkpoints, because the files lack the states of later ones.
+
 Overwriting a file takes less CPU time than creating one. One obsolete file is therefore kept as a
 spare for the next large vector. A file that is still memory-mapped is never reused.
 
@@ -18,6 +21,7 @@ import os
 import shutil
 import time
 import weakref
+from collections.abc import Collection
 from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
@@ -79,7 +83,7 @@ def open_state_files(
     is_stateless_script = layout.has_script and not (signature or layout.on_devices)
     if option is None or is_stateless_script:
         return None
-    owner = f"{run.run_id} {run.devices} {signature}"
+    owner = _owner(run.run_id, run.devices, signature)
     if option != "auto":
         try:
             return StateFiles(option, owner)
@@ -87,8 +91,7 @@ def open_state_files(
             message = f"cannot write to the --state directory {option}: {error}"
             raise ConfigError(message, key="--state", code="unwritable") from error
 
-    is_audited = run.audited and needs_commitments(run.device_state)
-    if not (layout.has_training_state or is_audited):
+    if not saves_every_round(run):
         return None
     try:
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
@@ -98,6 +101,27 @@ def open_state_files(
         return None
 
 
+def saves_every_round(run: Welcome) -> bool:
+    """Return True if the states of this run are saved before each reply, even by default."""
+    is_audited = run.audited and needs_commitments(run.device_state)
+    return run.device_state.has_training_state or is_audited
+
+
+def has_saved_checkpoint(parent: Path, run_id: str, devices: tuple[int, ...], round: int) -> bool:
+    """Return True if a process without a script has saved its states for a server's checkpoint.
+
+    This does not verify the files. A process reports damaged files when it loads them.
+    """
+    directory = _subdirectory(parent, _owner(run_id, devices, signature=""))
+    try:
+        checkpoints = json.loads((directory / _INDEX_FILE).read_bytes()).get("only_checkpoints")
+    except FileNotFoundError:  # a process that has not computed any round has nothing to save
+        return directory.exists()
+    except _DAMAGE_ERRORS:
+        return False
+    return checkpoints is None or round in checkpoints
+
+
 class StateFiles:
     """Saves and loads a `StateHistory`. If a write fails, it logs a warning and the run continues.
 
@@ -105,7 +129,7 @@ class StateFiles:
     """
 
     def __init__(self, parent: Path, run: str) -> None:
-        self.directory = parent / sha256(run.encode()).hexdigest()[:16]
+        self.directory = _subdirectory(parent, run)
         if not self.directory.exists():
             _delete_earlier_runs(parent)
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # states can leak data
@@ -168,8 +192,11 @@ class StateFiles:
                 states[device] = DeviceState(estimator, attack, simulated)
         return states
 
-    def save(self, history: StateHistory) -> None:
-        """Write a history, and delete the vectors that it no longer refers to."""
+    def save(self, history: StateHistory, only_checkpoints: Collection[int] | None = None) -> None:
+        """Write a history, and delete the vectors that it no longer refers to.
+
+        Pass the server's current checkpoints if later rounds will not be saved before their reply.
+        """
         used = {_INDEX_FILE, _SPARE_FILE}
 
         def name_of(vector: NDArray[Any]) -> str:
@@ -180,8 +207,11 @@ class StateFiles:
             return name
 
         try:
+            index = history.to_json(name_of)
+            if only_checkpoints is not None:
+                index["only_checkpoints"] = sorted(only_checkpoints)
             with replacing(self.directory / _INDEX_FILE) as file:
-                file.write(json.dumps(history.to_json(name_of)).encode())
+                file.write(json.dumps(index).encode())
             self._has_failed = False
         except OSError as error:
             if not self._has_failed:
@@ -264,6 +294,14 @@ class StateFiles:
             self._vectors[name] = vector
             self._names[id(vector)] = name
         return self._vectors[name]
+
+
+def _owner(run_id: str, devices: tuple[int, ...], signature: str) -> str:
+    return f"{run_id} {devices} {signature}"
+
+
+def _subdirectory(parent: Path, owner: str) -> Path:
+    return parent / sha256(owner.encode()).hexdigest()[:16]
 
 
 def _checksum(vector: NDArray[Any]) -> str:
