@@ -13,9 +13,9 @@ from comlad.aggregation import Aggregation
 from comlad.aggregation._reference import MoNNA
 from comlad.attacks import ATTACKS, HonestVectors, Schedule
 from comlad.attacks._hiding import ALittleIsEnough
+from comlad.attacks._optimal import aggregator_effect
 from comlad.attacks._poisoning import ModelReplacement
 from comlad.attacks._reversed import NormHiding
-from comlad.attacks._uplink import aggregator_effect
 from comlad.config import read_fields
 from comlad.experiment import PreparedRun, read_experiment, write_experiment
 from comlad.rounds import device_messages

@@ -10,7 +10,7 @@ from simulated_rounds import simulate
 
 from comlad.aggregation import aggregate
 
-OPPOSE = attack_of({"kind": "oppose", "aggregator": TRIMMED_MEAN, "f": 2})
+OPPOSE: Any = attack_of({"kind": "oppose", "aggregator": TRIMMED_MEAN, "f": 2})
 ROWS = fresh_rng().normal(size=(7, 5))
 
 TWO_BITS = [{"kind": "round-robin", "keep": 0.25}, {"kind": "chunk-quantization", "bits": 2}]
@@ -69,3 +69,16 @@ def test_reaches_the_aggregate(method: str) -> None:
 
     assert harmless > 0
     assert opposed < 0.6 * harmless
+
+
+@pytest.mark.parametrize("kind", ["oppose", "class-swap", "model-negation"])
+def test_reads_only_a_sample_of_a_large_dataset(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    problem = {"kind": "softmax-regression", "data": "digits"}
+    prepared = small(problem=problem, attack={"kind": kind}, sampling={"batch_size": 4}, rounds=1)
+
+    def refuse(*_: object) -> None:
+        raise AssertionError("the attack has passed over all data")
+
+    monkeypatch.setattr(type(prepared.objective), "gradients", refuse)
+
+    assert len(list(simulate(prepared))) == 1

@@ -11,6 +11,7 @@ from simulated_rounds import simulate
 
 from comlad.aggregation import Aggregation, Context
 from comlad.attacks import View
+from comlad.attacks._optimal import aggregator_effect
 from comlad.estimators import ESTIMATORS
 from comlad.experiment import PreparedRun, prepare
 
@@ -70,6 +71,7 @@ class Predicting:
     """Sends −3 M, and records the rows that it expects the aggregator to receive."""
 
     rows: dict[int, Any] = field(default_factory=dict)  # by round
+    effects: dict[int, Any] = field(default_factory=dict)  # on the median, as a search sees them
 
     uses_honest_vectors: ClassVar[bool] = True
     uses_uplink: ClassVar[bool] = True
@@ -81,6 +83,9 @@ class Predicting:
         rows[HONEST] = uplink.honest
         rows[ATTACKERS] = uplink.deliver(vector, copies=2)
         self.rows[view.round] = rows
+
+        effect = aggregator_effect(view, Aggregation.of("median"), f=2, tolerate=None)
+        self.effects[view.round] = effect(vector)[uplink.columns]
         return vector
 
 
@@ -105,6 +110,8 @@ def test_predicts_the_rows_of_the_aggregator(method: str) -> None:
     assert len(rule.rows) == 6
     for round, rows in enumerate(rule.rows):
         np.testing.assert_array_equal(attack.rows[round], rows)
+        effect = np.median(rows, axis=0) - rows[HONEST].mean(axis=0)
+        assert attack.effects[round] == pytest.approx(effect)
 
 
 def test_predicts_the_rows_of_byz_vr_marina_up_to_a_common_shift() -> None:
