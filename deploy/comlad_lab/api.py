@@ -19,7 +19,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.aggregation import Aggregation
-from comlad.config import invalid_value_error, require, require_packages, unknown_name_error
+from comlad.config import (
+    invalid_value_error,
+    read_toml,
+    require,
+    require_packages,
+    unknown_name_error,
+)
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import (
     PreparedRun,
@@ -162,9 +168,14 @@ def _prepare(
     """Read an experiment from a dict or a file, apply the changes, and prepare it."""
     assignments = _assignments(changes, is_inprocess)
     if isinstance(experiment, Mapping):
-        tables = changed_tables(_to_toml_value(experiment, is_inprocess), assignments, Path.cwd())
+        tables = _to_toml_value(experiment, is_inprocess)
+        new_tables = _new_empty_tables(changes, lambda: experiment)
+        tables = changed_tables(tables, new_tables + assignments, Path.cwd())
         return prepare(read_experiment(tables, Path.cwd()))
-    return prepare(read_experiment_file(Path(experiment), assignments))
+
+    path = Path(experiment)
+    new_tables = _new_empty_tables(changes, lambda: read_toml(path))
+    return prepare(read_experiment_file(path, new_tables + assignments))
 
 
 @_without_error_chain()
@@ -204,7 +215,8 @@ def study(
         if isinstance(study, Mapping)
         else find_study(Path(study))
     )
-    assignments = _assignments(changes, is_inprocess=False)
+    new_tables = _new_empty_tables(changes, lambda: Changes().read(source).experiment)
+    assignments = new_tables + _assignments(changes, is_inprocess=False)
     definition = Changes(assignments, seeds, pdf=pdf).read_checked(source)
 
     directory = Path("out", definition.name) if out is None else Path(out)
@@ -379,6 +391,21 @@ def _assignments(changes: Mapping[str, Any] | None, is_inprocess: bool) -> list[
         else:
             toml = _format_inline_toml(_to_toml_value(value, is_inprocess, key))
             assignments.append(f"{key}={toml}")
+    return assignments
+
+
+def _new_empty_tables(
+    changes: Mapping[str, Any] | None, read_tables: Callable[[], Mapping[str, Any]]
+) -> list[str]:
+    """The assignments for overrides such as {"audit": {}}, which turn a feature on.
+
+    A table that the experiment already has keeps its keys.
+    """
+    assignments = []
+    for key, value in (changes or {}).items():
+        is_empty_table = isinstance(value, Mapping) and not value and "." not in key
+        if is_empty_table and key not in read_tables():
+            assignments.append(f"{key}={{}}")
     return assignments
 
 

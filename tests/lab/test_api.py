@@ -1,5 +1,6 @@
 """Runs and studies from Python."""
 
+import json
 import subprocess
 import sys
 import tomllib
@@ -108,6 +109,17 @@ class TestRun:
         result = comlad.run(tables(aggregator=Median()), {"aggregator": before})
 
         assert result.summary["experiment"]["aggregator"] == {"kind": "median", **before}
+
+    def test_an_empty_dict_turns_a_feature_on(self) -> None:
+        Path("plain.toml").write_text(tomli_w.dumps(tables()))
+
+        for experiment in (tables(), "plain.toml"):
+            assert "audit" in comlad.run(experiment, {"audit": {}}).summary
+
+    def test_an_empty_dict_keeps_an_existing_table(self) -> None:
+        result = comlad.run(tables(audit={"strikes": 2}), {"audit": {}})
+
+        assert result.summary["experiment"]["audit"]["strikes"] == 2
 
     def test_refuses_a_parameter_that_is_not_a_field(self) -> None:
         class Scaled(Median):
@@ -270,6 +282,12 @@ class TestStudy:
         assert result.runs["loss"][1] == comlad.run(tables(rounds=2)).metrics["loss"]
         assert result.table["mean"][0] == result.runs["loss"][:2].mean()
         assert Path("out/study/table.md").read_text() in repr(result)
+
+    @pytest.mark.usefixtures("no_figures")
+    def test_an_empty_dict_turns_a_feature_on(self) -> None:
+        comlad.study({"experiment": tables()}, {"audit": {}}, seeds=1)
+
+        assert "audit" in json.loads(Path("out/study/results.json").read_text())["experiment"]
 
     @pytest.mark.parametrize("keys", [{"table": {"value": "los"}}, {"curves": ["los"]}])
     def test_reports_a_misspelled_value_before_any_run(self, keys: dict[str, Any]) -> None:
