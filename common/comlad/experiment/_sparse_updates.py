@@ -29,9 +29,10 @@ _TOP_K_REMEDY = f"use mean-of-senders after clipping, or {USE_ROUND_ROBIN}"
 
 def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[str]:
     """Warn if the defense does not work with sparse updates of `width` coordinates."""
-    estimator = experiment.estimator
-    if estimator.state_size.server or estimator.uses_previous:
-        return  # with server-side state, the aggregator receives dense vectors
+    # With a state per device on the server, the aggregator receives dense vectors. Byz-VR-MARINA
+    # has none: it adds the same vector to all messages, so their differences stay sparse.
+    if experiment.estimator.state_size.server:
+        return
 
     warning = _discarding_warning(experiment, width) or _top_k_warning(experiment)
     if warning:

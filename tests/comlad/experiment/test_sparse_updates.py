@@ -94,6 +94,7 @@ def test_warns_about_exactly_the_coordinate_wise_aggregators(kind: str) -> None:
         ({"compressor": [RANDOM | {"index": "common"}, QSGD]}, "qsgd"),
         ({"compressor": [RANDOM, QSGD]}, "random-sparsification and qsgd"),
         ({"compressor": TOP_K, "estimator": {"kind": "ef14"}}, "top-k"),
+        ({"estimator": {"kind": "byz-vr-marina"}}, "qsgd"),
         ({"compressor": Threshold()}, "Threshold"),
     ],
 )
