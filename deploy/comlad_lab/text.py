@@ -24,7 +24,7 @@ _MAX_STRAGGLERS = 4
 
 def devices_in_a_round(summary: Mapping[str, Any]) -> int:
     """The number of devices that take part in each round of a run."""
-    return int(summary["experiment"]["devices"].get("per_round") or _member_count(summary))
+    return int(summary["experiment"]["devices"].get("per_round") or member_count(summary))
 
 
 def setup_per_device(summary: Mapping[str, Any]) -> dict[str, float]:
@@ -34,10 +34,11 @@ def setup_per_device(summary: Mapping[str, Any]) -> dict[str, float]:
     }
     if None in counts.values():
         return {}
-    return {direction: count / _member_count(summary) for direction, count in counts.items()}
+    return {direction: count / member_count(summary) for direction, count in counts.items()}
 
 
-def _member_count(summary: Mapping[str, Any]) -> int:
+def member_count(summary: Mapping[str, Any]) -> int:
+    """The number of devices in a run, without the retired ones."""
     devices = summary["experiment"]["devices"]
     return int(devices["count"] - len(devices.get("retired", ())))
 

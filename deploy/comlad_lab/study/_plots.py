@@ -415,7 +415,7 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
     down = means(lambda run: run.payload_per_round("down"))
     per_round = means(lambda run: run.per_round(_total_bytes(run)))
     float32 = means(lambda run: run.float32_bytes)
-    rounds = means(lambda run: _total_bytes(run) / run.devices)
+    rounds = means(lambda run: _total_bytes(run) / (run.members or run.devices))
     setup = means(lambda run: run.totals["setup_bytes"])
 
     round_parts = {"upload": up, "download": down, "protocol overhead": per_round - up - down}

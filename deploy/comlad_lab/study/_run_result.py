@@ -43,7 +43,7 @@ from comlad.runs import (
     translate_read_errors,
 )
 from comlad.tensor_files import files_of_model
-from comlad_lab.text import devices_in_a_round, setup_per_device
+from comlad_lab.text import devices_in_a_round, member_count, setup_per_device
 
 # Increase this whenever the same experiment gives different results than before.
 _CACHE_VERSION = 7
@@ -106,6 +106,8 @@ class RunResult:
         script_versions: The distinct versions that the sites' scripts have reported, sorted.
         setup: Maps each direction to the mean TCP bytes per device outside of rounds, such as the
             download of the dataset. It is empty if they were not measured, as in a single process.
+        members: The number of devices from which a round's participants are drawn. If 0,
+            `devices` is used instead.
     """
 
     rounds: Sequence[int] = ()
@@ -133,6 +135,7 @@ class RunResult:
     partial_coverage: str = ""
     script_versions: Sequence[str] = ()
     setup: Mapping[str, float] = field(default_factory=dict)
+    members: int = 0
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -505,6 +508,7 @@ class Evaluations:
             is_simulated="simulated_seconds" in summary,
             closed=summary["rounds"],
             setup=setup_per_device(summary),
+            members=member_count(summary),
             versions=summary["versions"],
         )
 

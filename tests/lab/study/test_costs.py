@@ -73,6 +73,15 @@ def test_the_figure_labels_the_saving_and_the_setup(tmp_path: Path, has_setup: b
     assert whole_run.texts[1].get_text() == ("120 B + 70.0 kB" if has_setup else "120 B")
 
 
+def test_the_figure_divides_a_whole_run_among_all_sampled_devices(tmp_path: Path) -> None:
+    sampled = replace(run_with(10, 30, {"up": 500, "down": 69_500}), members=40)
+    study = study_of(tmp_path, METHODS, seeds=1)
+
+    _, whole_run = draw_traffic(made_up(study, lambda *_: sampled)).axes
+
+    assert whole_run.texts[0].get_text() == "30 B + 70.0 kB"
+
+
 @pytest.mark.parametrize("table", ['value = "seconds"', 'target = 1.0\nat = "seconds"'])
 @pytest.mark.parametrize(
     ("small", "is_simulated", "is_best"),
