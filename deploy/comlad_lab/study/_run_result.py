@@ -46,7 +46,7 @@ from comlad.tensor_files import files_of_model
 from comlad_lab.text import devices_in_a_round, member_count, setup_per_device
 
 # Increase this whenever the same experiment gives different results than before.
-_CACHE_VERSION = 7
+_CACHE_VERSION = 8
 _KEY_HEX_DIGITS = 20
 _FLOAT32_BYTES = 4
 
