@@ -23,7 +23,7 @@ BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
 .PHONY: help demo cluster-demo test long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test check fuzz format proto bandwidth \
-  audits audit-trials backdoors bench flower-bench docs fine-tuning hospitals networks non-iid privacy reproduction robustness stragglers tables clean \
+  audits audit-trials backdoors bench flower-bench docs fine-tuning frontier hospitals networks non-iid privacy reproduction robustness stragglers tables clean \
   constraints coverage dist hooks broken-sites overlap proto-baseline reference same-results simulate
 .PHONY: install-test install-dev install-examples timm-digest flower-digest nvflare-digest
 
@@ -51,6 +51,7 @@ help:
 	@echo "make same-results  compare models and bytes with COMMIT=HEAD, bit for bit: two minutes"
 	@echo "make fuzz    send a million mutated messages: two minutes"
 	@echo "make simulate      run SEEDS=20000 seeds of the fault simulator, or replay SEED=N"
+	@echo "make frontier      write docs/results/frontier: 45 minutes, installs PyTorch, needs Linux"
 	@echo "make robustness    write docs/results/robustness: ten minutes"
 	@echo "make audits  write docs/results/audits: ten minutes"
 	@echo "make backdoors     write docs/results/backdoors: half an hour, installs PyTorch"
@@ -217,6 +218,13 @@ backdoors: $(VENV)/.torch
 	$(BIN)/comlad study $(patsubst %,docs/results/backdoors/%.toml,backdoors backdoors-audits attacks \
 	  nnm other-defenses) --out docs/results/backdoors
 	$(BIN)/python docs/results/backdoors/summary.py
+
+# Finished runs are cached in out/frontier. The timings are reliable only on an idle machine.
+frontier: $(VENV)/.torch
+	OMP_NUM_THREADS=1 $(BIN)/python docs/results/frontier/study.py --out out/frontier/results.csv
+	cp out/frontier/results.csv docs/results/frontier
+	$(BIN)/python docs/results/frontier/link.py docs/results/frontier
+	$(BIN)/python docs/results/frontier/report.py docs/results/frontier
 
 robustness: $(VENV)/.lab
 	$(BIN)/comlad study docs/results/robustness/robustness.toml --out docs/results/robustness
