@@ -4,7 +4,6 @@ import csv
 import tomllib
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +76,11 @@ def compare(
 
 def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) -> None:
     # examples/test_every_command.py also starts the server and the devices.
-    monkeypatch.setattr(run, "_run_networked", partial(run._run_simulated, resumed=None))
+    def simulate(*arguments: Any, has_states: bool) -> dict[str, Any]:
+        prepared, directory, settings, watch = arguments
+        return run._run_simulated(prepared, directory, settings, watch, resumed=None)
+
+    monkeypatch.setattr(run, "_run_networked", simulate)
 
     cli.main(["bandwidth", write("script"), "--loopback", "--out=out", "--json"])
 
