@@ -237,7 +237,7 @@ def test_a_study_warns_once_until_the_table_is_mended(
     comlad.study(file, out=out, jobs=1)
 
     assert caplog.text.count("4 of 4 runs, such as sparse, seed 0: id: ") == 1
-    assert caplog.text.count("compressor.index") == caplog.text.count("the loss rose") == 2
+    assert caplog.text.count("most values are zero") == caplog.text.count("the loss rose") == 2
 
 
 class TestRegression:
