@@ -1,6 +1,7 @@
 """Attacks that simulate the server, and send the most damaging of their candidates.
 
 A candidate is judged by the aggregate that it produces after error feedback and compression.
+
 There are n devices, f of which are Byzantine and send the same vector. M and σ are the
 coordinate-wise mean and standard deviation of the honest vectors. ByzFL is a library of robust
 aggregators and attacks, from which the line search is taken.

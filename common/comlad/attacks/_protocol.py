@@ -96,7 +96,11 @@ class View:
 
     @property
     def uplink(self) -> Uplink:
-        """The effect of error feedback and compression; requires `uses_uplink = True`."""
+        """The path of this round's vectors through error feedback and compression.
+
+        Raises:
+            ConfigError: These stages change the vectors, and the attack lacks `uses_uplink = True`.
+        """
         return Uplink(self.honest_vectors) if self.load_uplink is None else self.load_uplink()
 
     def coded_gradient(

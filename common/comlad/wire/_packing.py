@@ -53,7 +53,7 @@ class _Column(NamedTuple):
         bits: The bit patterns, shape (n,).
         width: The number of bytes in a code.
         table: The sorted distinct bit patterns, if the codes are indices.
-        offset: The integer that is subtracted from each element, if there is no table.
+        offset: Without a table, each code is the element minus this offset.
     """
 
     bits: _Bits

@@ -56,7 +56,7 @@ class InspectedScript(ScriptProcess):
         warnings: The warnings that comlad has logged in the script.
         unsaved: The class names of the optimizers and schedulers that its `state` lacks.
         generators: For each round, the checksums of all ranks' global random generators at its end.
-        first_generators: Those of rank 0 before the first round, which the check has not seeded.
+        first_generators: The checksums of rank 0's generators before the check first seeds them.
     """
 
     def __init__(self, setup: Setup, variables: Mapping[str, str], output: IO[bytes] | int) -> None:
