@@ -458,6 +458,7 @@ def check_can_run(prepared: PreparedRun, per_process: int = 1) -> None:
     experiment = prepared.experiment
     check_per_process(experiment, per_process)
     experiment.check_compatibility("processes")
+    experiment.check_attack_program()
     if prepared.fleet is not None:
         prepared.fleet.network.check_emulated()
     if isinstance(experiment.attack, ExternalAttack):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
-from comlad.attacks import StatefulAttack
+from comlad.attacks import Filter, StatefulAttack, closing_attack
 from comlad.config import error_context, format_ids
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -35,6 +35,10 @@ from comlad_server.run_file import RunInfo
 _ATTACKER_STATE_LIMITATION = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
     "a replay cannot be exact if that process lost a round, or if it or the server was restarted"
+)
+_FILTER_LIMITATION = (
+    "a replay is exact only if the filter program is unchanged and deterministic, and if no "
+    "program that remembers earlier rounds has missed a round or was restarted"
 )
 _SCRIPT_STATE_LIMITATION = (
     "a replay is exact only if the script is deterministic, and if no script with an optimizer "
@@ -135,7 +139,11 @@ def _replay_rounds(
 
     undecoded = []
     # The number of BLAS threads affects floating-point rounding.
-    with threadpool_limits(1), running_scripts(prepared, run=replay):
+    with (
+        threadpool_limits(1),
+        running_scripts(prepared, run=replay),
+        closing_attack(prepared.experiment.attack),
+    ):
         simulation = Simulation(prepared, participation=participation)
         for round in range(len(participation)):
             if round in periods:
@@ -165,6 +173,8 @@ def _limitation(experiment: Experiment, participation: Sequence[Participation]) 
     was_networked = any(recorded.was_networked for recorded in participation)
     if was_networked and attackers_have_state(experiment):
         return _ATTACKER_STATE_LIMITATION
+    if isinstance(experiment.attack, Filter):
+        return _FILTER_LIMITATION
     return ""
 
 

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from threadpoolctl import threadpool_limits
 
+from comlad.attacks import closing_attack
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, run_warnings, with_device_data
 from comlad.rounds import process_groups
@@ -237,6 +238,7 @@ def _run_simulated(
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
         defer_interrupts() as check,  # raises if a signal has arrived
         running_scripts(prepared, check, strict=settings.strict, run=run),
+        closing_attack(experiment.attack),
         Results(out, experiment, resumed, resume, overwrite=overwrite, run=run) as results,
     ):
         if settings.dashboard:

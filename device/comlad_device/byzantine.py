@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comlad.attacks import ATTACKS
+from comlad.attacks import ATTACKS, Filter
 from comlad.config import error_context, load_references, parse_assignment, with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -30,6 +30,8 @@ def _client(options: argparse.Namespace) -> "Client":
         _set_attack_from_options(client, options)
     else:
         _set_attack_from_experiment(client, options)
+    if isinstance(client.attack, Filter):
+        client.attack.check_program()
     return client
 
 

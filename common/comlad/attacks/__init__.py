@@ -34,6 +34,7 @@ from comlad.attacks._faults import (
     Straggler,
     Zero,
 )
+from comlad.attacks._filter import Filter, closing_attack
 from comlad.attacks._hiding import ALittleIsEnough, Mimic, MinMax, MinSum, Oldest
 from comlad.attacks._honest_vectors import HonestVectors
 from comlad.attacks._optimal import (
@@ -75,6 +76,7 @@ __all__ = [
     "Attack",
     "AttackState",
     "ChecksDevices",
+    "Filter",
     "HonestVectors",
     "Oppose",
     "PoisonsData",
@@ -85,6 +87,7 @@ __all__ = [
     "Uplink",
     "View",
     "attack",
+    "closing_attack",
 ]
 
 ATTACKS: Registry[Attack] = Registry(
@@ -99,6 +102,7 @@ ATTACKS: Registry[Attack] = Registry(
         "constant": Constant,
         "crash": Crash,
         "distributed-backdoor": DistributedBackdoor,
+        "filter": Filter,
         "foe": FallOfEmpires,
         "gaussian": Gaussian,
         "gradient-ascent": GradientAscent,

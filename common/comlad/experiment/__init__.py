@@ -30,6 +30,7 @@ from comlad.experiment._toml_tables import (
     read_experiment,
     read_experiment_file,
     replaces_table,
+    selects_external_attack,
     with_kept_tolerance,
     write_experiment,
 )
@@ -64,6 +65,7 @@ __all__ = [
     "replaces_table",
     "run_warnings",
     "secrets_of",
+    "selects_external_attack",
     "with_device_data",
     "with_earlier_scales",
     "with_kept_tolerance",

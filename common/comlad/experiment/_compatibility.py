@@ -245,7 +245,10 @@ _STATEFUL_AGGREGATOR = Condition(
     setting="aggregator.kind",
 )
 _VALIDATION = Condition("[problem] validation", lambda run: has_validation(run.problem))
-_EXTERNAL_ATTACK = Condition("[attack] command", lambda run: hasattr(run.attack, "command"))
+# Unlike other attacks, an external attacker only names a program, and cannot be called.
+_EXTERNAL_ATTACK = Condition(
+    "[attack] command", lambda run: run.attack is not None and not callable(run.attack)
+)
 _OMNISCIENT_ATTACK = Condition(
     "an omniscient attack",
     lambda run: getattr(run.attack, "uses_honest_vectors", False),

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from comlad.aggregation import Aggregation, UsesTrustedDevice, Weighting
-from comlad.attacks import Attack, ChecksDevices
+from comlad.attacks import Attack, ChecksDevices, Filter
 from comlad.audit import Audit
 from comlad.coding import Coding, Cyclic, DecodableCoding
 from comlad.compression import Compressor
@@ -37,6 +37,7 @@ class ExternalAttack:
 
     One process is started for each Byzantine device, with COMLAD_SERVER (HOST:PORT) and
     COMLAD_DEVICE (the device ID) in its environment. It must speak the protocol in proto/comlad/v1.
+    A program that only changes the update is simpler to write as the attack `filter`.
 
     Args:
         command: A program and its arguments, started once per Byzantine device; replaces `kind`.
@@ -115,6 +116,11 @@ class Experiment:
         if isinstance(self.attack, ChecksDevices):
             with error_context("[attack]"):
                 self.attack.check(devices.aggregated)
+
+    def check_attack_program(self) -> None:
+        """Raise ConfigError if the attackers need a filter program that this machine lacks."""
+        if isinstance(self.attack, Filter) and self.devices.byzantine_count:
+            self.attack.check_program()
 
     def check_compatibility(self, runner: Runner | None = None, has_buffers: bool = False) -> None:
         """Raise ConfigError if two features conflict, or if `runner` does not support one."""

@@ -153,6 +153,7 @@ class PreparedRun(LoadedRun):
         experiment = self.experiment
         secrets = secrets_of(self.experiment)
         experiment.check_compatibility("inprocess")
+        experiment.check_attack_program()
         self.check_device_data()
         attack = experiment.attack
         keys = dict(enumerate(secrets.keys))

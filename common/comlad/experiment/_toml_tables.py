@@ -11,7 +11,7 @@ from pathlib import Path, PurePath
 from typing import Any
 
 from comlad.aggregation import AGGREGATORS, Aggregation
-from comlad.attacks import ATTACKS, Attack
+from comlad.attacks import ATTACKS, Attack, Filter
 from comlad.audit import Audit, with_audit_defaults
 from comlad.coding import CODINGS, Cyclic
 from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
@@ -155,20 +155,28 @@ def changed_tables(tables: Table, assignments: Iterable[str], directory: Path) -
             new_parameters = _parameters(table_name, {"kind": value}, directory)
             for name in old_parameters - new_parameters:
                 table.pop(name, None)
-        elif keys == ("attack", "command"):  # a program replaces the built-in attack
-            tables.pop("attack", None)
+        elif keys == ("attack", "command") and isinstance(table, dict):
+            kind = final_values.get(("attack", "kind"), table.get("kind"))
+            if selects_external_attack(["command"], table | {"kind": kind}):
+                del tables["attack"]
     return with_kept_tolerance(before=tables, after=with_assignments(tables, assignments))
 
 
 def replaces_table(name: str, keys: Collection[str]) -> bool:
     """Return True if setting these keys in the table `name` selects a different component.
 
-    That is the case for `kind`, and for the `command` of an external attack. In [script], `kind` is
-    an ordinary setting.
+    That is the case for `kind`, except in [script], where it is an ordinary setting.
     """
-    if name.partition(".")[0] == "script":
-        return False
-    return "kind" in keys or (name == "attack" and "command" in keys)
+    return "kind" in keys and name.partition(".")[0] != "script"
+
+
+def selects_external_attack(keys: Collection[str], old_table: Mapping[str, Any]) -> bool:
+    """Return True if setting these keys in [attack] replaces it with an external attacker.
+
+    That is the case for `command`, unless the table already describes an attack with a program.
+    """
+    runs_program = "command" in old_table or old_table.get("kind") == "filter"
+    return "command" in keys and not runs_program
 
 
 def read_experiment(tables: Mapping[str, Any], directory: PurePath | None = None) -> Experiment:
@@ -268,15 +276,20 @@ def read_attack_options(table: Mapping[str, Any]) -> tuple[Table, AttackOptions]
 def fixed_settings(experiment: Experiment) -> Table:
     """The tables of all settings that must not change when a run is resumed.
 
-    The name, [script], the evaluation, the network, the conditions for closing a round and the
-    limits on weights may change. So may the number of rounds, unless it determines the noise of
-    [privacy]. `check_membership_change` allows further changes to [devices].
+    The name, [script], the evaluation, the network, the conditions for closing a round, the limits
+    on weights, and a filter's directory and timeout may change. So may the number of rounds, unless
+    it determines the noise of [privacy]. `check_membership_change` allows further changes to
+    [devices].
     """
     tables = write_experiment(replace(experiment, network=None, script=ScriptSettings()))
     del tables["name"]
     del tables["evaluation"]
     if experiment.privacy is None:
         del tables["rounds"]
+
+    if isinstance(experiment.attack, Filter):
+        del tables["attack"]["timeout_s"]
+        tables["attack"].pop("directory", None)
 
     for key in _CHANGEABLE_DEVICE_KEYS:
         tables["devices"].pop(key, None)
@@ -486,7 +499,7 @@ def _field_names(cls: Any) -> set[str]:
 def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
     """The parameter names of a table's kind; empty if the kind is unknown."""
     table = table if isinstance(table, Mapping) else {"kind": table}
-    if name == "attack" and "command" in table:
+    if name == "attack" and _is_external_attack(table):
         return {"command"}
     registry, default = _COMPONENTS[name]
     try:
@@ -494,6 +507,10 @@ def _parameters(name: str, table: Any, directory: PurePath | None) -> set[str]:
         return _field_names(registry.lookup(str(kind)))
     except ConfigError:  # `read_experiment` reports it, unless the kind is replaced
         return set()
+
+
+def _is_external_attack(table: Mapping[str, Any]) -> bool:
+    return "command" in table and "kind" not in table
 
 
 def _load_table(name: str, table: Any, directory: PurePath | None) -> Any:
@@ -548,7 +565,7 @@ def _read_attack(
     """Read [attack]. Some defaults of an attack come from `values`, the tables read so far."""
     if "attack" not in tables:
         return None, AttackOptions()
-    if "command" in tables["attack"]:
+    if _is_external_attack(tables["attack"]):
         program, *arguments = read_fields(ExternalAttack, tables["attack"]).command
         if directory is not None and "/" in program:  # otherwise it is looked up on the PATH
             program = str(directory / program)
@@ -563,4 +580,6 @@ def _read_attack(
     if "trigger" in tables.get("evaluation", {}):
         known["trigger"] = tables["evaluation"]["trigger"]
     attack = ATTACKS.read(ATTACKS.with_defaults(table, known), also=_field_names(AttackOptions))
+    if isinstance(attack, Filter):
+        attack = attack.resolve_paths(directory or Path())
     return attack, options

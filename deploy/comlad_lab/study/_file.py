@@ -10,6 +10,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from comlad.attacks import Filter
 from comlad.config import (
     error_context,
     invalid_value_error,
@@ -19,7 +20,13 @@ from comlad.config import (
     require,
 )
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, changed_tables, replaces_table, with_kept_tolerance
+from comlad.experiment import (
+    Experiment,
+    changed_tables,
+    replaces_table,
+    selects_external_attack,
+    with_kept_tolerance,
+)
 from comlad_lab.listing import REGISTRIES
 from comlad_lab.run import Engine
 from comlad_lab.study._options import Search, TableOptions, Tuning
@@ -487,13 +494,15 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
 
 
 def _kinds_of(family: str) -> list[str]:
-    """The kinds in a family, except the built-in ones that need [problem] validation."""
+    """The kinds in a family, except the built-in ones that need validation data or a program."""
     registry = REGISTRIES[family]
-    return [
-        kind
-        for kind in registry.kinds()
-        if not getattr(registry.builtin.get(kind), "uses_validation", False)
-    ]
+    kinds = []
+    for kind in registry.kinds():
+        component = registry.builtin.get(kind)
+        needs_validation = getattr(component, "uses_validation", False)
+        if not (needs_validation or component is Filter):
+            kinds.append(kind)
+    return kinds
 
 
 def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:
@@ -516,18 +525,25 @@ def _with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[s
     """
     result = dict(tables)
     for key, change in changes.items():
-        old = result.get(key)
+        old: Any = result.get(key)
         # A preset may be written as a bare name. Expand it, so that its keys can be overridden.
         if parent + key == "preset" and isinstance(old, str):
             old = {"kind": old}
 
-        is_mergeable = isinstance(change, Mapping) and not replaces_table(parent + key, change)
-        if is_mergeable and isinstance(old, Mapping):
+        are_tables = isinstance(old, Mapping) and isinstance(change, Mapping)
+        if are_tables and not _replaces(parent + key, old, change):
             inner_parent = "script." if key == "script" else parent
             result[key] = _with_overrides(old, change, inner_parent)
         else:
             result[key] = change
     return result
+
+
+def _replaces(name: str, old: Tables, change: Tables) -> bool:
+    """Return True if `change` selects a different component for the table `name`."""
+    if name == "attack" and selects_external_attack(change, old):
+        return True
+    return replaces_table(name, change)
 
 
 def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.attacks import Filter
 from comlad.config import (
     DEVICE_ID,
     import_root,
@@ -369,6 +370,9 @@ def result_key(
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
     tables["devices"].pop("directory", None)
+    if isinstance(experiment.attack, Filter):
+        tables["attack"].pop("directory", None)
+        tables["attack"]["files"] = [digest_of(path) for path in experiment.attack.files()]
     # Replace paths by the digests of their files, so that moving a study keeps its cache valid.
     script_settings = tables.pop("script", None)  # its strings are never references
     tables, digests = without_directories(tables)

@@ -359,6 +359,7 @@ def _check_local_devices(experiment: Experiment, engine: Engine, data: str | Non
     """Raise ConfigError if the study cannot start its own devices."""
     if isinstance(experiment.attack, ExternalAttack):
         experiment.check_compatibility(engine)  # only the processes engine can start its command
+    experiment.check_attack_program()
     if experiment.uses_scripts and experiment.devices.command is None:
         fix = 'set devices.command = ["python", "train.py"], or serve real sites with --listen'
         message = f"the devices need a script; {fix}"

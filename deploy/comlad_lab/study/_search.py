@@ -200,11 +200,11 @@ class _MethodSearch:
         """Yield the attacks that the search starts from.
 
         - The registered attacks with their default parameters. `shift` is left out, because it is
-          in the first generation.
+          in the first generation. So is `filter`, which has no default program.
         - A sleeper attack, which is active only in the last fifth of the rounds.
         - The attacks in the study file.
         """
-        defaults = [{"kind": kind} for kind in ATTACKS.kinds() if kind != "shift"]
+        defaults = [{"kind": kind} for kind in ATTACKS.kinds() if kind not in ("shift", "filter")]
         sleeper_first_round = self.variant.tables["rounds"] * 4 // 5
         sleeper = {"kind": "class-swap", "schedule": {"first": sleeper_first_round}}
 

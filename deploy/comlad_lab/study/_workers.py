@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from comlad.attacks import closing_attack
 from comlad.compression import HasErrorBounds
 from comlad.config import invalid_value_error, require_packages
 from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
@@ -165,7 +166,12 @@ def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunRe
     # exception.
     signal_handling = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
     # The number of BLAS threads affects rounding.
-    with signal_handling, threadpool_limits(1), running_scripts(prepared, strict=True):
+    with (
+        signal_handling,
+        threadpool_limits(1),
+        running_scripts(prepared, strict=True),
+        closing_attack(prepared.experiment.attack),
+    ):
         if simulator is None:
             return _simulate(prepared)
         result = simulator(prepared)

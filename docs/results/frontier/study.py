@@ -26,6 +26,7 @@ SEEDS = range(5)
 
 UNTARGETED = [kind for kind in ATTACKS.builtin if "backdoor" not in kind]
 UNTARGETED.remove("model-replacement")
+UNTARGETED.remove("filter")  # needs a program
 ATTACK_CHANGES = {kind: {"attack": {"kind": kind}} for kind in UNTARGETED}
 ATTACK_CHANGES["adaptive shift"] = {"attack": {"kind": "shift", "adapt": True}}
 ALL_ATTACKS = tuple(ATTACK_CHANGES)
