@@ -19,6 +19,7 @@ from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from comlad.attacks import Filter
 from comlad.config import format_ids, require
 from comlad.coordinator import Devices
 from comlad.errors import ComladError, ConfigError
@@ -114,7 +115,7 @@ async def run_processes(
                 port = await cluster.start_server(file, server_options)
             for index, device in enumerate(devices):
                 await cluster.start_device(index, device, port)
-            await cluster.follow(experiment.rounds)
+            await cluster.follow(experiment.rounds, _device_exit_wait_s(experiment))
         finally:
             await cluster.end()
 
@@ -267,8 +268,11 @@ class _Cluster:
                 variables["COMLAD_KEYS"] = str(self._keys)
         return variables
 
-    async def follow(self, rounds: int) -> None:
-        """Pass on the server's events until the run ends or a process fails."""
+    async def follow(self, rounds: int, exit_wait_s: float) -> None:
+        """Pass on the server's events until the run ends or a process fails.
+
+        After the run, the devices have `exit_wait_s` seconds to exit or to report a failure.
+        """
         events = asyncio.create_task(self._pass_events(rounds))
         failure = asyncio.create_task(self._first_failure())
         try:
@@ -289,7 +293,7 @@ class _Cluster:
                 await self._check_server()
 
             await self._wait_for_scripts()
-            await asyncio.wait([failure], timeout=_DEVICE_EXIT_WAIT_S)
+            await asyncio.wait([failure], timeout=exit_wait_s)
             if failure.done():
                 _raise_if_failed(failure.result())
         finally:
@@ -407,6 +411,13 @@ class _Cluster:
         if excluded.issuperset(device.ids):
             return None
         return reason or f"{_describe_devices(device.ids)} exited before the run started"
+
+
+def _device_exit_wait_s(experiment: Experiment) -> float:
+    # A short run can end without its attackers before they have noticed that a filter has stalled.
+    if isinstance(experiment.attack, Filter):
+        return _DEVICE_EXIT_WAIT_S + experiment.attack.timeout_s
+    return _DEVICE_EXIT_WAIT_S
 
 
 def _raise_if_failed(reason: str | None) -> None:
