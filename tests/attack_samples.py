@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+from filter_program import filter_table
 from numpy.typing import NDArray
 from samples import draws, fresh_rng
 
@@ -17,6 +18,7 @@ from comlad.problems import LinearRegression, Objective
 __all__ = [
     "ATTACKS_TO_TRY",
     "BACKDOORS",
+    "DEFAULT_ATTACKS",
     "GivenGradients",
     "attack_of",
     "regression_view",
@@ -28,6 +30,8 @@ TRIMMED_MEAN = {"kind": "trimmed-mean", "trim": 1, "before": [{"kind": "nnm"}]}
 
 # These need samples with classes, so they have their own tests.
 BACKDOORS = {kind for kind, cls in ATTACKS.builtin.items() if hasattr(cls, "trigger")}
+# The kinds that need no parameters. A filter has no default program.
+DEFAULT_ATTACKS = [kind for kind in ATTACKS.builtin if kind != "filter"]
 
 ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sign-flip"},
@@ -78,6 +82,7 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "norm-hiding"},
     {"kind": "norm-hiding", "beta": 0.4, "f": 1},
     {"kind": "quantizer-range"},
+    filter_table(),
 ]
 
 

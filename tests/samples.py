@@ -264,5 +264,7 @@ def close_with(
 
 def name_of(table: Mapping[str, Any]) -> str:
     """The id of a test case for a configured component."""
-    parameters = ",".join(f"{key}={value}" for key, value in table.items() if key != "kind")
+    # A command contains paths, which differ between machines.
+    shown = {key: value for key, value in table.items() if key not in ("kind", "command")}
+    parameters = ",".join(f"{key}={value}" for key, value in shown.items())
     return f"{table['kind']}({parameters})"

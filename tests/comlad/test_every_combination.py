@@ -6,9 +6,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from attack_samples import DEFAULT_ATTACKS
 from simulated_rounds import simulate
 
-from comlad.attacks import ATTACKS
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad_lab.study import read_study
 
@@ -21,7 +21,7 @@ STUDY = replace(
     axes={
         "compressor": {"whole": {}, "sparse": SPARSE},
         "rule": {name: x for name, x in ROBUSTNESS.axes["rule"].items() if "coding" not in x},
-        "attack": {kind: {"attack": {"kind": kind}} for kind in ATTACKS.builtin},
+        "attack": {kind: {"attack": {"kind": kind}} for kind in DEFAULT_ATTACKS},
     },
 )
 VARIANTS = {tuple(variant.labels.values()): variant for variant in STUDY.variants()}

@@ -55,6 +55,7 @@ class Example:
     def read(cls, path: Path) -> "Example":
         tables = tomllib.loads(path.read_text("utf-8"))
         problem = tables.get("problem", {})
+        attack = tables.get("attack", {})
         code = "".join(file.read_text("utf-8") for file in path.parent.glob("*.py"))
         has_script = problem.get("kind") == "external"
         traits = {
@@ -65,8 +66,9 @@ class Example:
             "no command": has_script and "command" not in tables["devices"],
             "device data": problem.get("data") == "devices",
             "privacy": "privacy" in tables,
-            "custom attack": "./" in json.dumps(tables.get("attack")),
-            "external attack": "command" in tables.get("attack", {}),
+            "custom attack": "./" in json.dumps(attack),
+            "external attack": "command" in attack and "kind" not in attack,
+            "filter": attack.get("kind") == "filter",
             "torch": re.search(r"(?m)^(import|from) (torch|transformers)", code) is not None,
             "slow script": has_script and "sklearn" in code,
             "download": problem.get("kind") in ("vision", "language-model"),
@@ -145,6 +147,8 @@ def copy_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Example], Cop
 
         for program in directory.glob("*.js"):
             program.write_text(ATTACKER)
+        if "filter" in example.traits:
+            subprocess.run(["cc", "-o", "flip", "flip.c"], cwd=directory, check=True)
         if (directory / "initial.py").exists():
             subprocess.run([sys.executable, "initial.py"], cwd=directory, check=True)
         if folder in SPLITS:

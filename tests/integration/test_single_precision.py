@@ -7,13 +7,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import DEFAULT_ATTACKS
 from cluster import PATIENCE_S
 from expected_errors import raises
 from numpy.typing import NDArray
 from parity import compare_engines
 from samples import close_with, initial_state
 
-from comlad.attacks import ATTACKS
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._regression import SoftmaxObjective
@@ -98,7 +98,7 @@ def test_model_and_vectors_take_four_bytes_a_coordinate(tmp_path: Path) -> None:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("kind", sorted(set(ATTACKS.builtin) - {"crash", "dishonest-majority"}))
+@pytest.mark.parametrize("kind", sorted(set(DEFAULT_ATTACKS) - {"crash", "dishonest-majority"}))
 def test_attacks_send_float32(kind: str) -> None:
     experiment = prepared(attack={"kind": kind}, sampling={})
     group = experiment.device_group()

@@ -4,9 +4,9 @@ from typing import Any
 
 import numpy as np
 import pytest
+from attack_samples import DEFAULT_ATTACKS
 
 import comlad
-from comlad.attacks import ATTACKS
 
 pytestmark = pytest.mark.long
 
@@ -37,7 +37,7 @@ ADAPTIVE: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.parametrize("attack", [*ADAPTIVE, *ATTACKS.builtin])
+@pytest.mark.parametrize("attack", [*ADAPTIVE, *DEFAULT_ATTACKS])
 def test_keeps_the_accuracy_for_a_fraction_of_the_cost_of_load_3(attack: str) -> None:
     tables = SETTING | {"attack": ADAPTIVE.get(attack, {"kind": attack})}
     if tables["attack"]["kind"] in SILENT_ATTACKS:

@@ -18,8 +18,9 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
+from filter_program import filter_table
 
-from comlad.attacks import ATTACKS
+from comlad.attacks import ATTACKS, Attack, closing_attack
 from comlad.coordinator import Devices
 from comlad.errors import RoundError
 from comlad.experiment import PreparedRun, prepare
@@ -241,7 +242,7 @@ class Device(Program):
         client = _Client(
             server=_ADDRESS,
             devices=site.devices,
-            attack=ATTACKS.read({"kind": "sign-flip"}) if site.poisons else None,
+            attack=_attack_of(site),
             connector=lambda *options: _Connector(*options, device=self),
             state=self.directory if has_state else None,
             final=FinalModelRequest() if site.wants_model else None,
@@ -250,6 +251,11 @@ class Device(Program):
         )
         client.device = self
         client.oracles = self._oracles
+        with closing_attack(client.attack):
+            return await self._take_part(client, scripts)
+
+    async def _take_part(self, client: "_Client", scripts: "_Launcher") -> bool:
+        site = self.site
         if site.keeps_running:
             await keep_running(client, scripts)
         try:
@@ -409,3 +415,11 @@ class _Script(ScriptProcess):
 
     def _receive(self) -> Message | None:
         return self._answers.popleft()
+
+
+def _attack_of(site: Site) -> Attack | None:
+    """Sign flipping for a site that poisons. Sites with an odd ID use a real filter program."""
+    if not site.poisons:
+        return None
+    is_odd = site.devices[0] % 2 == 1
+    return ATTACKS.read(filter_table() if is_odd else {"kind": "sign-flip"})

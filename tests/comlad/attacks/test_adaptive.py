@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from attack_samples import BACKDOORS, view_of
+from attack_samples import BACKDOORS, DEFAULT_ATTACKS, view_of
 from expected_errors import raises
 from samples import first_plan, small
 
 from comlad.aggregation import Aggregation
 from comlad.aggregation._reference import MoNNA
-from comlad.attacks import ATTACKS, HonestVectors, Schedule
+from comlad.attacks import HonestVectors, Schedule
 from comlad.attacks._hiding import ALittleIsEnough
 from comlad.attacks._optimal import aggregator_effect
 from comlad.attacks._poisoning import ModelReplacement
@@ -168,7 +168,7 @@ def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("kind", ATTACKS.builtin)
+@pytest.mark.parametrize("kind", DEFAULT_ATTACKS)
 def test_every_attack_is_honest_outside_its_schedule(kind: str) -> None:
     changes = {"problem": {"kind": "softmax-regression"}} if kind in BACKDOORS else {}
     honest = small(attack={"kind": "sign-flip", "factor": 1}, **changes)

@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from attack_samples import BACKDOORS
+from attack_samples import BACKDOORS, DEFAULT_ATTACKS
 from example_copies import EXAMPLES
 from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
@@ -31,7 +31,7 @@ def sent_in_a_run(**changes: Any) -> np.ndarray:
 
 
 @pytest.mark.sampled
-@pytest.mark.parametrize("kind", sorted(ATTACKS.builtin.keys() - NEED_A_RUN - {"gaussian"}))
+@pytest.mark.parametrize("kind", sorted({*DEFAULT_ATTACKS} - NEED_A_RUN - {"gaussian"}))
 def test_sends_what_it_sends_in_a_run(kind: str) -> None:
     honest = sent_in_a_run(attack={"kind": "sign-flip", "factor": 1.0})
     table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median"})

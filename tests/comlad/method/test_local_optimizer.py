@@ -7,12 +7,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from attack_samples import BACKDOORS
+from attack_samples import BACKDOORS, DEFAULT_ATTACKS
 from expected_errors import raises
 from recursions import RECURSIONS
 from samples import dense, draws, exchanging, small, with_estimator
 
-from comlad.attacks import ATTACKS
 from comlad.audit import Auditor
 from comlad.audit._commitments import state_digest
 from comlad.estimators import ESTIMATORS
@@ -148,7 +147,7 @@ def test_a_rate_of_one_averages_the_models() -> None:
 @pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
 class TestAttacks:
     @pytest.mark.sampled
-    @pytest.mark.parametrize("kind", sorted(ATTACKS.builtin.keys() - BACKDOORS))
+    @pytest.mark.parametrize("kind", sorted({*DEFAULT_ATTACKS} - BACKDOORS))
     def test_leave_the_model_finite(self, coordinates: str, kind: str) -> None:
         prepared = attacked(coordinates, kind, "local.steps=1", rounds=2)
 

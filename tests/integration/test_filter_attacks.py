@@ -1,0 +1,243 @@
+"""Filter programs in whole runs: both engines, replays, studies, scripts, signals and the guide."""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import tomli_w
+from cluster import (
+    PATIENCE_S,
+    devices,
+    run_comlad,
+    serving,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
+from cluster import comlad as comlad_command
+from document_text import code_blocks, read_page
+from example_copies import EXAMPLES, copy_examples, run_script
+from expected_errors import raises
+from filter_program import filter_command, filter_table
+from samples import tables
+from study_samples import run_study, study_of, written
+
+import comlad
+from comlad_deploy.processes import module_command
+from comlad_lab.cli import main
+
+pytestmark = [pytest.mark.long, pytest.mark.integration]
+
+# A robust aggregator can discard the attackers, so that all attacks give the same model.
+MEAN = {"kind": "mean"}
+MISSING = {"kind": "filter", "command": ["./missing"]}
+
+
+def model_of(experiment: Any, changes: dict[str, Any] | None = None, **options: Any) -> str:
+    finished = comlad.run(experiment, changes, progress=False, **options)
+    return str(finished.summary["model_sha256"])
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return False
+
+
+def pids_in(file: Path) -> list[int]:
+    return [int(line) for line in file.read_text("utf-8").split()] if file.exists() else []
+
+
+def test_flip_c_has_at_most_30_lines() -> None:
+    assert len((EXAMPLES / "attacker/flip.c").read_text("utf-8").splitlines()) <= 30
+
+
+@pytest.mark.skipif(not (shutil.which("cc") and shutil.which("node")), reason="needs cc and node")
+def test_the_filters_of_the_guide_give_the_models_of_the_built_in_attacks(tmp_path: Path) -> None:
+    file = copy_examples(tmp_path, rounds=5) / "attacker/experiment.toml"
+    small = {"devices": {"count": 4, "byzantine": 1}, "aggregator": MEAN}
+    file.write_text(tomli_w.dumps(tomllib.loads(file.read_text("utf-8")) | small), "utf-8")
+    section = read_page("docs/guides/other-languages.md").split("\n## ")[1]
+
+    output = run_script("".join(code_blocks(section, "sh")), tmp_path)
+
+    flip, built_in_flip, alie, built_in_alie = re.findall(r"model +sha256 (\w+)", output)
+    assert flip == built_in_flip == model_of(file)
+    assert alie == built_in_alie != flip
+
+
+@pytest.mark.parametrize(
+    "assignments",
+    [
+        ["compressor={kind='top-k',keep=2}", "estimator={kind='ef21'}"],
+        ["compressor={kind='qsgd',levels=4}", "attack.replaces=message"],
+        ["devices.redraw=true", "attack.schedule={turns=2}"],
+    ],
+    ids=["error feedback", "message", "redraw"],
+)
+@pytest.mark.parametrize(
+    ("attack", "built_in"),
+    [
+        (filter_table(), {"kind": "sign-flip"}),
+        (filter_table("alie", statistics=True), {"kind": "alie", "z": 1.5}),
+    ],
+    ids=["flip", "alie"],
+)
+def test_matches_the_built_in_attack_with_other_methods(
+    attack: dict[str, Any], built_in: dict[str, Any], assignments: list[str]
+) -> None:
+    expected = model_of(tables(*assignments, attack=built_in, aggregator=MEAN))
+
+    assert model_of(tables(*assignments, attack=attack, aggregator=MEAN)) == expected
+
+
+def test_a_program_with_state_gives_the_same_model_everywhere(tmp_path: Path) -> None:
+    given = tables("devices.byzantine=2", attack=filter_table("counts"), aggregator=MEAN)
+    out = tmp_path / "run"
+
+    networked = model_of(given, engine="processes", out=out)
+    main(["report", str(out), "--replay"])
+
+    assert json.loads((out / "report.json").read_text("utf-8"))["replay"]["equal"]
+    assert networked == model_of(given)
+    assert networked != model_of(given, {"attack": filter_table()})
+
+
+def test_attacks_the_updates_of_a_script(tmp_path: Path) -> None:
+    directory = copy_examples(tmp_path, rounds=2) / "shards"
+    subprocess.run([sys.executable, "initial.py"], cwd=directory, check=True)
+    file = directory / "experiment.toml"
+    few = {"devices.count": 3, "devices.byzantine": 1, "coding.load": 1, "aggregator": MEAN}
+
+    filtered = model_of(file, few | {"attack": filter_table()})
+
+    assert filtered == model_of(file, few | {"attack.kind": "sign-flip"})
+
+
+def test_a_study_notices_a_rebuilt_program(tmp_path: Path) -> None:
+    program = tmp_path / "attacker"
+    axis = '[axis.attack]\nmine = { attack = { kind = "filter", command = ["./attacker"] } }\n'
+    study = written(tmp_path, axis, seeds=1)
+
+    models = []
+    for mode in ("flip", "counts"):
+        program.write_text(f"#!/bin/sh\nexec {shlex.join(filter_command(mode))}\n")
+        program.chmod(0o755)
+        run_study(study, tmp_path / "out", jobs=1)
+        (run,) = json.loads((tmp_path / "out/results.json").read_text("utf-8"))["runs"]
+        models.append(run["model_sha256"])
+
+    assert models[0] != models[1]
+
+
+def test_a_study_axis_changes_only_the_command_of_a_filter(tmp_path: Path) -> None:
+    axes = '[axis.attack]\nmine = { attack = { kind = "filter", command = ["a"] } }\n'
+    axes += '[axis.program]\nb = { attack.command = ["b"] }\n'
+
+    (variant,) = study_of(tmp_path, axes).variants()
+
+    assert variant.tables["attack"] == {"kind": "filter", "command": ["b"]}
+
+
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_a_missing_program_is_refused_before_the_run(engine: str, tmp_path: Path) -> None:
+    with raises("unavailable", "attack.command"):
+        model_of(tables(attack=MISSING), engine=engine, out=tmp_path / "out")
+
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_device_refuses_a_missing_program_before_it_connects(tmp_path: Path) -> None:
+    options = ["--server=127.0.0.1:1", "--device=0", "--attack=filter", "--set=command=['./flip']"]
+    command = module_command("comlad_device.byzantine", *options)
+
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert done.returncode == 2
+    assert f"{tmp_path / 'flip'} does not exist" in done.stderr
+
+
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_a_failed_program_fails_the_run(engine: str, tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, tables(attack=filter_table("fails")))
+
+    done = run_comlad("run", file, f"--engine={engine}", "--per-process=5", cwd=tmp_path)
+
+    assert done.returncode == 1
+    assert "exited with status 7" in done.stderr.splitlines()[-1]
+    assert "Traceback" not in done.stderr
+
+
+def test_a_run_that_ends_during_a_stall_does_not_succeed(tmp_path: Path) -> None:
+    attack = filter_table("stalls", timeout_s=8)
+    file = write_experiment_file(tmp_path, tables("devices.deadline_s=1", attack=attack))
+
+    done = run_comlad("run", file, "--per-process=5", cwd=tmp_path)
+
+    assert done.returncode == 1
+    assert "has been silent for 8 s" in done.stderr
+
+
+def test_a_device_never_runs_the_command_of_the_server(tmp_path: Path) -> None:
+    given = tables("devices.byzantine=[4]", attack=filter_table("flip", tmp_path / "pids"))
+    attacker = "comlad_device.byzantine"
+
+    with (
+        serving(given, tmp_path) as server,
+        devices(server.address, "0-3"),
+        devices(server.address, 4, options=["--attack=sign-flip"], program=attacker),
+    ):
+        summary = server.finish()
+
+    assert summary["faults"]["missing"] == 0
+    assert pids_in(tmp_path / "pids") == []
+
+
+def test_a_restarted_server_and_attacker_continue_the_run(tmp_path: Path) -> None:
+    given = tables("devices.byzantine=2", "rounds=6", attack=filter_table(), aggregator=MEAN)
+    file = write_experiment_file(tmp_path, given)
+    options = [f"--out={tmp_path / 'run'}", "--per-process=5"]
+
+    run_comlad("run", file, *options, "--set=rounds=3")
+    resumed = run_comlad("run", file, *options, "--resume")
+
+    assert resumed.returncode == 0, resumed.stderr
+    assert summary_in(tmp_path / "run")["model_sha256"] == model_of(given)
+
+
+def test_ctrl_c_does_not_reach_the_program(tmp_path: Path) -> None:
+    given = tables("rounds=1000000", attack=filter_table("flip", tmp_path / "pids"))
+    command = comlad_command("run", write_experiment_file(tmp_path, given), "--engine=inprocess")
+
+    with subprocess.Popen(
+        command, cwd=tmp_path, stderr=subprocess.PIPE, text=True, start_new_session=True
+    ) as process:
+        wait_until(lambda: bool(pids_in(tmp_path / "pids")), "the program")
+        os.killpg(process.pid, signal.SIGINT)  # as a terminal does
+        _, errors = process.communicate(timeout=PATIENCE_S)
+
+    assert process.returncode == 130, errors
+    assert "filter" not in errors
+    assert not is_running(*pids_in(tmp_path / "pids"))
+
+
+def test_a_stalled_program_does_not_outlive_a_killed_run(tmp_path: Path) -> None:
+    attack = filter_table("never reads", tmp_path / "pids")
+    file = write_experiment_file(tmp_path, tables(attack=attack))
+
+    with subprocess.Popen(comlad_command("run", file, "--engine=inprocess"), cwd=tmp_path) as run:
+        wait_until(lambda: bool(pids_in(tmp_path / "pids")), "the program")
+        run.kill()
+
+    wait_until(lambda: not is_running(*pids_in(tmp_path / "pids")), "the end of the program")
