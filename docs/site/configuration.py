@@ -394,7 +394,7 @@ def _kind_sections(name: str, definitions: Schema) -> Iterator[str]:
     """A table of the kinds, then their keys. Keys that several kinds share are listed once."""
     kinds, default = FAMILIES[name]
     if name == "attack":
-        yield "Set either `kind` or `command`.\n"
+        yield "Set `kind`, or only `command` for an external attacker.\n"
     elif name == "aggregator":
         yield f"{_DEFAULT_AGGREGATOR}\n"
     elif default:
