@@ -6,7 +6,7 @@ import re
 import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
@@ -30,6 +30,7 @@ async def start(
     stdout: int,
     cwd: str | None,
     variables: Mapping[str, str],
+    unset: Collection[str] = (),
     fork_server: ForkServer | None = None,
 ) -> Process:
     """Start a process in a new session, with a pipe as its stderr.
@@ -39,11 +40,13 @@ async def start(
         stdout: A file descriptor, `PIPE` or `DEVNULL`.
         cwd: The working directory, or None for the current one.
         variables: Additional environment variables.
+        unset: Environment variables that the process must not inherit.
         fork_server: Starts the process if possible, which requires a command that begins with
-            `RUN_MODULE`, the current directory, and `PIPE` or `DEVNULL`.
+            `RUN_MODULE`, the current directory, `PIPE` or `DEVNULL`, and no `unset`.
     """
     runs_module = tuple(command[: len(RUN_MODULE)]) == RUN_MODULE
-    if fork_server is not None and runs_module and cwd is None and stdout in (PIPE, DEVNULL):
+    can_fork = runs_module and cwd is None and stdout in (PIPE, DEVNULL) and not unset
+    if fork_server is not None and can_fork:
         module, *arguments = command[len(RUN_MODULE) :]
         process = await fork_server.start(
             module, arguments, variables=variables, has_stdout=stdout == PIPE
@@ -51,13 +54,14 @@ async def start(
         if process is not None:
             return process
 
+    inherited = {name: value for name, value in process_environment().items() if name not in unset}
     return await asyncio.create_subprocess_exec(
         *command,
         stdin=DEVNULL,
         stdout=stdout,
         stderr=PIPE,
         cwd=cwd,
-        env={**process_environment(), **variables},
+        env={**inherited, **variables},
         start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
     )
 

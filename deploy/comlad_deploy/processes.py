@@ -12,7 +12,7 @@ import shutil
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from subprocess import DEVNULL, PIPE
@@ -82,12 +82,14 @@ async def run_processes(
             experiment's [network] table, or loopback if it has none).
         server_options: Additional options of comlad-server.
         state: The directory in which devices save their states (default: not saved).
-        keys: The directory of `comlad keys`; enables mutual TLS.
+        keys: The directory of `comlad keys`; enables mutual TLS. An external attacker gets only a
+            temporary copy of its own key.
         strict: End the run if a training script fails, even if enough devices remain.
         fork_server: Starts the server and the devices much faster than new interpreters would.
             Scripts, external attacks and processes behind emulated links do not use it.
 
     Raises:
+        ConfigError: The experiment cannot run as processes, or not with these keys.
         ProcessError: The server or a device process failed.
     """
     check_platform()
@@ -95,6 +97,8 @@ async def run_processes(
     devices = _device_commands(prepared, per_process, directory=directory, state=state, keys=keys)
     ids = [device.ids for device in devices]
     with ExitStack() as stack:
+        if keys is not None:
+            devices = [_with_own_keys(device, keys, experiment, stack) for device in devices]
         if network is None and experiment.network is not None:
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
         failures = ScriptFailures(experiment, strict=strict)
@@ -151,12 +155,14 @@ class _DeviceCommand:
         arguments: The command line, without the server's address.
         program: "comlad-device", "comlad-byzantine", or "" for an external `attack.command`.
         script: The [devices] table if the process runs a training script, otherwise None.
+        own_keys: The key directory of an external command, if the run uses TLS.
     """
 
     ids: tuple[int, ...]
     arguments: list[str]
     program: str = ""
     script: Devices | None = None
+    own_keys: Path | None = None
 
 
 class _Cluster:
@@ -243,6 +249,8 @@ class _Cluster:
                 stdout=output,
                 cwd=directory,
                 variables=variables,
+                # An external command uses TLS if this variable is set, so only the run may set it.
+                unset=() if device.program else ("COMLAD_KEYS",),
                 fork_server=self._fork_server,
             )
         except OSError as error:
@@ -264,8 +272,8 @@ class _Cluster:
         }
         if not device.program:  # an external command cannot be given our options
             variables["COMLAD_DEVICE"] = format_ids(device.ids)
-            if self._keys is not None:
-                variables["COMLAD_KEYS"] = str(self._keys)
+            if device.own_keys is not None:
+                variables["COMLAD_KEYS"] = str(device.own_keys)
         return variables
 
     async def follow(self, rounds: int, exit_wait_s: float) -> None:
@@ -514,6 +522,24 @@ def _external_commands(
     if fleet and any(fleet.computers[ids[0]].seconds for ids in byzantine):
         logger.warning("[network] compute_s does not slow down the [attack] command")
     return [_DeviceCommand(ids, arguments) for ids in byzantine]
+
+
+def _with_own_keys(
+    device: _DeviceCommand, keys: Path, experiment: Experiment, stack: ExitStack
+) -> _DeviceCommand:
+    """Give an external command a copy of its key, which is deleted when `stack` closes."""
+    if device.program:
+        return device
+    from comlad_deploy.keys import attacker_keys  # most runs need not load cryptography
+
+    _, byzantine = device_processes(experiment)
+    copy = attacker_keys(
+        keys,
+        device.ids[0],
+        byzantine=list(chain.from_iterable(byzantine)),
+        device_count=experiment.devices.count,
+    )
+    return replace(device, own_keys=stack.enter_context(copy))
 
 
 def _security_options(keys: Path | None) -> list[str]:
