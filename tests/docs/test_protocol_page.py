@@ -1,0 +1,35 @@
+"""The examples and the key files of docs/reference/protocol.md."""
+
+import re
+from pathlib import Path
+
+from cryptography.hazmat.primitives.asymmetric import ec
+from document_text import code_blocks, read_page
+from example_copies import EXAMPLES
+
+from comlad.experiment import prepare, read_experiment_file
+from comlad.wire import shared_welcome
+from comlad_deploy.keys._x509 import load_key
+
+PAGE = read_page("docs/reference/protocol.md")
+
+
+def test_shows_the_welcome_of_the_experiment_of_the_readme() -> None:
+    welcome = shared_welcome(prepare(read_experiment_file(EXAMPLES / "digits/digits.toml")))
+    sent = [welcome.problem, welcome.coding, welcome.estimator, *welcome.compressors]
+
+    shown = [line.split(maxsplit=2)[1:] for line in code_blocks(PAGE, "text")[0].splitlines()]
+
+    assert shown == [[component.kind, component.parameters] for component in sent]
+
+
+def test_describes_the_key_files(keys: Path) -> None:
+    labels = dict(re.findall(r"(?m)^\| `(\w+\.pem)` \|.*`(BEGIN [\w ]+)`", PAGE))
+
+    assert labels.keys() == {file.name for file in (keys / "server").glob("*.pem")}
+    for name, label in labels.items():
+        assert (keys / "server" / name).read_text().startswith(f"-----{label}-----")
+    for file in (keys / "ca.key", keys / "device-0" / "key.pem"):
+        key = load_key(file)
+        assert isinstance(key, ec.EllipticCurvePrivateKey)
+        assert isinstance(key.curve, ec.SECP256R1)
