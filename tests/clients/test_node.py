@@ -1,19 +1,23 @@
 """The JavaScript device of examples/node-device, in a run with Python devices."""
 
 import os
+import re
 import shutil
 import subprocess
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, devices, serving, summary_in
-from document_text import code_blocks, read_page
-from example_copies import copy_examples, run_script
+from cluster import PATIENCE_S, devices, free_address, serving, summary_in, wait_for_count
+from document_text import code_blocks, files_in, read_page
+from example_copies import EXAMPLES, copy_examples, run_script
 from parity import run_simulated
 
 from comlad.experiment import prepare, read_experiment, read_experiment_file
+from comlad_deploy.keys._authority import make_keys
 
 pytestmark = [
     pytest.mark.long,  # installs packages from the network
@@ -40,6 +44,14 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
         "problem": {"kind": "linear-regression", "dimension": 20_000},
         "step": {"learning_rate": 1e-8},
     },
+    "a reply in chunks": LINEAR
+    | {
+        "rounds": 1,
+        "problem": {"kind": "linear-regression", "dimension": 270_000},
+        "compressor": {"kind": "identity", "dtype": "float64"},
+        "step": {"learning_rate": 1e-8},
+    },
+    "quantized model updates": LINEAR | {"downlink": {"bits": 4}},
     "rotating tasks": LINEAR | {"coding": {"load": 2, "tasks": "rotating"}},
     "indices": LINEAR | {"compressor": TOP, "estimator": {"kind": "plain", "biased": True}},
     "own masks": LINEAR | {"compressor": MASKED | {"index": "seeded"}},
@@ -84,10 +96,19 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return directory / "device.js"
 
 
-def run_honestly(program: Path, address: str) -> subprocess.CompletedProcess[str]:
+def section(heading: str) -> str:
+    """The text of a section of the guide, including its subsections."""
+    page = read_page("docs/guides/other-languages.md")
+    _, text = page.split(f"\n## {heading}\n")
+    return text.partition("\n## ")[0]
+
+
+def run_honestly(
+    program: Path, address: str, *options: str, **variables: str
+) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["node", program, "--factor=1"],
-        env=os.environ | {"COMLAD_SERVER": address, "COMLAD_DEVICE": "4,3"},
+        ["node", program, "--factor=1", *options],
+        env=os.environ | {"COMLAD_SERVER": address, "COMLAD_DEVICE": "4,3"} | variables,
         capture_output=True,
         text=True,
         check=False,
@@ -96,11 +117,11 @@ def run_honestly(program: Path, address: str) -> subprocess.CompletedProcess[str
 
 
 def test_attacks_like_the_built_in_sign_flip(program: Path, tmp_path: Path) -> None:
-    (script,) = code_blocks(read_page("docs/guides/other-languages.md"), "sh")
+    (script,) = code_blocks(section("Start an external attacker"), "sh")
     out = program.parent / "out"
     file = program.with_name("experiment.toml")
 
-    run_script(script, program.parents[2])
+    run_script(script, program.parent)
 
     built_in = read_experiment_file(file, ["attack={kind='sign-flip',factor=-10}"])
     run_simulated(prepare(built_in), tmp_path)
@@ -140,6 +161,19 @@ def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None
     [
         ({"problem": {"kind": "softmax-regression", "class_weights": "balanced"}}, "class weights"),
         ({"local": {"optimizer": {"kind": "sgd", "learning_rate": 0.1}}}, "a local optimizer"),
+        (
+            {
+                "problem": {"kind": "softmax-regression", "weights": "samples"},
+                "coding": {"load": 1},
+            },
+            "sample weights",
+        ),
+        (
+            {"compressor": TOP | {"keep": 65, "chunk": 65}, "estimator": {"biased": True}},
+            "compression in chunks",
+        ),
+        ({"compressor": MASKED | {"index": "common", "parts": 2}}, "compression in parts"),
+        ({"audit": {}}, "audits"),
         ({"privacy": {"epsilon": 8}, "coding": {"load": 1}}, "differential privacy"),
     ],
 )
@@ -154,3 +188,131 @@ def test_refuses_features_that_change_the_update(
 
     assert done.returncode == 1
     assert reason in done.stderr
+
+
+def test_runs_the_experiment_of_the_readme_with_mutual_tls(program: Path) -> None:
+    (script,) = code_blocks(section("Implement the full protocol"), "sh")
+
+    printed = run_script(script, program.parents[2])
+
+    summary = summary_in(program.parent / "out" / "digits")
+    assert summary["transport"] == "mtls"
+    assert summary["accuracy"] > 0.9
+    assert "0 replies missing, 0 rejected, 0 stray; 0 connections rejected" in printed
+
+
+def test_runs_the_experiment_of_compose_with_the_ids_of_its_certificate(
+    program: Path, tmp_path: Path
+) -> None:
+    tables = tomllib.loads((EXAMPLES.parent / "deploy/compose/experiment.toml").read_text("utf-8"))
+    tables |= {"rounds": 30, "devices": {"count": 10, "deadline_s": PATIENCE_S}}
+    keys = tmp_path / "keys"
+    make_keys(keys, 10, ["0-9"])
+
+    with serving(tables, tmp_path, keys=keys) as server:
+        own_keys = str(keys / "devices-0-9")
+        done = run_honestly(program, server.address, COMLAD_DEVICE="", COMLAD_KEYS=own_keys)
+        assert done.returncode == 0, done.stderr
+        summary = server.finish()
+
+    assert done.stderr == ""
+    assert summary["accuracy"] > 0.8
+
+
+def test_draws_its_own_coordinates_without_bias(program: Path, tmp_path: Path) -> None:
+    """With tiny steps, the model is proportional to the sum of the decoded updates."""
+    dense = LINEAR | {"rounds": 400, "step": {"learning_rate": 1e-12}}
+    sparse = dense | {"compressor": MASKED | {"keep": 0.5}}
+
+    with serving(sparse, tmp_path) as server:
+        done = run_honestly(program, server.address, COMLAD_DEVICE="0-4")
+        assert done.returncode == 0, done.stderr
+        server.finish()
+
+    run_simulated(prepare(read_experiment(dense)), tmp_path / "dense")
+    expected = np.load(tmp_path / "dense" / "model.npy")
+    error = np.load(server.out / "model.npy") - expected
+    assert np.linalg.norm(error) < 0.1 * np.linalg.norm(expected)
+
+
+def test_the_server_rejects_its_malformed_replies(program: Path) -> None:
+    text = section("Send malformed messages")
+    (script,) = code_blocks(text, "sh")
+    (excerpt,) = code_blocks(text, "text")
+
+    printed = run_script(f"exec 2>&1; {script}", program.parent)
+
+    assert set(excerpt.splitlines()) <= set(printed.splitlines())
+
+
+class TestTheCheckOfTheGuide:
+    @pytest.fixture(autouse=True)
+    def _directory(self, program: Path, tmp_path: Path) -> None:
+        (tmp_path / "device.js").symlink_to(program)
+        (tmp_path / "check.toml").write_text(files_in(section("Check your device"))["check.toml"])
+
+    def check(self, directory: Path, options: str = "", factor: str = "-2") -> tuple[bool, float]:
+        """Return whether the digests are equal, and the largest difference between the models."""
+        runs, comparison = code_blocks(section("Check your device"), "sh")
+        runs = runs.replace("check.toml", f"check.toml --per-process=4 {options}")
+        runs = runs.replace("--factor=-2", f"--factor={factor}")
+        printed = run_script(runs + comparison, directory)
+        built_in, mine = re.findall(r"sha256 (\w{64})", printed)
+        return built_in == mine, float(printed.splitlines()[-1])
+
+    def test_passes_for_a_correct_device(self, tmp_path: Path) -> None:
+        assert self.check(tmp_path) == (True, 0)
+
+    def test_passes_for_a_correct_code_of_the_indices(self, tmp_path: Path) -> None:
+        (options,) = re.findall(r"Add `(.+)` to both commands", section("Check your device"))
+
+        assert self.check(tmp_path, options) == (True, 0)
+
+    def test_fails_for_a_slightly_wrong_device(self, tmp_path: Path) -> None:
+        is_equal, difference = self.check(tmp_path, factor="-2.000001")
+
+        assert not is_equal
+        assert difference > 1e-12
+
+    def test_passes_within_the_tolerance_in_float64(self, tmp_path: Path) -> None:
+        _, difference = self.check(tmp_path, "--set compressor.dtype=float64")
+
+        assert difference < 1e-12
+
+
+def test_joins_again_after_the_server_was_killed(program: Path, tmp_path: Path) -> None:
+    experiment = LINEAR | {"compressor": MASKED | {"index": "seeded"}}
+    address = free_address()
+
+    with ThreadPoolExecutor() as pool:
+        with serving(
+            experiment | {"rounds": 10**6}, tmp_path, "--checkpoint-every=2", listen=address
+        ) as server:
+            device = pool.submit(run_honestly, program, address, COMLAD_DEVICE="0-4")
+            wait_for_count(server.rounds_closed, 5, "round")
+        experiment["rounds"] = server.rounds_closed() + 5
+        with serving(experiment, tmp_path, "--resume", listen=address) as server:
+            done = device.result()
+            assert done.returncode == 0, done.stderr
+            server.finish()
+
+    assert "trying again" in done.stderr
+    run_simulated(prepare(read_experiment(experiment)), tmp_path / "python")
+    expected = np.load(tmp_path / "python" / "model.npy")
+    np.testing.assert_allclose(np.load(server.out / "model.npy"), expected, rtol=0, atol=1e-12)
+
+
+def test_explains_why_it_cannot_join_with_tls(program: Path, tmp_path: Path, keys: Path) -> None:
+    make_keys(tmp_path / "other", 1)
+
+    with serving(LINEAR, tmp_path, keys=keys) as server:
+
+        def error_with(directory: Path) -> str:
+            variables = {"COMLAD_DEVICE": "0", "COMLAD_KEYS": str(directory)}
+            done = run_honestly(program, server.address, "--connect-timeout=0", **variables)
+            assert done.returncode == 1
+            return done.stderr
+
+        assert "set COMLAD_KEYS to the device's own directory" in error_with(keys)
+        assert "PERMISSION_DENIED" in error_with(keys / "device-1")
+        assert "certificate" in error_with(tmp_path / "other" / "device-0")
