@@ -1,6 +1,8 @@
+'use strict';
 // "A little is enough" (Baruch et al., NeurIPS 2019) as a comlad filter: sends the honest mean
 // minus Z standard deviations. Usage: node alie.js Z, with statistics = true in [attack].
-const fs = require("node:fs");
+
+const fs = require('node:fs');
 
 const STDIN = 0;
 const STDOUT = 1;
@@ -27,18 +29,18 @@ function fail(message) {
 }
 
 const z = Number(process.argv[2]);
-if (!Number.isFinite(z)) fail("pass the number of standard deviations, as in: node alie.js 1.5");
+if (!Number.isFinite(z)) fail('pass the number of standard deviations, as in: node alie.js 1.5');
 
 // Typed arrays have the machine's byte order, which is little-endian on x86 and ARM.
 const header = new Uint32Array(4); // round, device, length, statistics
 while (read(header)) {
   const length = header[2];
-  if (!header[3]) fail("this attack needs the honest mean; set attack.statistics = true");
+  if (!header[3]) fail('this attack needs the honest mean; set attack.statistics = true');
 
   const update = new Float64Array(length);
   const mean = new Float64Array(length);
   const deviation = new Float64Array(length);
-  if (![update, mean, deviation].every(read)) fail("the request is incomplete");
+  if (![update, mean, deviation].every(read)) fail('the request is incomplete');
 
   const malicious = mean.map((value, i) => value - z * deviation[i]); // the attack
 

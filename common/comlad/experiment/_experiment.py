@@ -35,9 +35,10 @@ from comlad.steps import Step
 class ExternalAttack:
     """An attack run by an external program: `[attack] command = ["./my-attacker"]`.
 
-    One process is started for each Byzantine device, with COMLAD_SERVER (HOST:PORT) and
-    COMLAD_DEVICE (the device ID) in its environment. It must speak the protocol in proto/comlad/v1.
-    A program that only changes the update is simpler to write as the attack `filter`.
+    One process is started for each Byzantine device. Its environment has COMLAD_SERVER (HOST:PORT),
+    COMLAD_DEVICE (the device ID) and, with TLS, COMLAD_KEYS (its own key directory). It must speak
+    the protocol in proto/comlad/v1. A program that only changes the update is simpler to write as
+    the attack `filter`.
 
     Args:
         command: A program and its arguments, started once per Byzantine device; replaces `kind`.
