@@ -270,6 +270,10 @@ def run_inprocess(
     Raises:
         RoundError: A round failed, for example because the model diverged.
     """
+    is_replay = settings.participation is not None
+    engine_warnings = [] if is_replay else prepared.experiment.simulation_warnings()
+    results.write_start_facts(prepared, engine_warnings)
+
     every = settings.checkpoint_every
     checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
     earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]

@@ -26,8 +26,9 @@ import numpy as np
 from comlad.coordinator import Coordinator, Devices, ReplyStatus, Tally
 from comlad.errors import RoundError
 from comlad.estimators import Vector
-from comlad.experiment import Experiment
+from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Replies
+from comlad.runs import RoundRecord
 from comlad.session import ClosedRound, OpenRound, Session
 from comlad_device.script import ScriptError
 from comlad_server.run_file import RUN_FILE
@@ -165,6 +166,8 @@ class Oracles:
 
     def server_logged(self, event: Mapping[str, Any]) -> None:
         kind = event["event"]
+        if kind == "round":
+            self._check_recorded_tasks(event["record"])
         is_ban = kind == "caught" and event["out"]
         if (kind == "rejected" or is_ban) and event["device"] in self._attackers:
             self._exposed.add(event["device"])
@@ -183,6 +186,17 @@ class Oracles:
             self._notify()
         elif kind == "finished" and self._round is not None:
             self._check_ending(self._round)
+
+    def _check_recorded_tasks(self, record: RoundRecord) -> None:
+        """The dashboard draws the recorded subsets, so they must be those of the round's plan."""
+        if record.assignment is None:
+            return
+        assert self._experiment is not None
+        coding = write_experiment(self._experiment)["coding"]
+        planned = {task[1:3] for task in self._tasks if task[0] == record.round}
+        for device, subsets in enumerate(record.assignment.device_subsets(coding)):
+            if (device, tuple(subsets)) not in planned:
+                self._violate("assignment", f"the record has different subsets for device {device}")
 
     def server_succeeded(self, summary: Mapping[str, Any]) -> None:
         self._check_training_took_place(summary)

@@ -8,7 +8,7 @@ Papailiopoulos, ICML 2018), it lets the server decode the exact mean despite Byz
 Read `_protocol.py` first for the interfaces, then `_cyclic.py` for the simplest code.
 """
 
-from comlad.coding._cyclic import Cyclic, draw_round, possible_subsets, task_mode
+from comlad.coding._cyclic import Cyclic, draw_round, is_coded, possible_subsets, task_mode
 from comlad.coding._draco import DracoCyclic, DracoRepetition
 from comlad.coding._protocol import (
     Coding,
@@ -28,6 +28,7 @@ __all__ = [
     "ReceivedVectors",
     "coded_dtype",
     "draw_round",
+    "is_coded",
     "possible_subsets",
     "task_mode",
 ]

@@ -127,6 +127,11 @@ def draw_round(
     return (first_tasks + shift) % count, permutation
 
 
+def is_coded(coding: Coding) -> bool:
+    """False if device k trains only on subset k, which is then its own data."""
+    return coding != Cyclic(load=1, tasks="fixed")
+
+
 def task_mode(coding: Coding) -> TaskMode | None:
     """The `tasks` setting of a cyclic code; None for any other code."""
     return coding.tasks if isinstance(coding, Cyclic) else None

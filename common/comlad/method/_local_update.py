@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_128
 
-from comlad.coding import Coding, Cyclic
+from comlad.coding import Coding, is_coded
 from comlad.compression import Payload
 from comlad.config import can_use_shortcut
 from comlad.estimators import (
@@ -386,7 +386,7 @@ class ScriptUpdate(LocalUpdate):
     @property
     def is_coded(self) -> bool:
         """False if device k trains only on subset k, which is then its own data."""
-        return self.coding != Cyclic(load=1, tasks="fixed")
+        return is_coded(self.coding)
 
     def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         scripts = [self.scripts[device] for device in batch.devices]

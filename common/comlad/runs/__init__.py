@@ -4,6 +4,7 @@
 first, which defines the record of one round, and then _totals.py, which sums these records.
 """
 
+from comlad.runs._assignment import AssignmentRecord
 from comlad.runs._bytes import (
     BYTE_UNITS,
     ByteCount,
@@ -15,6 +16,7 @@ from comlad.runs._bytes import (
     Traffic,
     group_by_message_size,
     readable_bytes,
+    total_setup_bytes,
 )
 from comlad.runs._coverage import Coverage, describe_covered, reporters_of
 from comlad.runs._device_table import device_table
@@ -52,6 +54,7 @@ from comlad.runs._records import (
     model_sha256,
     read_participation,
 )
+from comlad.runs._saving import float32_round_bytes, two_way_saving
 from comlad.runs._site_totals import SiteTotals
 from comlad.runs._sites import SiteRow, SiteTable, describe_versions, name_sites
 from comlad.runs._status import DeviceStatus, RunState, RunStatus
@@ -60,6 +63,7 @@ from comlad.runs._totals import (
     Totals,
     describe_audits,
     describe_membership_change,
+    describe_skipped,
     staleness_advice,
 )
 from comlad.runs._utilization import Utilization
@@ -69,6 +73,7 @@ __all__ = [
     "LOCAL_PREFIX",
     "REPLY_KINDS",
     "SITE_PREFIX",
+    "AssignmentRecord",
     "AuditRecord",
     "ByteCount",
     "Bytes",
@@ -102,9 +107,11 @@ __all__ = [
     "describe_covered",
     "describe_membership_change",
     "describe_metrics",
+    "describe_skipped",
     "describe_versions",
     "device_table",
     "finite",
+    "float32_round_bytes",
     "group_by_message_size",
     "is_local_metric",
     "measure_replies",
@@ -120,5 +127,7 @@ __all__ = [
     "site_metrics",
     "skipped_too_many",
     "staleness_advice",
+    "total_setup_bytes",
     "translate_read_errors",
+    "two_way_saving",
 ]

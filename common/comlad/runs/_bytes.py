@@ -274,6 +274,14 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
     return result
 
 
+def total_setup_bytes(summary: Mapping[str, Any]) -> int | None:
+    """Sum the TCP bytes under a summary's key `setup`; None if they were not measured."""
+    counts = [layers.get("tcp") for layers in summary.get("setup", {}).values()]
+    if not counts or None in counts:
+        return None
+    return int(sum(counts))
+
+
 def group_by_message_size(
     streams: Sequence[_Stream], sizes: Sequence[Hashable]
 ) -> Sequence[Sequence[_Stream]]:

@@ -4,6 +4,7 @@ import json
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -35,8 +36,8 @@ class RunReader:
         """Add each new, completely written round to `totals`, and yield it.
 
         Reading restarts at round 0 if the run was resumed or replaced since the last call. The
-        records of a run that has ended omit `device_bytes`, which are slow to parse. Their totals
-        are taken from the summary instead.
+        records of a run that has ended omit `device_bytes`, which are slow to parse, unless they
+        have an `assignment`. The totals of these bytes are taken from the summary instead.
 
         Raises:
             ConfigError: A file is missing or invalid, or the summary has more rounds than the log.
@@ -61,16 +62,27 @@ class RunReader:
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
-                text = line if self.summary is None else _without_device_bytes(line)
                 with error_context(f"{file}:"):
-                    record = RoundRecord.from_json(json.loads(text))
-                self.totals.add(record)
+                    record = self._add_line(line)
                 self._position += len(line)
                 self._last_line = line
                 yield record
 
         if self.summary is not None:
             self._add_summary(self.summary, file)
+
+    def _add_line(self, line: bytes) -> RoundRecord:
+        """Parse a line of rounds.jsonl, and add its record to the totals."""
+        has_ended = self.summary is not None
+        if has_ended and b', "assignment": {' not in line:
+            line = _without_device_bytes(line)
+        record = RoundRecord.from_json(json.loads(line))
+
+        if has_ended and record.device_bytes:
+            self.totals.add(replace(record, device_bytes={}))
+        else:
+            self.totals.add(record)
+        return record
 
     def _seek_to_new_lines(self, lines: BinaryIO) -> bool:
         """Seek past the last line that was read; return False if there is none or it changed."""

@@ -16,6 +16,7 @@ from comlad.coordinator import Membership
 from comlad.errors import ConfigError
 from comlad.method import Failure, FailureReason
 from comlad.rounds import Outcome
+from comlad.runs._assignment import AssignmentRecord
 from comlad.runs._bytes import Bytes, DeviceBytes
 from comlad.runs._metrics import Metrics, SiteReport, finite, metrics_from_json, metrics_to_json
 from comlad.runs._utilization import Utilization
@@ -287,6 +288,7 @@ class RoundRecord:
         stream_bytes: The traffic that the devices of one process share.
         framing: The numbers of messages, frames and packets; empty unless TCP bytes were counted.
         replies: The measurements of each update and its latency, if they were taken.
+        assignment: The tasks and the permutation of a measured round; None without coding.
         skipped: The reason why the model was not updated; None if it was.
         decode_failed: Whether the gradient code could not be decoded.
         suspects: The devices that the gradient code identified as Byzantine.
@@ -315,6 +317,7 @@ class RoundRecord:
     stream_bytes: list[dict[str, Any]] = field(default_factory=list)
     framing: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     replies: ReplyMeasures = field(default_factory=dict)
+    assignment: AssignmentRecord | None = None
     skipped: str | None = None
     decode_failed: bool = False
     suspects: tuple[int, ...] = ()
@@ -374,6 +377,8 @@ class RoundRecord:
             optional[key] = getattr(self, key)
         line.update(_drop_empty(optional))
 
+        if self.assignment is not None:
+            line["assignment"] = self.assignment.to_json()
         if self.simulated_seconds is not None:
             line["simulated_seconds"] = self.simulated_seconds
         line["seconds"] = self.seconds
@@ -403,6 +408,7 @@ class RoundRecord:
             bytes=line.get("bytes", {}),
             device_bytes=line.get("devices", {}),
             stream_bytes=line.get("streams", []),
+            assignment=AssignmentRecord(**line["assignment"]) if "assignment" in line else None,
             suspects=tuple(line.get("suspects", ())),
             stray=tuple((device, reason) for device, reason in line.get("stray", ())),
             mismatched_builds={int(device): str(build) for device, build in builds.items()},

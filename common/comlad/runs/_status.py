@@ -55,7 +55,8 @@ class DeviceStatus(NamedTuple):
 class RunStatus(NamedTuple):
     """The status of a run.
 
-    Only a running server knows `rounds_per_second`, `checkpoint_round` and `certificates`.
+    Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`,
+    `setup_bytes` and `server_warnings`.
     """
 
     name: str
@@ -79,6 +80,8 @@ class RunStatus(NamedTuple):
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
     site_warnings: tuple[str, ...]  # about script versions, and about missing or unusual sites
     utilization: float | None = None  # the median of the devices' values
+    setup_bytes: int | None = None  # the TCP bytes outside of rounds, in both directions
+    server_warnings: tuple[str, ...] = ()  # the latest "warning" events
 
     @classmethod
     def from_totals(
@@ -147,6 +150,7 @@ class RunStatus(NamedTuple):
             rollbacks=tuple(table["rollbacks"]),
             coverage={name: Coverage(**covered) for name, covered in table["coverage"].items()},
             site_warnings=tuple(table["site_warnings"]),
+            server_warnings=tuple(table.get("server_warnings", ())),
         )
 
 

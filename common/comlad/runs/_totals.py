@@ -429,6 +429,14 @@ def describe_membership_change(change: Mapping[str, Any]) -> str:
     return f"{' and '.join(parts)} before round {change['round']}"
 
 
+def describe_skipped(totals: Totals) -> str:
+    """The warning about a run with skipped rounds."""
+    return (
+        f"{totals.skipped} of {totals.rounds} rounds were skipped and left the model unchanged "
+        '(see "skipped" in rounds.jsonl)'
+    )
+
+
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
     """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
     audit = summary["audit"]

@@ -37,6 +37,7 @@ from comlad.rounds import (
     plan_round,
 )
 from comlad.runs import (
+    AssignmentRecord,
     Estimates,
     Evaluation,
     Metrics,
@@ -46,6 +47,7 @@ from comlad.runs import (
     SiteTable,
     Totals,
     describe_membership_change,
+    describe_skipped,
     finite,
     measure_replies,
 )
@@ -480,7 +482,9 @@ class Session:
         aggregated = {} if outcome.skipped else state.cache.updates
         staleness = {device: cohort.round - update.round for device, update in aggregated.items()}
         measurements: Mapping[str, list[float | None]] = {}
+        assignment = None
         if opened.is_measured:
+            assignment = AssignmentRecord.of_plan(opened.plan, self.method)
             measurements = measure_replies(
                 self.totals.devices, cohort.accepted, outcome, opened.reply_seconds
             )
@@ -494,6 +498,7 @@ class Session:
             stream_bytes=opened.byte_count.by_stream(),
             framing=opened.byte_count.framing() if "tcp" in byte_totals["up"] else {},
             replies=measurements,
+            assignment=assignment,
             skipped=outcome.skipped,
             decode_failed=outcome.decode_failed,
             suspects=outcome.suspects,
@@ -600,7 +605,7 @@ class Session:
         if self._evaluation_warnings:
             summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
         if totals.skipped:
-            summary["warnings"] = [*summary.get("warnings", ()), _describe_skipped(totals)]
+            summary["warnings"] = [*summary.get("warnings", ()), describe_skipped(totals)]
         sites = SiteTable(totals, self.coordinator.devices, self.method.seed, summary["experiment"])
         sites.add_to(summary)
         if self.failure is not None:
@@ -628,10 +633,3 @@ class Session:
         return _ResumableState(
             state=state, samples=samples, absent=absent, hooks=hooks, selection=self._selection
         )
-
-
-def _describe_skipped(totals: Totals) -> str:
-    return (
-        f"{totals.skipped} of {totals.rounds} rounds were skipped and left the model unchanged "
-        '(see "skipped" in rounds.jsonl)'
-    )

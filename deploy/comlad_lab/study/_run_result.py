@@ -37,11 +37,13 @@ from comlad.runs import (
     RunReader,
     Totals,
     finite,
+    float32_round_bytes,
     is_local_metric,
     metrics_from_json,
     model_sha256,
     site_metrics,
     translate_read_errors,
+    two_way_saving,
 )
 from comlad.tensor_files import files_of_model
 from comlad_lab.text import devices_in_a_round, member_count, setup_per_device
@@ -49,7 +51,6 @@ from comlad_lab.text import devices_in_a_round, member_count, setup_per_device
 # Increase this whenever the same experiment gives different results than before.
 _CACHE_VERSION = 8
 _KEY_HEX_DIGITS = 20
-_FLOAT32_BYTES = 4
 
 
 class CurvePoint(NamedTuple):
@@ -187,7 +188,7 @@ class RunResult:
             "saving": saving,
             "bytes_up": up,
             "bytes_down": down,
-            "two_way_saving": self.float32_bytes / (up + down) if up + down else math.nan,
+            "two_way_saving": two_way_saving(self.float32_bytes, up + down),
             "setup_bytes": sum(self.setup.values()) if self.setup else math.nan,
         }
 
@@ -198,7 +199,7 @@ class RunResult:
         if not sent_bits:
             return math.nan
         parameter_count = 8 * self.payload_per_round("up") / sent_bits
-        return 2 * _FLOAT32_BYTES * parameter_count
+        return float32_round_bytes(parameter_count)
 
     def payload_per_round(self, direction: str) -> float:
         """The payload bytes per round and device, "up" or "down"; NaN if they are unknown."""
