@@ -1,5 +1,6 @@
 """Drives a headless Chromium over its DevTools protocol, on two pipes and without packages."""
 
+import base64
 import json
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ from cluster import PATIENCE_S
 __all__ = ["Browser", "needs_chromium", "open_browser"]
 
 _PROGRAM = shutil.which("chromium") or shutil.which("google-chrome")
+_MARGIN = 14  # the pixels above and below a screenshot
 
 needs_chromium = pytest.mark.skipif(_PROGRAM is None, reason="needs chromium: apt install chromium")
 
@@ -78,6 +80,32 @@ class Browser:
             f"[...document.querySelectorAll({json.dumps(selector)})].map((each) => each.innerText)"
         )
         return found
+
+    def emulate(self, width: int, color_scheme: str = "light") -> None:
+        """Set the width of the window in pixels, and the "light" or "dark" mode."""
+        size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 500}
+        self.command("Emulation.setDeviceMetricsOverride", **size)
+        self.command("Emulation.setScrollbarsHidden", hidden=True)
+        features = [{"name": "prefers-color-scheme", "value": color_scheme}]
+        self.command("Emulation.setEmulatedMedia", features=features)
+
+    def wait_for_drawing(self) -> None:
+        """Wait until the page has drawn the changes that it has scheduled."""
+        self.run("new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done)))")
+
+    def screenshot(self, first: str, last: str) -> bytes:
+        """A PNG of the page, from the first to the last of the elements with these selectors."""
+        self.wait_for_drawing()
+        top = self.run(f"document.querySelector({json.dumps(first)}).offsetTop")
+        bottom = self.run(
+            f"document.querySelector({json.dumps(last)}).getBoundingClientRect().bottom + scrollY"
+        )
+        top = max(top - _MARGIN, 0)
+        area = {"x": 0, "y": top, "width": self.run("innerWidth"), "height": bottom + _MARGIN - top}
+        answer = self.command(
+            "Page.captureScreenshot", clip=area | {"scale": 1}, captureBeyondViewport=True
+        )
+        return base64.b64decode(answer["data"])
 
     def press(self, key: str) -> None:
         """Press a key."""

@@ -5,9 +5,9 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from comlad.runs import Metrics, RoundRecord
+from comlad.runs import Metrics, RoundRecord, total_setup_bytes
 from comlad.session import ClosedRound, Session
 from comlad_server._connections import Connections
 from comlad_server._work import HookWorker
@@ -171,7 +171,10 @@ class Recorder:
             record = self._session.add(new_record)
             self._connections.traffic.forget_round(record.round)
             self._results.add_round(record)
-            self._connections.observe({"event": "round", "record": record})
+            event: dict[str, Any] = {"event": "round", "record": record}
+            if record.replies:  # the setup bytes rarely change, so measured rounds suffice
+                event["setup_bytes"] = total_setup_bytes(self._connections.totals.summary())
+            self._connections.observe(event)
             if not self._session.is_resumable:
                 return
         self._save_if_due()

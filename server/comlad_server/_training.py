@@ -44,6 +44,7 @@ class TrainingRun:
         self._prepared = prepared
         self._results = results
         self._checkpoints = checkpoints
+        results.write_start_facts(prepared)
         experiment = prepared.experiment
         session = Session(prepared, results.take_snapshot())
         connections = Connections(session.coordinator, results.totals, observe)

@@ -4,7 +4,7 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from importlib.metadata import version
 from itertools import count, islice
@@ -16,7 +16,7 @@ import numpy as np
 import tomli_w
 
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, PreparedRun, write_experiment
+from comlad.experiment import Experiment, PreparedRun, run_warnings, write_experiment
 from comlad.files import replacing, writing
 from comlad.model_files import BEST, EXPORTED, write_model_directory, write_network
 from comlad.prediction import describe_model
@@ -41,7 +41,13 @@ from comlad_server.output_directory import (
     summary_in,
 )
 from comlad_server.restarts import Restart
-from comlad_server.run_file import RunInfo, read_run_file, recorded_restarts, write_run_file
+from comlad_server.run_file import (
+    RunInfo,
+    StartFacts,
+    read_run_file,
+    recorded_restarts,
+    write_run_file,
+)
 
 logger = logging.getLogger(__name__)
 _EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
@@ -134,6 +140,14 @@ class Results(AbstractContextManager["Results"]):
     def close(self) -> None:
         """Close rounds.jsonl, so that another run can use the directory."""
         self._open_files.close()
+
+    def write_start_facts(self, prepared: PreparedRun, engine_warnings: Sequence[str] = ()) -> None:
+        """Add the size of the model and the warnings about the experiment to run.json."""
+        warnings = [*run_warnings(prepared), *engine_warnings]
+        facts = StartFacts(int(prepared.objective.dimension), warnings)
+        restarts = self.totals.restarts
+        with writing(self.directory):
+            write_run_file(self.directory, self.run, prepared.experiment, restarts, facts)
 
     def take_snapshot(self) -> Snapshot | None:
         """Hand over the snapshot to resume from. Keeping it would keep its models in memory."""

@@ -5,7 +5,8 @@ computes depends on the id.
 
 experiment.toml has only the latest settings. The settings that training scripts can read may change
 with each resume, so their history is kept together with the id. run.json also lists the restarts,
-because a process may crash before it has written a checkpoint.
+because a process may crash before it has written a checkpoint. For the dashboard, it has the facts
+that only the run's own process can compute: the size of the model, and the warnings at the start.
 """
 
 import json
@@ -15,7 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from comlad.coordinator import Membership
 from comlad.experiment import Experiment, fixed_settings
@@ -90,6 +91,26 @@ class RunInfo:
         return table
 
 
+class StartFacts(NamedTuple):
+    """The facts that a run finds when it starts, as keys of run.json.
+
+    Attributes:
+        parameters: Q, the number of model parameters; None if the run has not written it.
+        warnings: The warnings about the experiment's settings and data.
+    """
+
+    parameters: int | None = None
+    warnings: Sequence[str] = ()
+
+
+def read_start_facts(directory: Path) -> StartFacts:
+    """The facts in run.json; empty if the file is unreadable or lacks them."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        table = json.loads((directory / RUN_FILE).read_bytes())
+        return StartFacts(table["parameters"], table["warnings"])
+    return StartFacts()
+
+
 def read_run_file(directory: Path, experiment: Experiment) -> RunInfo | None:
     """Return the run that was started in a directory, if this experiment may resume it."""
     with suppress(OSError, ValueError, LookupError, TypeError):  # it is missing or damaged
@@ -109,12 +130,18 @@ def recorded_restarts(directory: Path, run: RunInfo) -> list[Mapping[str, int]]:
 
 
 def write_run_file(
-    directory: Path, run: RunInfo, experiment: Experiment, restarts: Sequence[Mapping[str, int]]
+    directory: Path,
+    run: RunInfo,
+    experiment: Experiment,
+    restarts: Sequence[Mapping[str, int]],
+    facts: StartFacts | None = None,
 ) -> None:
     """Write run.json, so that the run keeps its id even if it crashes before any checkpoint."""
     table = run.to_table() | {"fixed_settings_sha256": _settings_digest(experiment)}
     if restarts:
         table["resumed"] = restarts
+    if facts is not None:
+        table |= facts._asdict()
     with replacing(directory / RUN_FILE) as file:
         file.write(json.dumps(table, indent=2).encode() + b"\n")
 

@@ -27,6 +27,7 @@ import comlad
 from comlad.config import with_assignments
 from comlad.experiment import prepare, read_experiment
 from comlad.rounds import draw_tasks
+from comlad_server.dashboard._contents import RunContents
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -191,6 +192,20 @@ def test_a_resumed_run_may_retire_a_device_but_keeps_its_number_of_subsets() -> 
     assert len(logged(0)) == 1
     trained = {k for device in (1, 2, 3) for *_, subsets in logged(device) for k in subsets}
     assert trained == set(range(COUNT))
+
+
+def test_the_dashboard_draws_the_subsets_that_the_scripts_have_read() -> None:
+    comlad.run(scripts("rounds=1"), out="out", progress=False)
+    comlad.run(scripts("devices.retired=[0]"), out="out", resume=True, progress=False)
+
+    panel = RunContents(Path("out")).view()["coding"]
+
+    retired, *others = panel["devices"]
+    assert (retired["outcome"], retired["spans"]) == ("retired", [])
+    for row in others:
+        drawn = [k for start, end in row["spans"] for k in panel["permutation"][start:end]]
+        number, _, subsets = logged(row["device"])[-1]
+        assert (panel["round"], sorted(drawn)) == (number, subsets)
 
 
 def test_comlad_check_assigns_the_subsets_of_the_real_run() -> None:

@@ -1,8 +1,10 @@
 """The dashboard's contents: the data of each run, and the HTML document that shows it."""
 
+import hmac
 import json
 import math
 import os
+import secrets
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby, zip_longest
@@ -20,9 +22,14 @@ from comlad.runs import (
     ReplyMeasures,
     RoundRecord,
     RunReader,
+    describe_skipped,
+    printable,
     site_metrics,
     translate_read_errors,
 )
+from comlad_server.dashboard._coding import describe_round
+from comlad_server.dashboard._traffic import TrafficComparison
+from comlad_server.run_file import read_start_facts
 
 # The distance and the duration of a device's replies are averaged over this many rounds.
 _MEAN_ROUNDS = 10
@@ -31,9 +38,13 @@ _AXES = ("rounds", "up_message_bytes", "seconds")  # the horizontal axes that a 
 _REPORTERS = "sites_behind_"  # starts the column with the number of sites behind a site metric
 # Downsampling shrinks a curve to this share of its limit, so that it need not run in every round.
 _DOWNSAMPLED_SHARE = 0.75
+_MAX_WARNING_LENGTH = 1000  # in characters
+# The seed determines all future tasks, so a view has only a keyed digest of it. The digests from
+# one process tell whether two runs have the same seed.
+_SEED_KEY = secrets.token_bytes(16)
 
 _Row = Mapping[str, float]  # the named values of one round, as `Totals.row` returns them
-_SCRIPTS = ("text", "run", "curves", "distances", "devices", "dashboard")
+_SCRIPTS = ("text", "run", "traffic", "curves", "distances", "devices", "coding", "dashboard")
 _STATIC = Path(__file__).with_name("static")
 
 
@@ -104,6 +115,8 @@ class RunContents:
                 redrawn every round. "curve" holds the server's metrics, and "site_curve" holds the
                 combined metrics that the devices measured on their own data. "replies" is averaged
                 over the last 10 measured rounds, because a single round is mostly noise.
+                "coding" describes the last measured round of a gradient code, or is None.
+                "experiment" lacks the seed.
         """
         run = self._run
         with translate_read_errors(run.directory):
@@ -126,17 +139,60 @@ class RunContents:
                 byzantine = sorted(byzantine_devices(devices, seed))
 
             summary = run.summary or {}
+            status = status or run.status().to_json()
+            facts = read_start_facts(run.directory)
             return {
-                "experiment": run.experiment,
+                "experiment": {
+                    key: value for key, value in run.experiment.items() if key != "seed"
+                },
+                "seed_digest": hmac.digest(_SEED_KEY, str(seed).encode(), "sha256").hex(),
                 "byzantine": byzantine,
-                "status": status or run.status().to_json(),
+                "status": status,
+                "warnings": self._warnings(facts.warnings, status),
+                "traffic": self._traffic.view(facts.parameters, run, status),
+                "coding": self._coding(),
                 "curve": self._evaluated.columns(),
                 "site_curve": self._sites.columns(),
                 "selection": {key: summary.get(key) for key in _SELECTION_KEYS},
                 "replies": _means(replies),
             }
 
+    def _warnings(self, at_start: Sequence[str], status: Mapping[str, Any]) -> list[str]:
+        """The distinct warnings about the settings, the course of the run, and its result."""
+        run = self._run
+        summary = run.summary or {}
+        warnings = [*at_start, *summary.get("weights", {}).get("warnings", ())]
+        warnings += summary.get("warnings", ())
+        warnings += status.get("server_warnings", ())
+        warnings += status.get("site_warnings", ())
+        if run.totals.skipped:
+            warnings.append(describe_skipped(run.totals))
+
+        texts = [printable(warning, _MAX_WARNING_LENGTH) for warning in warnings if warning]
+        return list(dict.fromkeys(texts))
+
+    def _coding(self) -> dict[str, Any] | None:
+        """The round to draw; None if there is none, or if its tasks are still secret."""
+        run = self._run
+        record = self._coded_round
+        if record is None:
+            return None
+
+        # In an asynchronous run, devices may still work on the tasks of a closed round.
+        hides_tasks = run.experiment["downlink"].get("permutation") == "own"
+        is_finished = run.summary is not None and "stopped" not in run.summary
+        if hides_tasks and record.participation.max_staleness and not is_finished:
+            return None
+
+        is_rolled_back = any(
+            rollback["discarded"] and rollback["restored"] <= record.round <= rollback["round"]
+            for rollback in run.totals.rollbacks
+        )
+        return describe_round(record, run.experiment["coding"]) | {"rolled_back": is_rolled_back}
+
     def _clear(self) -> None:
+        self._coded_round: RoundRecord | None = None  # the last one with an assignment
+        self._traffic = TrafficComparison()
         self._evaluated = Curve()
         self._sites = Curve()
         self._axes = dict.fromkeys(_AXES, 0.0)  # the position on each axis after the last round
@@ -151,6 +207,9 @@ class RunContents:
         self._axes = {name: row[name] for name in _AXES}
         if record.replies:
             self._replies.append(record.replies)
+        if record.assignment is not None:
+            self._coded_round = record
+        self._traffic.add(record, self._run.totals.devices)
 
     def _add_sites(self, combined: Mapping[str, float]) -> None:
         if metrics := site_metrics(combined):

@@ -80,7 +80,10 @@ class Views:
         def new_view(id: str, directory: Path) -> RunView:
             if directory == live:
                 return RunView(id, directory, status=status, is_over=is_over)
-            return RunView(id, directory, status=lambda: None, is_over=is_over)
+            # A different run with the same seed would reveal the future tasks of the live run.
+            return RunView(
+                id, directory, status=lambda: None, is_over=is_over, shows_tasks=live is None
+            )
 
         self._get_view = lru_cache(_MAX_CACHED_VIEWS)(new_view)
 
@@ -145,8 +148,17 @@ class Views:
 class RunView:
     """The view of one run, which is rebuilt on demand; safe to use from any thread."""
 
-    def __init__(self, id: str, directory: Path, status: Status, is_over: threading.Event) -> None:
+    def __init__(
+        self,
+        id: str,
+        directory: Path,
+        status: Status,
+        is_over: threading.Event,
+        *,
+        shows_tasks: bool = True,
+    ) -> None:
         self._id = id
+        self._shows_tasks = shows_tasks
         self._status = status
         self._is_over = is_over
         self._contents = RunContents(directory)
@@ -194,6 +206,8 @@ class RunView:
             return
 
         self._view = {"id": self._id, **self._contents.view(self._status())}
+        if not self._shows_tasks:
+            self._view["coding"] = None
         text = json.dumps(self._view).encode()
         number = self._update.number
         if text != self._update.text:

@@ -10,12 +10,24 @@ from urllib.parse import unquote
 from comlad.coordinator import Membership
 from comlad.experiment import Experiment, write_experiment
 from comlad.method import Failure, FailureReason
-from comlad.runs import DeviceStatus, RoundRecord, RunState, RunStatus, SiteTable, Totals, printable
+from comlad.runs import (
+    DeviceStatus,
+    RoundRecord,
+    RunState,
+    RunStatus,
+    SiteTable,
+    Totals,
+    printable,
+    total_setup_bytes,
+)
 from comlad_server._events import Event, format_devices
 from comlad_server.checkpoints import Checkpoint
 
 # The approximate window over which the speed is measured.
 _SPEED_WINDOW_S = 10
+# Peers can cause warnings at will, so their number and their length in characters are limited.
+_MAX_WARNINGS = 10
+_MAX_WARNING_LENGTH = 1000
 
 
 class _SpeedSample(NamedTuple):
@@ -56,6 +68,8 @@ class StatusTracker:
             self._faults["stranger"] = resumed.totals.get("strangers", 0)
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
+        self._setup_bytes: int | None = None
+        self._warnings: deque[str] = deque(maxlen=_MAX_WARNINGS)
 
         # At most one sample is taken per second.
         self._speed_samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)
@@ -74,6 +88,7 @@ class StatusTracker:
             self._update_run(event)
             self._update_devices(event)
             self._update_sites(event)
+            self._update_setup_and_warnings(event)
             self.changes += 1
 
     def restore(self, records: Iterable[RoundRecord], summary: Mapping[str, Any]) -> None:
@@ -103,6 +118,8 @@ class StatusTracker:
                 rounds_per_second=self._speed(),
                 checkpoint_round=self._checkpoint_round,
                 certificates=self._certificates,
+                setup_bytes=self._setup_bytes,
+                server_warnings=tuple(self._warnings),
             )
 
     def _update_run(self, event: Event) -> None:
@@ -169,6 +186,17 @@ class StatusTracker:
                     totals.site_totals.add_failure(device, failure, round)
             case "summary":
                 totals.add_final_results(event["summary"])
+
+    def _update_setup_and_warnings(self, event: Event) -> None:
+        match event["event"]:
+            case "round":
+                self._setup_bytes = event.get("setup_bytes", self._setup_bytes)
+            case "summary":
+                self._setup_bytes = total_setup_bytes(event["summary"])
+            case "warning":
+                warning = printable(event["reason"], _MAX_WARNING_LENGTH)
+                if warning not in self._warnings:
+                    self._warnings.append(warning)
 
     def _with_connection(self, status: DeviceStatus) -> DeviceStatus:
         return status._replace(

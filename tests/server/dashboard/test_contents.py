@@ -4,8 +4,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from parity import run_simulated
+from run_events import tracker_after
 from run_files import RunFiles
+from samples import small
 
+from comlad.experiment import run_warnings
 from comlad_server.dashboard._contents import Curve, RunContents, find_runs
 
 
@@ -128,3 +132,33 @@ def test_shows_the_updates_of_a_run_that_is_never_evaluated() -> None:
         curve.add({"rounds": number, "update_norm": 9.0 if number == 77 else 0.5}, {})
 
     assert 9.0 in curve.columns()["update_norm"]
+
+
+def test_has_each_warning_of_the_settings_and_of_the_result_once(tmp_path: Path) -> None:
+    prepared = small("aggregator={kind='mean'}", "attack.factor=-50.0")
+    summary = run_simulated(prepared, tmp_path)
+
+    finished = RunContents(tmp_path).view()["warnings"]
+    (tmp_path / "summary.json").unlink()
+
+    assert "the mean ignores f" in finished[0]
+    assert any("the loss rose" in warning for warning in finished)
+    assert finished == [*run_warnings(prepared), *summary["warnings"]]
+    assert RunContents(tmp_path).view()["warnings"][0] == finished[0]  # also during the run
+
+
+def test_warns_about_skipped_rounds_during_the_run(run: RunFiles) -> None:
+    run.add({}, {"skipped": "too few replies"})
+
+    (warning,) = RunContents(run.directory).view()["warnings"]
+
+    assert warning.startswith("1 of 2 rounds were skipped")
+
+
+def test_has_the_latest_warnings_of_a_live_server(run: RunFiles) -> None:
+    events = [{"event": "warning", "reason": f"number {i // 2}\x1b"} for i in range(100)]
+    status = tracker_after(*events).status().to_json()
+
+    warnings = RunContents(run.directory).view(status)["warnings"]
+
+    assert warnings == [f"number {i}�" for i in range(40, 50)]

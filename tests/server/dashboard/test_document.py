@@ -1,5 +1,6 @@
 """The dashboard in a real browser: it shows what the files of the runs say."""
 
+import json
 import re
 import threading
 from collections.abc import Iterator
@@ -9,10 +10,15 @@ from socket import create_server
 
 import pytest
 from browser import Browser, needs_chromium, open_browser
+from cluster import wait_until
+from loopback import loopback_server
+from parity import run_simulated
 from run_events import STALE_ROUNDS
 from run_files import RunFiles
+from samples import small
 
 from comlad.process.locks import lock
+from comlad.rounds import draw_tasks
 from comlad_server.dashboard import write_dashboard
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
@@ -143,7 +149,7 @@ def test_shows_the_table_of_sites_and_an_error_as_text(run: RunFiles, browser: B
     assert (name, counted, version) == ("<b>Oslo", "3", "<img>")
     assert failure.startswith("exception in round 3\n</script><img")
     assert browser.run("document.querySelectorAll('img, b').length") == 0
-    assert "different versions" in browser.texts("#site-warnings li")[0]
+    assert "different versions" in browser.texts("#warnings li")[0]
     assert "Version" not in browser.texts("th:not([hidden])")
 
 
@@ -348,3 +354,128 @@ def test_shows_the_staleness_of_an_asynchronous_run(tmp_path: Path, browser: Bro
         ["66.7%", "2", "1.5"],
         ["0%", "–", "–"],
     ]
+
+
+# For each device id, the columns whose center lies inside one of the row's marks.
+MARKED_COLUMNS = """(() => {
+  const ground = document.querySelector('#matrix .ground').getBBox();
+  const rows = [...document.querySelectorAll('#matrix .row')];
+  const center = (i) => new DOMPoint(
+    ground.x + (i + 0.5) * ground.width / rows.length, ground.height / rows.length / 2);
+  return Object.fromEntries(rows.map((row) => [row.dataset.device,
+    [...rows.keys()].filter((i) => row.querySelector('.cells').isPointInFill(center(i)))]));
+})()"""
+# The texts of the drawing that overlap another text, or stick out of the drawing.
+COLLIDING_TEXTS = """(() => {
+  const frame = find('matrix').getBoundingClientRect();
+  const texts = [...document.querySelectorAll('#matrix text')];
+  const boxes = texts.map((text) => text.getBoundingClientRect());
+  const overlap = (a, b) => a !== b && Math.min(a.right, b.right) - Math.max(a.left, b.left) > 1
+    && Math.min(a.bottom, b.bottom) - Math.max(a.top, b.top) > 3;
+  const collides = (a) => a.left < frame.left - 2 || a.right > frame.right + 2
+    || boxes.some((b) => overlap(a, b));
+  return texts.filter((_, i) => collides(boxes[i])).map((text) => text.textContent);
+})()"""
+
+
+def drawing_texts(browser: Browser, selector: str) -> list[str]:
+    found = f"document.querySelectorAll('#matrix {selector}')"
+    return list(browser.run(f"[...{found}].map((text) => text.textContent)"))
+
+
+@pytest.fixture
+def resizable(browser: Browser) -> Iterator[Browser]:
+    yield browser
+    browser.command("Emulation.clearDeviceMetricsOverride")
+    browser.command("Emulation.setEmulatedMedia", features=[])
+
+
+def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser: Browser) -> None:
+    run.configure(coding={"kind": "cyclic", "load": 2}, devices={"count": 3, "byzantine": [0]})
+    assignment = {"tasks": [2, 0, 1], "permutation": [1, 2, 0]}
+    influence = [0.25, 0.75, None]
+    run.add({"assignment": assignment, "missing": [2], "replies": {"influence": influence}})
+
+    browser.open(write_dashboard(run.directory).as_uri())
+
+    assert browser.texts("#coding-title") == ["Gradient coding in round 3"]
+    assert drawing_texts(browser, ".subset") == ["1", "2", "0"]
+    assert browser.run(MARKED_COLUMNS) == {"0": [0, 2], "1": [0, 1], "2": [1, 2]}
+    assert drawing_texts(browser, ".id") == ["1", "2", "0"]  # no attacker is marked
+    assert drawing_texts(browser, "text.influence") == ["75.0%", "–", "25.0%"]
+    assert drawing_texts(browser, "text.sent") == ["120 B"] * 3
+    assert drawing_texts(browser, ".unused .outcome") == ["missing"]
+    assert drawing_texts(browser, ".copies") == ["2", "1", "1"]
+    assert browser.texts("#picked-text")[0].startswith("Task 2: subsets 0, 1. It sent 120")
+
+    browser.run("find('coding-byzantine').click()")
+    browser.wait("document.querySelector('#matrix .marked')")
+    assert drawing_texts(browser, ".marked .id") == ["0 ◆"]
+
+
+def test_has_no_drawing_without_coding(run: RunFiles, browser: Browser) -> None:
+    browser.open(write_dashboard(run.directory).as_uri())
+
+    assert browser.run("find('coding').offsetHeight") == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("count", "load"), [(10, 3), (30, 4), (100, 15)])
+def test_the_drawing_is_exact_and_legible_at_every_width(
+    count: int, load: int, tmp_path: Path, resizable: Browser
+) -> None:
+    browser = resizable
+    prepared = small(f"devices.count={count}", f"coding.load={load}", "rounds=1")
+    run_simulated(prepared, tmp_path)
+    tasks, permutation = draw_tasks(prepared.method, prepared.experiment.seed, round=0)
+    subsets = prepared.method.coding.subsets(tasks, permutation).tolist()
+    browser.open(write_dashboard(tmp_path).as_uri())
+
+    for width, color_scheme in [(1140, "light"), (375, "dark")]:
+        browser.emulate(width, color_scheme)
+        for order, columns in [("id", range(count)), ("task", permutation.tolist())]:
+            browser.run(f"document.querySelector('[name=order][value={order}]').click()")
+            browser.wait_for_drawing()
+
+            marked = browser.run(MARKED_COLUMNS)
+            drawn = [sorted(columns[i] for i in marked[str(device)]) for device in range(count)]
+            assert drawn == subsets
+            assert browser.run(COLLIDING_TEXTS) == []
+            assert browser.run("document.documentElement.scrollWidth") == width
+
+
+def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Browser) -> None:
+    facts = {"parameters": 1375, "warnings": [HOSTILE]}
+    (run.directory / "run.json").write_text(json.dumps(facts))
+    run.finish(setup={"up": {"tcp": 100}, "down": {"tcp": 9800}}, warnings=["the loss rose"])
+
+    browser.open(write_dashboard(run.directory).as_uri())
+
+    warnings = browser.texts("#warnings li")
+    assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "5.5×", "18.2% of float32"]
+    assert browser.texts("#setup-key") == ["setup 9.9 kB"]
+    assert warnings[0].startswith("</script><img")
+    assert warnings[-1] == "The loss rose."
+    assert browser.run("document.querySelectorAll('img, b').length") == 0
+
+
+@pytest.mark.long
+def test_a_live_server_shows_rounds_setup_and_warnings(tmp_path: Path, browser: Browser) -> None:
+    prepared = small("rounds=1000000", "step.learning_rate=1e-9", aggregator={"kind": "mean"})
+    with loopback_server(prepared, tmp_path, dashboard="127.0.0.1:0") as server:
+        wait_until(lambda: server.count("dashboard") > 0, "the dashboard")
+        (url,) = [event["url"] for event in server.events if event["event"] == "dashboard"]
+        browser.open(url)
+        assert "the mean ignores f" in browser.texts("#warnings li")[0]
+
+        with server.devices(*[[device] for device in range(5)]):
+            browser.wait("!find('coding').hidden && !find('setup-key').hidden")
+            first = browser.run("find('coding-title').textContent")
+            browser.wait(f"find('coding-title').textContent !== '{first}'")
+            title, marked = browser.run(f"[find('coding-title').textContent, {MARKED_COLUMNS}]")
+            server.stop()
+
+    tasks, _ = draw_tasks(
+        prepared.method, prepared.experiment.seed, round=int(title.split()[-1].replace(",", ""))
+    )
+    assert marked == {str(i): sorted([task, (task + 1) % 5]) for i, task in enumerate(tasks)}

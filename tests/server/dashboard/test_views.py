@@ -10,11 +10,12 @@ import pytest
 from cluster import wait_until
 from run_events import experiment_of
 from run_files import RunFiles
+from samples import small
 
 from comlad.experiment import prepare
 from comlad.process.locks import lock
 from comlad_lab.run import RunSettings, run_prepared
-from comlad_server.dashboard import _views
+from comlad_server.dashboard import _views, write_dashboard
 from comlad_server.dashboard._views import Views
 
 
@@ -120,3 +121,19 @@ def test_the_last_update_does_not_wait(runs: Path) -> None:
 
     assert (first.is_last, last.is_last) == (False, True)
     assert last.number == first.number  # nothing has changed
+
+
+def test_reveals_neither_the_seed_nor_the_tasks_of_a_different_run(tmp_path: Path) -> None:
+    seed = 8_675_309_123
+    for name in ("live", "earlier"):
+        run_prepared(small(seed=seed), tmp_path / name, RunSettings())
+    views, _ = views_of(tmp_path, run=tmp_path / "live")
+
+    texts = [view.next().text for id in ("live", "earlier") if (view := views.find(id))]
+
+    live, earlier = (json.loads(text) for text in texts)
+    assert live["coding"] is not None
+    assert earlier["coding"] is None
+    assert live["seed_digest"] == earlier["seed_digest"]
+    assert str(seed).encode() not in b"".join(texts)
+    assert str(seed) not in write_dashboard(tmp_path / "live").read_text("utf-8")

@@ -23,6 +23,8 @@ function render() {
     find('content').hidden = false;
     renderRun(view);
     renderCurves(drawn);
+    renderTraffic(view);
+    renderCoding(view);
     renderChoice();
     renderOthers(drawn);
     renderDevices(view);
@@ -44,7 +46,7 @@ function differences(id) {
   const [own, other] = [shown, id].map((each) => views.get(each).experiment);
   const keys = Object.keys({ ...own.problem, ...other.problem }).filter((key) =>
     JSON.stringify(own.problem[key]) !== JSON.stringify(other.problem[key]));
-  if (own.seed !== other.seed) keys.push('seed');
+  if (views.get(shown).seed_digest !== views.get(id).seed_digest) keys.push('seed');
   return keys.length ? [`other ${keys.includes('kind') ? 'problem' : keys.join(', ')}`] : [];
 }
 

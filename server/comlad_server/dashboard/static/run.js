@@ -34,15 +34,15 @@ function describe(experiment) {
 const roundsPerSecond = (status) =>
   (isOver(status.state) ? null : status.rounds_per_second) ?? status.closed_rounds / status.seconds;
 
-function renderSiteWarnings(warnings) {
-  const list = find('site-warnings');
+function renderWarnings(warnings) {
+  const list = find('warnings');
   list.hidden = !warnings.length;
   while (list.children.length > warnings.length) list.lastChild.remove();
   while (list.children.length < warnings.length) list.append(element('li'));
   warnings.forEach((text, i) => write(list.children[i], `${text[0].toUpperCase()}${text.slice(1)}.`));
 }
 
-function renderRun({ experiment, status, selection }) {
+function renderRun({ experiment, status, selection, warnings }) {
   const { state, rounds, closed_rounds: closed } = status;
   const fraction = rounds ? closed / rounds : Number(state === 'finished');
   const progress = isOver(state) ? STATES[state] : percent(fraction, 0);
@@ -57,7 +57,7 @@ function renderRun({ experiment, status, selection }) {
   write(find('closed'), rounds ? `round ${count(closed)} of ${count(rounds)}${rest}` : 'evaluation only');
   write(find('reason'), status.reason);
   find('reason').hidden = !status.reason;
-  renderSiteWarnings(status.site_warnings);
+  renderWarnings(warnings);
   write(find('selection'), describeSelection(selection));
   find('selection').hidden = !selection.best;
   const mismatches = describeMismatchedBuilds(status.devices);
