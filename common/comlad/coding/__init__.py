@@ -25,6 +25,8 @@ __all__ = [
     "Cyclic",
     "DecodableCoding",
     "DecodingResult",
+    "DracoCyclic",
+    "DracoRepetition",
     "ReceivedVectors",
     "coded_dtype",
     "draw_round",
