@@ -13,8 +13,10 @@ coordinate q. Two constants bound the error of a compressor:
 
 from comlad.compression._blockwise import decodes_in_blocks, encode_blocks, read_encoded
 from comlad.compression._chain import (
+    PayloadSize,
     chain_compressors,
     chain_stages,
+    expected_size,
     keep_for_bits,
     stages_with_integer_keep,
 )
@@ -42,7 +44,12 @@ from comlad.compression._protocol import (
 )
 from comlad.compression._quantizers import Qsgd, ScaledSign, StochasticQuantization, TernGrad
 from comlad.compression._random_sparsification import RandomSparsification, RoundRobin
-from comlad.compression._rice import decode_indices, encode_indices, max_index_bytes
+from comlad.compression._rice import (
+    decode_indices,
+    encode_indices,
+    max_index_bytes,
+    mean_index_bytes,
+)
 from comlad.compression._sparsity import TopK
 from comlad.config import Registry
 
@@ -58,6 +65,7 @@ __all__ = [
     "HasErrorBounds",
     "Identity",
     "Payload",
+    "PayloadSize",
     "Qsgd",
     "RandomSparsification",
     "RoundRobin",
@@ -75,12 +83,14 @@ __all__ = [
     "decodes_in_blocks",
     "encode_blocks",
     "encode_indices",
+    "expected_size",
     "keep_for_bits",
     "lazy_decoded",
     "mask_for",
     "mask_scope",
     "matches_its_bytes",
     "max_index_bytes",
+    "mean_index_bytes",
     "preserved_structure",
     "read_all",
     "read_encoded",

@@ -9,7 +9,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,7 +34,7 @@ from comlad.compression._protocol import (
     mask_scope,
     preserved_structure,
 )
-from comlad.compression._rice import mean_index_bits
+from comlad.compression._rice import mean_index_bits, mean_index_bytes
 from comlad.compression._sparsity import BaseSparsifier, read_all_indices
 from comlad.config import error_context, invalid_value_error, require
 from comlad.errors import ConfigError
@@ -206,6 +206,31 @@ def stages_with_integer_keep(compressor: Compressor, dimension: int) -> list[Com
     if isinstance(first, BaseSparsifier):
         first = replace(cast("Any", first), keep=first.kept_count(dimension))
     return [first, *later_stages]
+
+
+class PayloadSize(NamedTuple):
+    """The lengths of a payload's `value_bytes` and `index_bytes`."""
+
+    values: int
+    indices: int = 0
+
+
+def expected_size(compressor: Compressor, dimension: int) -> PayloadSize:
+    """Return the size of a payload for a vector of length Q = `dimension`, without compressing.
+
+    For built-in compressors, the size of the values is exact, and that of the indices is the mean
+    for random coordinates. For a custom compressor, the result is the bound that it declares.
+    """
+    max_bytes = compressor.max_bytes(dimension)
+    first = chain_stages(compressor)[0]
+    if not isinstance(first, Sparsifier):
+        return PayloadSize(max_bytes)
+
+    index_bytes = first.max_index_bytes(dimension)
+    value_bytes = max_bytes - index_bytes
+    if index_bytes and isinstance(first, BaseSparsifier):
+        index_bytes = mean_index_bytes(dimension, first.kept_count(dimension))
+    return PayloadSize(value_bytes, index_bytes)
 
 
 def keep_for_bits(bits: float, compressor: Compressor) -> float:

@@ -12,6 +12,7 @@ takes ten times as long as the arithmetic.
 
 from collections.abc import Sequence
 from functools import lru_cache
+from math import ceil
 
 import numpy as np
 from numpy.typing import NDArray
@@ -155,6 +156,12 @@ def _positions_of_ones(bits: NDArray[np.uint8], count: int) -> Indices:
 def max_index_bytes(dimension: int, count: int) -> int:
     """Return the maximum number of bytes in the Rice code of `count` indices."""
     return _code_bytes(dimension, count, rice_parameter(dimension, count))
+
+
+def mean_index_bytes(dimension: int, count: int) -> int:
+    """Return the expected number of bytes in the Rice code of `count` random indices."""
+    mean_bytes = ceil(mean_index_bits(dimension, count) / 8)
+    return min(mean_bytes, max_index_bytes(dimension, count))
 
 
 def mean_index_bits(dimension: int, count: int) -> float:

@@ -217,9 +217,8 @@ class TopK(BaseSparsifier):
 
     def check(self, dimension: int) -> None:
         BaseSparsifier.check(self, dimension)
-        _, kept_per_chunk = self._chunk_layout(dimension)
         requirement = f"must leave at least one coordinate per chunk of {self.chunk}"
-        require(bool(kept_per_chunk.all()), "keep", self.keep, requirement)
+        require(self._smallest_kept_fraction(dimension) > 0, "keep", self.keep, requirement)
 
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         n = len(vectors)
@@ -252,9 +251,13 @@ class TopK(BaseSparsifier):
         return rows
 
     def alpha(self, dimension: int) -> float:
-        boundaries, counts = self._chunk_layout(dimension)
-        kept_fractions = counts / np.diff(boundaries)
-        return float(kept_fractions.min()) * (1 - FLOAT_TYPES[self.dtype].delta)
+        return self._smallest_kept_fraction(dimension) * (1 - FLOAT_TYPES[self.dtype].delta)
+
+    def _smallest_kept_fraction(self, dimension: int) -> float:
+        """The fraction that the first chunk keeps. No chunk keeps less, as it rounds down."""
+        chunk_length = min(self.chunk or dimension, dimension)
+        kept = chunk_length * self.kept_count(dimension) // dimension
+        return kept / chunk_length
 
     def _chunk_layout(self, dimension: int) -> tuple[Indices, NDArray[np.int64]]:
         """Return the chunk boundaries from 0 to Q, and the number of kept coordinates per chunk."""

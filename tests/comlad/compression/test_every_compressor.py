@@ -25,6 +25,7 @@ from comlad.compression import (
     Sparsifier,
     chain_compressors,
     chain_stages,
+    expected_size,
     mask_for,
     mask_scope,
     preserved_structure,
@@ -126,6 +127,16 @@ class TestEveryCompressor:
             assert values == ceil(round(compressor.payload_bits(length) - entropy, 6) / 8)
             assert values + indices <= compressor.max_bytes(length)
             assert bool(indices) == (isinstance(first, Sparsifier) and mask_scope(first) == "none")
+
+    def test_size_matches_expected_size(self, tables: Tables) -> None:
+        compressor = made(tables)
+        for length in LENGTHS:
+            payload = compressor.compress(vector(length), draws())
+
+            expected = expected_size(compressor, length)
+
+            assert expected.values == len(payload.value_bytes)
+            assert expected.indices == pytest.approx(len(payload.index_bytes), rel=0.01, abs=2)
 
     def test_equal_draws_give_equal_payloads(self, tables: Tables) -> None:
         compressor = made(tables)

@@ -109,6 +109,16 @@ def test_keeps_the_largest_of_each_chunk_and_breaks_ties_by_index(length: int, c
     assert np.array_equal(np.asarray(kept), expected)
 
 
+def test_alpha_is_the_smallest_fraction_that_a_chunk_keeps() -> None:
+    for keep in range(5, 24):
+        top_k = TopK(keep, chunk=5)
+
+        kept = top_k.compress(np.ones(23), draws()).indices
+
+        assert kept is not None
+        assert top_k.alpha(23) == min(np.bincount(kept // 5) / [5, 5, 5, 5, 3])
+
+
 def test_rejects_more_than_the_share_of_a_chunk() -> None:
     crowded = TopK(2).compress(np.arange(8.0), draws())
 
