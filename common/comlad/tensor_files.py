@@ -179,7 +179,7 @@ def _read_index(path: Path) -> dict[str, Path]:
     content = read_file(path)
     try:
         files = {name: Path(file) for name, file in json.loads(content)["weight_map"].items()}
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         problem = f'{path} is not an index of safetensors files with a "weight_map"'
         message = f"{problem}; name a .safetensors file instead"
         raise ConfigError(message, code="unreadable") from error

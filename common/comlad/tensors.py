@@ -160,44 +160,62 @@ class _Converted(Mapping[str, Array]):
 def read_tensors(path: Path) -> tuple[Layout, TensorFiles]:
     """Check a model's safetensors files, and return its layout and its arrays by name.
 
-    A file from `save_tensors` lists its buffers. For any other file, `is_buffer` selects them.
-
     Raises:
         ConfigError: The file is unreadable, has no parameters, or has values that are not finite or
             that the flat vectors cannot represent.
     """
     arrays = TensorFiles(path)
-    stored = arrays.stored
-    metadata = _own_metadata(arrays)
-    default_buffers = [name for name, tensor in stored.items() if is_buffer(name, tensor)]
-    buffer_names = set(metadata.get("buffers", default_buffers))
-    buffers = {name: tensor.shape for name, tensor in stored.items() if name in buffer_names}
-    parameters = {name: tensor.shape for name, tensor in stored.items() if name not in buffers}
+    layout = _layout_of(arrays, path)
     for name, array in arrays.items():
         _require_finite(name, array)
-    if not total_size(parameters):
-        raise ConfigError(f"{path} contains no floating-point parameters", code="missing")
 
-    parameter_dtypes = {stored[name].dtype for name in parameters}
-    dtype = np.result_type(np.float32, *parameter_dtypes)
-    integers = {name: stored[name].dtype.name for name in buffers if stored[name].dtype.kind != "f"}
-    for name, integer_dtype in integers.items():
+    dtype = layout.dtype
+    for name, integer_dtype in layout.integers.items():
         round_trip = arrays[name].astype(dtype).astype(integer_dtype)
         if (round_trip != arrays[name]).any():
             message = f"tensor {name!r} has integers that {dtype} cannot hold; {_KEEP_LOCAL_HINT}"
             raise ConfigError(message, code="wrong-type")
+    return layout, arrays
 
-    half_precision = parameters.keys() & metadata["half_precision"]
-    half_precision_size = sum(prod(parameters[name]) for name in half_precision)
-    layout = Layout(
+
+def read_layout(path: Path) -> Layout:
+    """Read the layout from the headers of a model's safetensors files, without any of its values.
+
+    A file from `save_tensors` lists its buffers. For any other file, `is_buffer` selects them.
+
+    Raises:
+        ConfigError: The file is unreadable, or has no parameters.
+    """
+    return _layout_of(TensorFiles(path), path)
+
+
+def _layout_of(files: TensorFiles, path: Path) -> Layout:
+    stored = files.stored
+    default_buffers = [name for name, tensor in stored.items() if is_buffer(name, tensor)]
+    try:
+        metadata = _own_metadata(files)
+        buffer_names = set(metadata.get("buffers", default_buffers))
+        half_precision = set(metadata["half_precision"])
+    except (RecursionError, TypeError, ValueError) as error:
+        message = f"{path} has malformed metadata; save the model again with comlad.save_initial"
+        raise ConfigError(message, code="unreadable") from error
+
+    buffers = {name: tensor.shape for name, tensor in stored.items() if name in buffer_names}
+    parameters = {name: tensor.shape for name, tensor in stored.items() if name not in buffers}
+    if not total_size(parameters):
+        raise ConfigError(f"{path} contains no floating-point parameters", code="missing")
+
+    parameter_dtypes = {stored[name].dtype for name in parameters}
+    integers = {name: stored[name].dtype.name for name in buffers if stored[name].dtype.kind != "f"}
+    half_precision_size = sum(prod(parameters[name]) for name in parameters.keys() & half_precision)
+    return Layout(
         parameters=parameters,
         buffers=buffers,
         integers=integers,
-        dtype=dtype.name,
+        dtype=np.result_type(np.float32, *parameter_dtypes).name,
         frozen=metadata.get("frozen"),
         half_precision=2 * half_precision_size > total_size(parameters),
     )
-    return layout, arrays
 
 
 def _own_metadata(files: TensorFiles) -> dict[str, Any]:
