@@ -14,7 +14,7 @@ from comlad.experiment._on_devices import (
     with_earlier_scales,
     with_reported_scales,
 )
-from comlad.experiment._prepare import prepare
+from comlad.experiment._prepare import method_for_layout, prepare
 from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._start import model_file, read_start, read_start_buffers
@@ -53,6 +53,7 @@ __all__ = [
     "experiment_warnings",
     "fixed_settings",
     "is_experiment_key",
+    "method_for_layout",
     "model_file",
     "prepare",
     "python_files",

@@ -37,11 +37,12 @@ from comlad.experiment._features.device_data import load_data
 from comlad.experiment._features.validation import check_initial_loss
 from comlad.experiment._prepared import PreparedRun
 from comlad.experiment._start import read_start
-from comlad.method import Sampling
-from comlad.problems import Data, FiniteSumObjective, Objective, Pretrained, Problem
+from comlad.method import Method, Sampling
+from comlad.problems import Data, External, FiniteSumObjective, Objective, Pretrained, Problem
 from comlad.rng import RandomStream, server_generator
 from comlad.runs import SITE_PREFIX, Evaluation
 from comlad.steps import DependsOnRounds
+from comlad.tensors import Layout
 
 
 def prepare(experiment: Experiment) -> PreparedRun:
@@ -87,6 +88,18 @@ def prepare(experiment: Experiment) -> PreparedRun:
     if prepared.validation_loss is not None:
         check_initial_loss(prepared.validation_loss, prepared.initial_model(), buffers)
     return prepared
+
+
+def method_for_layout(experiment: Experiment, layout: Layout) -> Method:
+    """Build the stages of an experiment with training scripts, without loading the model.
+
+    Raises:
+        ConfigError: A component does not fit a model with these tensors.
+    """
+    data = External.data_for(layout)
+    objective = External().objective(data)
+    experiment = replace(experiment, **_resolved_components(experiment, objective))
+    return PreparedRun(experiment, data, objective, objective).method
 
 
 def _without_unusable_batch_size(experiment: Experiment, objective: Objective) -> Experiment:

@@ -8,7 +8,7 @@ import numpy as np
 
 from comlad.aggregation import Aggregation, Mean
 from comlad.audit import CommittedStates, needs_commitments
-from comlad.coding import possible_subsets, task_mode
+from comlad.coding import DecodableCoding, possible_subsets, task_mode
 from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.datasets import select_subsets, weights_by_samples
 from comlad.estimators import ESTIMATE, Vector, aggregates_messages
@@ -297,9 +297,9 @@ def _build_method(experiment: Experiment, objective: Objective, batch_size: int 
         may_overflow=not aggregates_messages(estimator),
     )
     compressors = device_stages.possible_compressors
-    aggregator = round_aggregator(
-        dense_aggregator, coding, estimator, compressors, device_stages.rounding
-    )
+    # Only a decoder needs this bound, and computing it allocates a model.
+    rounding = device_stages.rounding if isinstance(coding, DecodableCoding) else 0.0
+    aggregator = round_aggregator(dense_aggregator, coding, estimator, compressors, rounding)
     changes_only_mask = aggregator.is_zero_outside_mask and optimizer.preserves_zeros
     mask_compressor = compressors[0] if changes_only_mask else None
 

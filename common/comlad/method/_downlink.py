@@ -23,11 +23,13 @@ from comlad.compression import (
     Compressor,
     Draws,
     Identity,
+    PayloadSize,
     TopK,
     encode_blocks,
     encode_indices,
     mask_for,
     max_index_bytes,
+    mean_index_bytes,
 )
 from comlad.config import require
 from comlad.errors import ConfigError
@@ -289,6 +291,26 @@ class DownlinkStage:
             base_implies_key=bool(sent.updates) and sent.updates[-1].round == round - 1,
         )
         return sent.with_update(update, new_sent)
+
+    def expected_update(self, dimension: int, changed: int) -> tuple[int, PayloadSize]:
+        """Predict the number of values and the size of an update from `advance`; requires `bits`.
+
+        Args:
+            dimension: Q, the length of the model.
+            changed: The number of coordinates that the step changes, at random positions.
+        """
+        if self.settings.keep is not None:
+            count = TopK(self.settings.keep).kept_count(dimension)
+            has_indices = count < dimension
+        elif self.mask_compressor is not None:
+            count = changed
+            has_indices = False
+        else:
+            has_indices = self._is_sparse_shorter(changed, dimension)
+            count = changed if has_indices else dimension
+
+        index_bytes = mean_index_bytes(dimension, count) if has_indices else 0
+        return count, PayloadSize(self.settings.quantizer.max_bytes(count), index_bytes)
 
     def _quantize(
         self, sent: Vector, indices: _Indices | None, targets: Vector, draws: Draws

@@ -13,8 +13,15 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.coding import Coding, DecodableCoding, coded_dtype
-from comlad.compression import Compressor, Identity, RoundRobin, chain_stages, mask_scope
-from comlad.estimators import Estimator, StateVectors, Vector
+from comlad.compression import (
+    Compressor,
+    Identity,
+    RoundRobin,
+    Sparsifier,
+    chain_stages,
+    mask_scope,
+)
+from comlad.estimators import Estimator, StateVectors, Vector, aggregates_messages
 from comlad.method._aggregator import RoundAggregator
 from comlad.method._downlink import DownlinkStage
 from comlad.method._local_steps import Local
@@ -202,6 +209,24 @@ class Method(DeviceMethod):
         """The size of the largest payload that a device may send in any round."""
         sizes = [compressor.max_bytes(self.width) for compressor in self.possible_compressors]
         return max(sizes) + self.extra_bytes
+
+    def expected_changes(self, senders: int) -> int:
+        """Predict the number of coordinates that a step changes after this many replies.
+
+        Devices without a shared mask are assumed to choose their coordinates independently. The
+        updates of top-k overlap more than that, so they change fewer coordinates.
+        """
+        dimension = self.local.objective.dimension
+        sparsifier = chain_stages(self.compressor)[0]
+        keeps_sparsity = aggregates_messages(self.estimator) and self.optimizer.preserves_zeros
+        if not (isinstance(sparsifier, Sparsifier) and keeps_sparsity):
+            return dimension
+
+        kept = sparsifier.kept_count(self.width)
+        if mask_scope(sparsifier) == "round":
+            return min(kept, dimension)
+        unsent_fraction = (1 - kept / self.width) ** senders
+        return max(round(dimension * (1 - unsent_fraction)), 1)
 
     @property
     def derives_mask_keys(self) -> bool:

@@ -68,6 +68,11 @@ class External(Validated):
             if not Path(self.initial).exists():
                 raise ConfigError(f"{self.initial} does not exist; {hint}", code="unreadable")
             layout, _ = read_tensors(Path(self.initial))
+        return self.data_for(layout)
+
+    @staticmethod
+    def data_for(layout: Layout) -> Data:
+        """The data of a model with these tensors."""
         return Data({"layout": np.frombuffer(layout.to_json().encode(), np.uint8)})
 
     def objective(self, data: Data) -> "ExternalObjective":

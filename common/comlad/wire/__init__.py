@@ -49,6 +49,7 @@ from comlad.wire._control import (
     parse_request,
     parse_response,
 )
+from comlad.wire._expected_sizes import MessageSizes, expected_message_sizes
 from comlad.wire._failures import (
     VERSION_REQUIREMENT,
     encode_declined,
@@ -93,6 +94,7 @@ __all__ = [
     "DatasetDigest",
     "EncodedDataset",
     "Inbox",
+    "MessageSizes",
     "ModelCopy",
     "ModelDownload",
     "ModelMismatchError",
@@ -127,6 +129,7 @@ __all__ = [
     "encode_welcome",
     "ends_reply",
     "estimator_state_bound",
+    "expected_message_sizes",
     "is_empty_reply",
     "is_run_id",
     "is_utilization",

@@ -23,7 +23,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
 from comlad.wire._control import parse_event
 from comlad.wire._packing import pack, unpack
-from comlad.wire._pieces import NextSize, as_field, field_head, total_size, windows
+from comlad.wire._pieces import NextSize, as_field, field_head, field_size, total_size, windows
 from comlad.wire._views import Views, parse_large
 
 _MAX_DOWNLOAD_CHUNK_BYTES = 2**20  # the protocol's limit for FetchDatasetResponse
@@ -164,6 +164,21 @@ def encode_final_model(
     digest = dataset.digest()
     offer = pb.FinalModel(rounds=rounds, size=digest.size, sha256=digest.sha256)
     return ModelDownload(offer, digest, dataset)
+
+
+def final_model_size(dimension: int, buffer_count: int, dtype: np.dtype[Any]) -> int:
+    """Predict the size of `encode_final_model` without a description, to within its padding."""
+    arrays = {
+        "model": np.broadcast_to(np.zeros(1, dtype), dimension),
+        "buffers": np.broadcast_to(np.zeros(1, dtype), buffer_count),
+        "description": np.zeros(_ALIGNMENT, np.uint8),
+    }
+    size = 0
+    for name, array in arrays.items():
+        head = _array_head(name, array).ByteSize()
+        data = field_size(dataset_pb2.Array.DATA_FIELD_NUMBER, array.nbytes) if array.size else 0
+        size += field_size(dataset_pb2.Dataset.ARRAYS_FIELD_NUMBER, head + data)
+    return size
 
 
 def check_final_offer(offer: pb.FinalModel, objective: Objective) -> None:

@@ -104,6 +104,11 @@ def as_field(number: int, pieces: list[Buffer]) -> list[Buffer]:
     return [field_head(number, total_size(pieces)), *pieces]
 
 
+def field_size(number: int, size: int) -> int:
+    """The size of the result of `as_field` for pieces of `size` bytes."""
+    return len(field_head(number, size)) + size
+
+
 def read_field(message: memoryview, start: int) -> tuple[int, memoryview | None, int]:
     """Read the field of a serialized message that begins at `start`.
 

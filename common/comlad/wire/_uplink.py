@@ -14,7 +14,14 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from comlad.compression import NO_ATTACHMENTS, SAMPLES_BYTES, Attachments, Buffer, Payload
+from comlad.compression import (
+    NO_ATTACHMENTS,
+    SAMPLES_BYTES,
+    Attachments,
+    Buffer,
+    Payload,
+    expected_size,
+)
 from comlad.errors import MessageError, Status, describe_exception
 from comlad.method import Method
 from comlad.rounds import Assignment, Replies
@@ -35,6 +42,7 @@ from comlad.wire._pieces import (
     NextSize,
     as_field,
     field_head,
+    field_size,
     split_message,
     starts_with_event,
     total_size,
@@ -336,6 +344,21 @@ def reply_messages(
 def reply_size(plan: Assignment, payloads: Iterable[Payload | None]) -> int:
     """The size in bytes of a Reply with a payload for each slot, without the framing of chunks."""
     return total_size(encode_reply(plan, enumerate(payloads)))
+
+
+def expected_reply_size(method: Method, round: int) -> int:
+    """Predict `reply_size` for one training script that has replied before."""
+    (compressor,) = method.compressors(full_round=False, is_first=[False])
+    payload = expected_size(compressor, method.width)
+    sizes = _Sizes(
+        values=payload.values,
+        indices=payload.indices,
+        buffers=method.initial_buffers.nbytes,
+        samples=method.claim_bytes,
+    )
+    head = pb.Reply(round=round, plan_id=1).ByteSize()
+    part = field_size(pb.Reply.PARTS_FIELD_NUMBER, part_size(0, sizes).bytes)
+    return field_size(pb.TrainRequest.REPLY_FIELD_NUMBER, head + part)
 
 
 def encode_reply(plan: Assignment, payloads: Iterable[tuple[int, Payload | None]]) -> list[Buffer]:
