@@ -232,6 +232,18 @@ class Network(_LinkKeys):
 
     def check(self, count: int) -> None:
         """Raise ConfigError unless the groups and computation times fit `count` devices."""
+        self.check_groups(count)
+        self.computers(count, seed=0)  # validates the computation times
+
+        # A device is cut off by the outages of its own link and by those of the server's link, so
+        # the two are checked together.
+        server_outages = self.server_link().up.outages
+        for table in self._tables():
+            link_outages = table.outages or ()
+            _check_outages("outages", [*link_outages, *server_outages])
+
+    def check_groups(self, count: int) -> None:
+        """Raise ConfigError unless the groups are disjoint, and have only IDs below `count`."""
         owners: dict[int, str] = {}
         for name, group in self.groups.items():
             with error_context(f"groups.{name}"):
@@ -242,15 +254,6 @@ class Network(_LinkKeys):
                     fix = f"put each of the devices {format_ids(shared)} in only one group"
                     raise ConfigError(f"{message}; {fix}", key="devices", code="conflict")
             owners |= dict.fromkeys(ids, name)
-
-        self.computers(count, seed=0)  # validates the computation times
-
-        # A device is cut off by the outages of its own link and by those of the server's link, so
-        # the two are checked together.
-        server_outages = self.server_link().up.outages
-        for table in self._tables():
-            link_outages = table.outages or ()
-            _check_outages("outages", [*link_outages, *server_outages])
 
     def simulation_warnings(self) -> list[str]:
         """A warning about the keys that the simulated clock ignores, if any is set."""
@@ -328,18 +331,26 @@ class Network(_LinkKeys):
         the device's ID. Both directions start at the same fraction of their traces, so that traces
         that were recorded together stay aligned.
         """
+        links = self._links_by_device(count)
+        positions = server_generator(seed, RandomStream.TRACE_POSITIONS).random(count).tolist()
+        return [
+            Link(up=link.up.starting_at(position), down=link.down.starting_at(position))
+            for link, position in zip(links, positions, strict=True)
+        ]
+
+    def distinct_links(self, count: int) -> list[Link]:
+        """The link of each group, and that of the other devices if there are any."""
+        # Hashing a link itself would read its whole trace.
+        return list({id(link): link for link in self._links_by_device(count)}.values())
+
+    def _links_by_device(self, count: int) -> list[Link]:
         links = [_link(self.explicit_keys(), "[network]")] * count
         for name, group in self.groups.items():
             keys = self.explicit_keys() | group.explicit_keys()
             link = _link(keys, f"[network.groups.{name}]")
             for device in group.ids():
                 links[device] = link
-
-        positions = server_generator(seed, RandomStream.TRACE_POSITIONS).random(count).tolist()
-        return [
-            Link(up=link.up.starting_at(position), down=link.down.starting_at(position))
-            for link, position in zip(links, positions, strict=True)
-        ]
+        return links
 
     def server_link(self) -> Link:
         """The link that the traffic of all devices shares. It adds no delay and no loss."""
