@@ -68,6 +68,9 @@ def flag(name: str, help: str, dest: str | None = None, action: str = "store_tru
 
 
 STUDY_PACKAGES = ("matplotlib", "rich", "scipy")
+# The defaults of `comlad bandwidth`, each of which applies to only one of its two modes.
+BANDWIDTH_OUT = Path("out/bandwidth")
+ESTIMATED_DEVICES = 10
 TRACKERS = ("tensorboard", "mlflow", "wandb")
 _ENGINES = ("processes", "inprocess")
 # Maps experiment keys to their names in `comlad split --set`.
@@ -240,13 +243,28 @@ COMMANDS = (
     ),
     Command(
         "bandwidth",
-        "comlad_lab.study.shipped.bandwidth:bandwidth",
-        "compare the time and traffic of methods on slow links",
+        "comlad_lab.bandwidth:bandwidth",
+        "estimate or measure the time and traffic of methods on slow links",
         "Run several methods on emulated links, and compare the time and the bytes that they need "
         "to reach a target. Also shows how much of a round is download, computation, upload and "
         "latency. Without experiment files, built-in methods train on handwritten digits. Requires "
-        "Linux, except with --loopback.",
-        option("files", "EXPERIMENT.toml", "one experiment file per method", nargs="*", type=Path),
+        "Linux, except with --loopback. With --parameters or a safetensors file, run nothing, and "
+        "estimate the bytes and transfer times of each preset instead.",
+        option(
+            "files",
+            "FILE",
+            "one experiment file per method, or a model's safetensors file for an estimate",
+            nargs="*",
+            type=Path,
+        ),
+        option(
+            "--parameters",
+            "COUNT|FILE",
+            "estimate for this many parameters, such as 1e9 or 7B, or for a safetensors file",
+        ),
+        option(
+            "--devices", "N", f"devices in an estimate (default: {ESTIMATED_DEVICES})", type=int
+        ),
         repeated(
             "--link",
             "LINK",
@@ -260,11 +278,10 @@ COMMANDS = (
         flag("--loopback", "emulate no links, and only compare bytes"),
         option("--accuracy", "A", "target accuracy (default: the best all runs reach)", type=float),
         option("--target", "LOSS", "use a target loss instead of an accuracy", type=float),
-        option("--out", "DIR", "output directory", type=Path, default=Path("out/bandwidth")),
+        option("--out", "DIR", f"output directory (default: {BANDWIDTH_OUT})", type=Path),
         option("--rounds", "T", "rounds per method (default: from the experiments)", type=int),
         option("--seed", "S", "random seed (default: from the experiments)", type=int),
         _JSON,
-        packages=STUDY_PACKAGES,
         settings=None,
     ),
     Command(

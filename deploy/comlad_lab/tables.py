@@ -24,6 +24,23 @@ class Table:
         headings = [" ".join(column.split()) for column in self.columns]
         return "\n".join("| " + " | ".join(row) + " |" for row in (headings, alignment_row, *rows))
 
+    def to_text(self) -> str:
+        """Align the columns with spaces. Unlike `print`, this method does not require rich."""
+        headings = [column.split("\n") for column in self.columns]
+        height = max(len(lines) for lines in headings)
+        padded = [[""] * (height - len(lines)) + lines for lines in headings]
+        rows = [*zip(*padded, strict=True), *self.rows]
+        widths = [_width(column) for column in zip(*rows, strict=True)]
+
+        lines = []
+        for row in rows:
+            cells = [
+                cell.ljust(width) if column < self.text_columns else cell.rjust(width)
+                for column, (cell, width) in enumerate(zip(row, widths, strict=True))
+            ]
+            lines.append("  ".join(cells))
+        return "\n".join(lines)
+
     def print(self, console: "rich.console.Console") -> None:
         """Print the table, wrapping text between words to fit. Numbers are never truncated."""
         import rich.table

@@ -79,6 +79,7 @@ def test_explains_the_bytes_between_two_layers() -> None:
         (999_600, "1.00 MB"),
         (3_127_036, "3.13 MB"),
         (123_400_000_000, "123 GB"),
+        (4 * 10**15, "4,000 TB"),
     ],
 )
 def test_writes_bytes_with_three_digits(count: int, text: str) -> None:

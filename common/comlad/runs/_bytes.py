@@ -313,6 +313,8 @@ def readable_bytes(count: float) -> str:
     unit = next(fitting_units, "TB")
     if unit == "B":
         return f"{count:.0f} B"
+    if count >= 999.5 * BYTE_UNITS[unit]:  # there is no larger unit
+        return f"{count / BYTE_UNITS[unit]:,.0f} {unit}"
     # "#" keeps trailing zeros, as in "1.30". It also leaves a trailing point, as in "132.".
     number = f"{count / BYTE_UNITS[unit]:#.3g}".removesuffix(".")
     return f"{number} {unit}"

@@ -12,7 +12,7 @@ from comlad.errors import ComladError
 from comlad_lab.check._rehearsal import Rehearsal
 from comlad_lab.check._report import Report, counted
 from comlad_lab.check._setup import Setup, read_setup
-from comlad_lab.check._traffic import measure_traffic
+from comlad_lab.check._traffic import estimate_traffic
 from comlad_lab.check._verdicts import Verdict, judge
 from comlad_lab.interrupts import interrupt_on_signals
 
@@ -56,8 +56,7 @@ def check_script(
     with interrupt_on_signals(), TemporaryDirectory(prefix="comlad-check-") as directory:
         initial = setup.initial or Path(directory, "initial.safetensors")
         observations = Rehearsal(setup, initial, verbose=verbose, announce=_announce).run()
-        update = observations.update
-        traffic = [] if update is None else measure_traffic(setup, initial, update)
+        traffic = [] if observations.update is None else estimate_traffic(setup, initial)
 
     report = Report(
         tensors=observations.tensors,

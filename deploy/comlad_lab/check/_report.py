@@ -12,6 +12,8 @@ from comlad.runs import readable_bytes
 from comlad_device.script import TensorEntry, TensorKind
 from comlad_lab.check._traffic import Traffic
 from comlad_lab.check._verdicts import Verdict
+from comlad_lab.tables import Table
+from comlad_lab.traffic import RANGE_NOTE, readable_download
 
 _MAX_WIDTH = 100
 _MIN_WIDTH = 60
@@ -30,7 +32,9 @@ class Report:
     def to_json(self) -> dict[str, Any]:
         return {
             "tensors": [tensor._asdict() for tensor in self.tensors],
-            "bytes_per_round": [row._asdict() for row in self.traffic],
+            "bytes_per_round": [
+                {"settings": settings, **sizes._asdict()} for settings, sizes in self.traffic
+            ],
             "seconds_per_round": self.seconds,
             "checks": [verdict._asdict() for verdict in self.verdicts],
         }
@@ -63,9 +67,13 @@ class Report:
             yield "Bytes per round: unknown, because the script sent no update"
             return
 
-        yield f"{'Bytes per round and site':<26}{'up':>9}{'down':>10}"
-        for settings, up, down in self.traffic:
-            yield f"  {settings:<24}{readable_bytes(up):>9}{readable_bytes(down):>10}"
+        rows = [
+            [f"  {settings}", readable_bytes(sizes.up), readable_download(sizes)]
+            for settings, sizes in self.traffic
+        ]
+        yield Table(["Bytes per round and site (estimate)", "up", "down"], rows).to_text()
+        if any(sizes.is_range for _, sizes in self.traffic):
+            yield _wrapped("  ", RANGE_NOTE)
 
     def _verdict_lines(self) -> Iterator[str]:
         yield "Checks"

@@ -12,6 +12,7 @@ from comlad.coordinator import Devices
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
 from comlad.problems import External
+from comlad_lab.traffic import SITE_AGGREGATOR
 
 Tables = dict[str, Any]
 
@@ -23,8 +24,6 @@ _CHECKED_ROUNDS = 4
 _IGNORED_KEYS = ("attack", "evaluation", "network", "start_from")
 _IGNORED_PROBLEM_KEYS = ("evaluate", "validation")
 _USED_DEVICE_KEYS = ("count", "command", "directory")
-# For the same reason, this replaces the aggregator of the experiment or of its preset.
-SITE_AGGREGATOR: Tables = {"aggregator": {"kind": "mean"}}
 
 
 @dataclass(frozen=True)

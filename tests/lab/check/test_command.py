@@ -14,6 +14,7 @@ from document_text import code_blocks, read_page
 import comlad
 from comlad.errors import ComladError
 from comlad_lab.cli import _call, _exit_status, _parser
+from comlad_lab.estimate import estimate_bandwidth
 
 pytestmark = pytest.mark.integration
 
@@ -163,6 +164,18 @@ def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
     counts = {row["settings"]: (row["up"], row["down"]) for row in rows}
     assert counts["robust-low-bandwidth"] == counts["your experiment"] == expected
     assert counts["fedavg"] == pytest.approx((8000, 8000), rel=0.02)
+
+
+@pytest.mark.long
+def test_prints_the_estimate_of_comlad_bandwidth(check: Check) -> None:
+    model = {"w": np.zeros(2000, np.float32), "norm/var": np.ones(2)}
+    comlad.save_initial(model, "initial.safetensors")
+
+    outcome = check("--json", "--devices=10", "--", *SCRIPT)
+
+    report = json.loads(estimate_bandwidth("initial.safetensors", 10, [], as_json=True))
+    rows = {row.pop("settings"): row for row in json.loads(outcome.output)["bytes_per_round"]}
+    assert rows == {name: preset["bytes"] for name, preset in report["presets"].items()}
 
 
 @pytest.mark.long

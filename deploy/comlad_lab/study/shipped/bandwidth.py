@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, read_toml, require, with_assignments
+from comlad.config import error_context, require
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -19,9 +19,9 @@ from comlad.experiment import (
     read_experiment_file,
     write_experiment,
 )
-from comlad.network import Network
 from comlad.runs import SITE_PREFIX
 from comlad_deploy.processes import check_can_run
+from comlad_lab.links import links_of_options, network_table
 from comlad_lab.study import Changes, RunOptions, Study, StudyResults, complete_study, study_file
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._command import report_results
@@ -35,7 +35,7 @@ _USUAL_METRICS = ("loss", "accuracy")
 _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 
 
-def bandwidth(out: Path, as_json: bool, **options: Any) -> None:
+def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     """Run the study that `bandwidth_study` builds from the options, and print its report."""
     study = bandwidth_study(**options)
     if options["files"]:
@@ -83,8 +83,7 @@ def bandwidth_study(
     Raises:
         ConfigError: The options conflict, or the experiments differ in their seed or network.
     """
-    links = [*links, *_links_of_rates(uplink, downlink)]
-    require(len(set(links)) == len(links), "--link", links, "must not repeat a link")
+    links = links_of_options(links, uplink, downlink)
     metric, goal = _goal(accuracy, loss=target)
     has_goal = goal is not None
     if loopback and (links or has_goal):
@@ -113,7 +112,7 @@ def bandwidth_study(
                 raise ConfigError(message, key="network", code="mismatch")
             axes["link"] = {"[network]": {"network": networks[0]}}
     if links:
-        axes["link"] = {link: {"network": _network_table(link)} for link in links}
+        axes["link"] = {link: {"network": network_table(link)} for link in links}
 
     tables = study.tables
     if (files or has_goal) and not loopback:
@@ -229,14 +228,6 @@ def _ranked_metrics(results: StudyResults) -> dict[str, Best]:
     return {name: best for name, best in ranked.items() if name in results.metrics}
 
 
-def _links_of_rates(uplink: str | None, downlink: str | None) -> list[str]:
-    """Translate --uplink and --downlink to values of --link."""
-    if uplink is None:
-        return [] if downlink is None else [f"downlink={downlink}"]
-    suffix = "" if downlink is None else f",downlink={downlink}"
-    return [f"uplink={rate}{suffix}" for rate in uplink.split(",")]
-
-
 def _goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float | None]:
     """The metric and the value that the runs should reach; both are None without a goal."""
     require(loss is None or math.isfinite(loss), "--target", loss, "must be a finite number")
@@ -249,23 +240,6 @@ def _goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float
     if loss is not None:
         return "loss", loss
     return None, None
-
-
-def _network_table(link: str) -> dict[str, Any]:
-    """The [network] table for a value of --link."""
-    with error_context("--link"):
-        if link.endswith(".toml"):
-            table = read_toml(Path(link)).get("network")
-            directory = Path(link).parent
-            require(isinstance(table, dict), "file", link, "must have a [network] table")
-        else:
-            assignments = [part if "=" in part else f"profile={part}" for part in link.split(",")]
-            keys = {assignment.partition("=")[0] for assignment in assignments}
-            hint = "repeat --link for each link"
-            require(len(keys) == len(assignments), "value", link, "must set each key once", hint)
-            table = with_assignments({}, assignments)
-            directory = Path()
-        return Network.from_table(table or {}, directory).to_table()
 
 
 def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, dict[str, Any]], int]:
