@@ -38,12 +38,12 @@ def compare(directory: Path, faults: Sequence[Fault]) -> dict[str, tuple[int, in
         ):
             summary = _train(network, directory, faults)
         server = network.server_host(0)
-        # The sender's interface sees retransmissions; the link layer is read at the server.
+        # Only the sender's interface sees the packets that are lost.
         captured = {
             ("down", "tcp"): _sizes(at_server, f": {server}.", r"tcp (\d+)"),
             ("up", "tcp"): _sizes(at_device, f"> {server}.", r"tcp (\d+)"),
             ("down", "link"): _sizes(at_server, f": {server}.", r"length (\d+)"),
-            ("up", "link"): _sizes(at_server, f"> {server}.", r"length (\d+)"),
+            ("up", "link"): _sizes(at_device, f"> {server}.", r"length (\d+)"),
         }
     return {
         f"{way} {layer}": (summary["bytes"][way][layer] + summary["setup"][way][layer], size)

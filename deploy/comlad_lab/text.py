@@ -323,5 +323,5 @@ def _describe_overhead(overhead: Mapping[str, Any]) -> str:
         text += f", retransmitted {readable_bytes(lost)} (reported by devices)"
     if "packets" in overhead:
         headers = readable_bytes(overhead["packet_headers"])
-        text += f"; {overhead['packets']} packets: headers {headers}"
+        text += f"; at least {overhead['packets']} packets: headers {headers}"
     return text

@@ -25,11 +25,11 @@ from comlad.wire import encode_finished
 from comlad_server._connections import Connections
 from comlad_server._ending import UnnotifiedDevices
 from comlad_server._events import EventLog, Observer
+from comlad_server._interfaces import LinkCounter
 from comlad_server._options import ServerOptions
 from comlad_server._peers import Peers
 from comlad_server._service import TrainingService
 from comlad_server._slots import ConnectionSlots
-from comlad_server._traffic import LinkCounter
 from comlad_server._training import TrainingRun
 from comlad_server._transport import choose_transport, connection_limit, listen, server_credentials
 from comlad_server.audit_files import read_findings

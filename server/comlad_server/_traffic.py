@@ -11,26 +11,21 @@ bytes they retransmitted. The server caps a device's claim at the bytes received
 """
 
 import asyncio
-import logging
-import socket
-import sys
 import time
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from comlad.errors import ConfigError
 from comlad.process.backoff import keep_backoff_limited
 from comlad.process.grpc_settings import RETRANSMISSIONS_S
-from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter, normalize_address
-from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, Totals, Traffic
+from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter
+from comlad.runs import ByteCount, Direction, MessageCounter, MessagePart, Totals
 from comlad.v1 import training_pb2 as pb
 from comlad_server._events import Observer
+from comlad_server._interfaces import LinkCounter
 from comlad_server._stream import Stream
-
-logger = logging.getLogger(__name__)
 
 # The interval at which connections without a stream are counted.
 _SWEEP_INTERVAL_S = 1.0
@@ -38,7 +33,6 @@ _SWEEP_INTERVAL_S = 1.0
 _MAX_SETTLE_S = 2.5
 # The polling interval during that wait.
 _POLL_S = 0.05
-_NO_TRAFFIC = Traffic(0, 0, 0, 0)
 
 
 class _UnsentMessage(NamedTuple):
@@ -316,6 +310,8 @@ class TrafficCounter:
         if retransmitted:
             self._claimable_bytes[first_device] -= retransmitted
             byte_count.add_retransmitted(devices, retransmitted)
+        if self.links is not None:
+            self.links.update(meter.tcp, retransmitted)
 
     def _count_ended(self, peer: str) -> None:
         """Count a connection without a stream, and release it once it has closed."""
@@ -333,101 +329,3 @@ class TrafficCounter:
         self._sweep = None
         for peer in list(self._peers_without_stream):
             self._count_ended(peer)
-
-
-class LinkCounter:
-    """Counts the traffic of the interfaces that carry streams, starting at construction.
-
-    An interface counts all of its traffic; --count-link asserts that nothing else uses it.
-    """
-
-    def __init__(self) -> None:
-        if sys.platform != "linux":
-            raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
-        self._is_available = True
-        try:
-            self._last_counters = _read_counters()
-        except OSError as error:
-            logger.warning("ignoring --count-link, because the counters are unreadable: %s", error)
-            self._is_available = False
-            self._last_counters = {}
-        self._devices: dict[str, tuple[int, ...]] = {}  # the device ids by interface name
-
-    def add(self, stream: Stream) -> None:
-        """Find a stream's interface; it has none if the peer is local or the address is unknown."""
-        if not stream.tcp or not self._is_available:
-            return
-        name = _find_interface(*stream.tcp.addresses)
-        if not name:
-            return
-
-        stream.interface = name
-        # Keep devices whose stream has ended: their packets may still be in flight.
-        devices = self._devices.setdefault(name, stream.devices)
-        if not set(stream.devices).issubset(devices):
-            self._devices[name] = tuple(sorted({*devices, *stream.devices}))
-
-    def count(
-        self, streams: Collection[Stream], others: Collection[Stream]
-    ) -> Iterator[tuple[tuple[int, ...], Traffic | None]]:
-        """Yield the devices behind each interface and its new traffic (None if unknown).
-
-        An interface that also carries one of the `others` is left for a later call, so that its
-        count stays comparable with the TCP counts of `streams`.
-        """
-        for stream in streams:
-            if stream.interface is None:
-                yield stream.devices, None
-
-        names = {stream.interface for stream in streams if stream.interface}
-        names -= {stream.interface for stream in others}
-        counters: dict[str, Traffic] = {}
-        if names:
-            with suppress(OSError):
-                counters = _read_counters()
-        for name in sorted(names):
-            if name not in counters:  # the interface was removed, or cannot be read
-                yield self._devices[name], None
-                continue
-            before = self._last_counters.get(name, _NO_TRAFFIC)
-            after = counters[name]
-            self._last_counters[name] = after
-            increases = [new - old for old, new in zip(before, after, strict=True)]
-            if min(increases) < 0:  # the interface was replaced, so its last traffic is unknown
-                yield self._devices[name], None
-            else:
-                yield self._devices[name], Traffic(*increases)
-
-
-def _read_counters() -> dict[str, Traffic]:
-    import psutil  # only --count-link needs it
-
-    return {
-        name: Traffic(io.bytes_recv, io.bytes_sent, io.packets_recv, io.packets_sent)
-        for name, io in psutil.net_io_counters(pernic=True, nowrap=False).items()
-    }
-
-
-def _find_interface(address: str, peer: str) -> str | None:
-    """Return the name of the interface with the local `address`.
-
-    The result is None if no single interface has that address, or if `peer` is on this host.
-    """
-    import psutil
-
-    try:
-        addresses = psutil.net_if_addrs()
-    except OSError:  # a sandbox may forbid netlink sockets
-        return None
-
-    interfaces: dict[str, set[str]] = {}  # by local address
-    for label, entries in addresses.items():
-        name = label.partition(":")[0]  # eth0:label is eth0
-        for entry in entries:
-            if entry.family in (socket.AF_INET, socket.AF_INET6):
-                interfaces.setdefault(normalize_address(entry.address), set()).add(name)
-
-    names = interfaces.get(address, set())
-    if len(names) != 1 or peer in interfaces:
-        return None
-    return names.pop()

@@ -66,7 +66,7 @@ def test_explains_the_bytes_between_two_layers() -> None:
     up = next(index for index, line in enumerate(lines) if line.startswith("  up"))
     overhead = "            3 messages: gRPC 15 B, HTTP/2 frames about 27 B, other 208 B"
     assert lines[up + 1] == overhead
-    assert lines[up + 3] == f"{overhead}; 10 packets: headers 660 B"
+    assert lines[up + 3] == f"{overhead}; at least 10 packets: headers 660 B"
 
 
 @pytest.mark.parametrize(

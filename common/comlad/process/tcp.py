@@ -34,8 +34,9 @@ _SO_PROTOCOL = getattr(socket, "SO_PROTOCOL", 38)  # a few rare architectures us
 
 # This extracts the fields of `TcpInfo` from the struct tcp_info of Linux 4.19 and later, and skips
 # the other fields (include/uapi/linux/tcp.h).
-_TCP_INFO_LAYOUT = struct.Struct("B51xI12xI48xQQ8xII48xQQ")
+_TCP_INFO_LAYOUT = struct.Struct("B4xB46xI12xI12xI32xQQIIIII44xQQ")
 _ESTABLISHED = 1  # the kernel's TCP_ESTABLISHED state
+_TIMESTAMPS = 1  # the kernel's TCPI_OPT_TIMESTAMPS flag
 
 # `ConnectionIndex` records one of these states for each descriptor.
 _UNKNOWN = 0  # it was not examined yet, or was not a TCP connection
@@ -60,18 +61,27 @@ class TcpInfo(NamedTuple):
     """The kernel's state and counters for one connection."""
 
     state: int  # the TCP state, such as `_ESTABLISHED`
+    options: int  # flags for the negotiated TCP options, such as `_TIMESTAMPS`
     idle_ms: int  # the time since data last arrived
     rtt_us: int  # the smoothed round-trip time
+    max_segment_size: int  # the most data that this host accepts in one segment, in bytes
     acknowledged: int  # bytes that the peer has acknowledged
     received: int  # bytes that have arrived from the peer
+    segments_sent: int  # modulo 2**32, including retransmissions and pure acknowledgments
+    segments_received: int  # modulo 2**32, including duplicates and pure acknowledgments
     unsent: int  # bytes that wait in the send buffer
     min_rtt_us: int  # the smallest round-trip time that the kernel has measured
+    data_segments_received: int  # modulo 2**32, without pure acknowledgments
     sent: int  # bytes that were sent, including retransmissions
     retransmitted: int  # bytes that were sent again
 
     @property
     def is_open(self) -> bool:
         return self.state == _ESTABLISHED
+
+    @property
+    def has_timestamps(self) -> bool:
+        return bool(self.options & _TIMESTAMPS)
 
     @property
     def sent_once(self) -> int:

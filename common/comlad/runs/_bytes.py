@@ -27,11 +27,11 @@ class Layer(IntEnum):
     PAYLOAD = 0  # encoded vectors: values, indices, permutations
     MESSAGE = 1  # serialized protobuf messages
     TCP = 2  # the connection, from the kernel's counters: HTTP/2 and TLS included
-    LINK = 3  # the network interface, from its counters: all headers included
+    LINK = 3  # the packets on the wire: all headers included
 
 
 class Traffic(NamedTuple):
-    """The counters of a network interface, including all headers."""
+    """The bytes and packets of a network interface, including all headers."""
 
     up_bytes: int
     down_bytes: int
@@ -258,18 +258,20 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
         header_bytes = _FRAME_HEADER_BYTES * framing_counts.get("frames", 0)
         kernel_tcp_bytes = layers["tcp"] - retransmitted  # without the devices' claimed losses
 
+        estimated = ["http2_frames", "rest"]
         causes = {
             "messages": messages,
             "grpc_prefix": prefix_bytes,
             "http2_frames": header_bytes,
             "rest": kernel_tcp_bytes - layers["message"] - prefix_bytes - header_bytes,
-            "estimated": ["http2_frames", "rest"],
+            "estimated": estimated,
         }
         if direction == "up":
             causes["retransmitted"] = retransmitted
         if "link" in layers:
             causes["packets"] = framing_counts.get("packets", 0)
-            causes["packet_headers"] = layers["link"] - kernel_tcp_bytes
+            causes["packet_headers"] = layers["link"] - layers["tcp"]
+            estimated += ["packets", "packet_headers"]
         result[direction] = causes
     return result
 

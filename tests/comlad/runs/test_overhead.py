@@ -67,7 +67,7 @@ class TestOverhead:
         byte_count = ByteCount(1)
         byte_count.add_message(UP, [(0,)], 500)
         byte_count.add_tcp((0,), (520, 0))
-        byte_count.add_link((0,), Traffic(586, 0, 1, 0))
+        byte_count.add_link((0,), Traffic(886, 0, 1, 0))
 
         byte_count.add_retransmitted((0,), 300)
 
@@ -105,7 +105,7 @@ class TestOverhead:
             "grpc_prefix": 15,
             "http2_frames": 54,
             "rest": 231,
-            "estimated": ["http2_frames", "rest"],
+            "estimated": ["http2_frames", "rest", "packets", "packet_headers"],
             "packets": 10_362,
             "packet_headers": 689_700,
         }

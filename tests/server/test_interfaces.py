@@ -8,13 +8,16 @@ import psutil
 import pytest
 from expected_errors import raises
 
-from comlad.process.tcp import ConnectionIndex
+from comlad.process.tcp import ConnectionIndex, TcpInfo
 from comlad.runs import Traffic
-from comlad_server import _traffic
+from comlad_server import _interfaces
+from comlad_server._interfaces import LinkCounter
 from comlad_server._stream import Stream
-from comlad_server._traffic import LinkCounter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
+
+
+NEW_CONNECTION = TcpInfo(*[0] * len(TcpInfo._fields))._replace(options=1, max_segment_size=1000)
 
 
 async def write(_: bytes) -> None: ...
@@ -31,14 +34,16 @@ class Counters(dict[str, Traffic]):
 @pytest.fixture
 def counters(monkeypatch: pytest.MonkeyPatch) -> Counters:
     counters = Counters()
-    monkeypatch.setattr(_traffic, "_read_counters", lambda: dict(counters))
-    monkeypatch.setattr(_traffic, "_find_interface", lambda address, _: address)
+    monkeypatch.setattr(_interfaces, "_read_counters", lambda: dict(counters))
+    monkeypatch.setattr(_interfaces, "_find_interface", lambda address, _: address)
+    monkeypatch.setattr(_interfaces, "_is_ethernet", lambda name: name != "wg0")
     return counters
 
 
 def stream(interface: str, *devices: int) -> Stream:
     stream = Stream(devices, write)
     stream.tcp = Mock(addresses=(interface, "192.0.2.1"))  # the name stands for its address
+    stream.tcp.read.return_value = NEW_CONNECTION
     return stream
 
 
@@ -110,7 +115,7 @@ class TestLinkCounter:
         readings = (
             [{}, PermissionError()] if is_readable_at_first else [PermissionError(), counters]
         )
-        monkeypatch.setattr(_traffic, "_read_counters", Mock(side_effect=readings))
+        monkeypatch.setattr(_interfaces, "_read_counters", Mock(side_effect=readings))
         only = stream("eth0", 0)
 
         assert list(counter_of(only).count([only], [])) == [((0,), None)]
@@ -125,6 +130,113 @@ class TestLinkCounter:
 
         with raises("unavailable", "--count-link"):
             LinkCounter()
+
+
+class Wire:
+    """One connection on an interface. Its headers have 66 bytes, and its segments 1,000."""
+
+    def __init__(self, counters: Counters, name: str = "eth0") -> None:
+        self.stream = stream(name, 0)
+        self.links = counter_of(self.stream)
+        self._counters = counters
+        self._name = name
+
+    def count(self, interface: Traffic, claimed: int = 0, **tcp: int) -> Traffic | None:
+        """Set the totals of the interface and of the connection, and return the new traffic."""
+        connection = self.stream.tcp
+        assert isinstance(connection, Mock)
+        connection.read.return_value = NEW_CONNECTION._replace(**tcp)
+        self._counters[self._name] = interface
+
+        self.links.update(connection, claimed)
+        ((_, traffic),) = self.links.count([self.stream], [])
+        return traffic
+
+
+def uploaded(size: int, segments: int) -> dict[str, int]:
+    return {"received": size, "segments_received": segments, "data_segments_received": segments}
+
+
+class TestPacketsThatTheInterfaceMisses:
+    @pytest.mark.parametrize("packets", [1, 4, 10])
+    def test_every_segment_has_a_header(self, counters: Counters, packets: int) -> None:
+        size = 10_000 + 66 * packets
+        interface = Traffic(size, size, packets, packets)
+
+        traffic = Wire(counters).count(
+            interface, sent=10_000, segments_sent=10, **uploaded(10_000, 10)
+        )
+
+        assert traffic == Traffic(10_660, 10_660, 10, 10)
+
+    @pytest.mark.parametrize(("name", "header"), [("eth0", 66), ("wg0", 52), ("fd00::1", 86)])
+    def test_the_header_depends_on_the_protocols(
+        self, counters: Counters, name: str, header: int
+    ) -> None:
+        interface = Traffic(0, 10_000 + header, 0, 1)
+
+        traffic = Wire(counters, name).count(interface, sent=10_000, segments_sent=10)
+
+        assert traffic == Traffic(0, 10_000 + 10 * header, 0, 10)
+
+    def test_keeps_the_tcp_options_that_only_the_interface_saw(self, counters: Counters) -> None:
+        traffic = Wire(counters).count(Traffic(10_078, 0, 1, 0), **uploaded(10_000, 10))
+
+        assert traffic == Traffic(10_672, 0, 10, 0)
+
+    def test_splits_a_large_packet_that_tcp_counts_as_one_segment(self, counters: Counters) -> None:
+        traffic = Wire(counters).count(Traffic(9_566, 0, 1, 0), **uploaded(9_500, 1))
+
+        assert traffic == Traffic(10_160, 0, 10, 0)
+
+    def test_counts_a_lost_packet(self, counters: Counters) -> None:
+        interface = Traffic(10_660, 0, 10, 0)
+
+        traffic = Wire(counters).count(interface, claimed=1000, **uploaded(10_000, 10))
+
+        assert traffic == Traffic(11_726, 0, 11, 0)
+
+    def test_counts_a_needless_retransmission_once(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        interface = Traffic(11_726, 0, 11, 0)
+
+        assert wire.count(interface, **uploaded(10_000, 11)) == interface
+        assert wire.count(interface, claimed=1000, **uploaded(10_000, 11)) == Traffic(0, 0, 0, 0)
+
+    def test_counts_a_queued_packet_once(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        packet = Traffic(0, 1066, 0, 1)
+
+        assert wire.count(Traffic(0, 0, 0, 0), sent=1000, segments_sent=1) == packet
+        assert wire.count(packet, sent=1000, segments_sent=1) == Traffic(0, 0, 0, 0)
+
+    def test_follows_a_segment_counter_that_wraps_around(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        wire.count(Traffic(0, 0, 0, 0), segments_sent=2**32 - 1)
+
+        assert wire.count(Traffic(0, 0, 0, 0), segments_sent=2) == Traffic(0, 198, 0, 3)
+
+    def test_counts_a_connection_once_if_a_new_stream_reuses_it(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        interface = Traffic(10_066, 0, 1, 0)
+        wire.count(interface, **uploaded(10_000, 10))
+
+        wire.links.add(wire.stream)
+
+        assert wire.count(interface, **uploaded(10_000, 10)) == Traffic(0, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "expected"),
+    [(["02:00:00:00:00:01"], True), (["00:00:00:00"], False), ([], False)],
+)
+def test_only_an_interface_with_a_mac_address_is_ethernet(
+    monkeypatch: pytest.MonkeyPatch, addresses: list[str], expected: bool
+) -> None:
+    entries = [Mock(family=psutil.AF_LINK, address=address) for address in addresses]
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"net0": entries})
+
+    assert _interfaces._is_ethernet("net0") is expected
 
 
 @contextmanager
@@ -155,8 +267,8 @@ def test_a_peer_on_a_different_interface_of_this_host_is_local(
     found = {name: [Mock(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
 
-    assert _traffic._find_interface("172.17.0.1", "192.0.2.1") is None
-    assert _traffic._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
+    assert _interfaces._find_interface("172.17.0.1", "192.0.2.1") is None
+    assert _interfaces._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
 
 
 # Packets to any address of this host take the loopback interface.
