@@ -6,13 +6,14 @@ A network interface counts too few bytes in two cases:
 - It never sees the uplink packets that were lost on their way.
 
 The TCP connections supply the missing bytes. Their kernel counters are in MTU-sized segments, and
-the devices report their retransmissions. The result is the larger of two lower bounds:
+the devices report their retransmissions. The result is the larger of two counts:
 
 - The interface's bytes, plus a header for each segment that exceeds its packet count.
-- The connections' TCP bytes, plus a header for each segment.
+- The connections' TCP bytes, plus a header for each segment, plus the options with which devices
+  acknowledge packets selectively (SACK) after a loss on the downlink.
 
-Neither bound depends on the offload settings, and neither counts a packet twice. Both apply to the
-totals since the start, because the counters of interfaces and connections are not read together.
+Neither count depends on the offload settings. Both are totals since the start, so a packet counts
+once even if an interface and a connection report it in different rounds.
 Lost acknowledgments remain uncounted, as do some headers of short uploads to a virtual machine.
 """
 
@@ -41,6 +42,7 @@ _IPV4_HEADER = 20
 _IPV6_HEADER = 40
 _TCP_HEADER = 20
 _TIMESTAMP_OPTION = 12
+_MAX_SACK_OPTION = 28
 
 
 class LinkCounter:
@@ -124,6 +126,8 @@ class _Flow:
 
     def __init__(self) -> None:
         # The totals of the connections.
+        self.lost_bytes = 0  # the part of the TCP bytes that the devices have reported
+        self.max_sack_bytes = 0
         self._tcp_bytes = 0
         self._segments = 0
         self._header_bytes = 0
@@ -145,11 +149,14 @@ class _Flow:
         self._interface_bytes += interface_bytes
         self._interface_packets += interface_packets
 
-        from_interface = self._interface_bytes
-        missing_packets = self._segments - self._interface_packets
-        if missing_packets > 0:
-            from_interface += self._header_bytes * missing_packets // self._segments
-        from_connections = self._tcp_bytes + self._header_bytes
+        mean_header = self._header_bytes / max(1, self._segments)
+        missing_packets = max(0, self._segments - self._interface_packets)
+        from_interface = self._interface_bytes + round(mean_header * missing_packets)
+
+        # Only the interface counts SACK options, but its surplus also contains duplicate packets.
+        expected = self._tcp_bytes - self.lost_bytes + round(mean_header * self._interface_packets)
+        surplus = max(0, self._interface_bytes - expected)
+        from_connections = self._tcp_bytes + self._header_bytes + min(surplus, self.max_sack_bytes)
 
         new_bytes = max(0, max(from_interface, from_connections) - self._counted_bytes)
         new_packets = max(self._interface_packets, self._segments) - self._counted_packets
@@ -192,11 +199,13 @@ class _Connection:
         self._segments_sent = 0
         self._segments_received = 0
         self._data_segments_received = 0
+        self._downlink_losses = 0  # in segments
         self._added = _NO_TRAFFIC  # the TCP bytes and segments that the interface already has
 
     def update(self, tcp: TcpCounter, retransmitted: int) -> None:
         info = tcp.read()
         self._retransmitted += retransmitted
+        self._interface.up.lost_bytes += retransmitted
         self._segments_sent = _unwrap(info.segments_sent, self._segments_sent)
         self._segments_received = _unwrap(info.segments_received, self._segments_received)
         self._data_segments_received = _unwrap(
@@ -219,6 +228,11 @@ class _Connection:
         self._added = total
         self._interface.up.add_segments(new.up_packets, new.up_bytes, self._header_bytes)
         self._interface.down.add_segments(new.down_packets, new.down_bytes, self._header_bytes)
+
+        downlink_losses = info.segments_retransmitted - info.segments_duplicated
+        if downlink_losses > self._downlink_losses:
+            self._interface.up.max_sack_bytes += _MAX_SACK_OPTION * new.up_packets
+        self._downlink_losses = downlink_losses
 
 
 def _unwrap(counter: int, previous_total: int) -> int:

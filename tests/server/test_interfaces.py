@@ -196,12 +196,22 @@ class TestPacketsThatTheInterfaceMisses:
 
         assert traffic == Traffic(11_726, 0, 11, 0)
 
+    def test_counts_a_lost_packet_and_the_sack_options(self, counters: Counters) -> None:
+        interface = Traffic(10_660 + 120, 0, 10, 0)
+
+        traffic = Wire(counters).count(
+            interface, claimed=1000, segments_retransmitted=1, **uploaded(10_000, 10)
+        )
+
+        assert traffic == Traffic(11_726 + 120, 0, 11, 0)
+
     def test_counts_a_needless_retransmission_once(self, counters: Counters) -> None:
         wire = Wire(counters)
         interface = Traffic(11_726, 0, 11, 0)
+        tcp = uploaded(10_000, 11) | {"segments_retransmitted": 1, "segments_duplicated": 1}
 
-        assert wire.count(interface, **uploaded(10_000, 11)) == interface
-        assert wire.count(interface, claimed=1000, **uploaded(10_000, 11)) == Traffic(0, 0, 0, 0)
+        assert wire.count(interface, **tcp) == interface
+        assert wire.count(interface, claimed=1000, **tcp) == Traffic(0, 0, 0, 0)
 
     def test_counts_a_queued_packet_once(self, counters: Counters) -> None:
         wire = Wire(counters)

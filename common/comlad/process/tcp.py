@@ -34,7 +34,7 @@ _SO_PROTOCOL = getattr(socket, "SO_PROTOCOL", 38)  # a few rare architectures us
 
 # This extracts the fields of `TcpInfo` from the struct tcp_info of Linux 4.19 and later, and skips
 # the other fields (include/uapi/linux/tcp.h).
-_TCP_INFO_LAYOUT = struct.Struct("B4xB46xI12xI12xI32xQQIIIII44xQQ")
+_TCP_INFO_LAYOUT = struct.Struct("B4xB46xI12xI12xI12xI16xQQIIIII44xQQI")
 _ESTABLISHED = 1  # the kernel's TCP_ESTABLISHED state
 _TIMESTAMPS = 1  # the kernel's TCPI_OPT_TIMESTAMPS flag
 
@@ -65,6 +65,7 @@ class TcpInfo(NamedTuple):
     idle_ms: int  # the time since data last arrived
     rtt_us: int  # the smoothed round-trip time
     max_segment_size: int  # the most data that this host accepts in one segment, in bytes
+    segments_retransmitted: int
     acknowledged: int  # bytes that the peer has acknowledged
     received: int  # bytes that have arrived from the peer
     segments_sent: int  # modulo 2**32, including retransmissions and pure acknowledgments
@@ -74,6 +75,7 @@ class TcpInfo(NamedTuple):
     data_segments_received: int  # modulo 2**32, without pure acknowledgments
     sent: int  # bytes that were sent, including retransmissions
     retransmitted: int  # bytes that were sent again
+    segments_duplicated: int  # retransmitted segments that the peer already had
 
     @property
     def is_open(self) -> bool:
