@@ -1,0 +1,61 @@
+"""The byte counts agree with a capture, even where the network interface counts too few."""
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from bench import packet_capture
+from bench.packet_capture import Condition, Model, measure, unmet_requirement
+
+from comlad.errors import ConfigError
+from comlad_deploy.namespaces import check_requirements
+
+pytestmark = [pytest.mark.long, pytest.mark.integration]
+
+# About 4 MB up and 10 MB down, so the few packets after the summary do not matter.
+BASE = Condition(Model(parameters=300_000, rounds=4, keep=0.9), tls=False)
+# The interface's counters alone are at least 2.5% too low in each of these conditions.
+CONDITIONS = {
+    "offload with IPv6": replace(BASE, offload=True, ipv6=True, mtu=1280),
+    "offload with virtio": replace(BASE, offload=True, virtio=True),
+    "loss": replace(BASE, loss=0.03),
+}
+
+
+@pytest.fixture(autouse=True)
+def _requirements() -> None:
+    if problem := unmet_requirement():
+        pytest.skip(f"NOT TESTED HERE: {problem}")
+    try:
+        check_requirements()
+    except ConfigError as error:
+        pytest.skip(f"NOT TESTED HERE: {error}")
+
+
+@pytest.mark.parametrize("name", CONDITIONS)
+def test_counts_the_bytes_on_the_wire(name: str) -> None:
+    errors = measure(CONDITIONS[name])
+
+    assert len(errors) == 4
+    assert errors == pytest.approx(dict.fromkeys(errors, 0), abs=0.01)
+
+
+def test_writes_the_table_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = packet_capture._GUIDE.read_text("utf-8")
+    guide = tmp_path / "guide.md"
+    guide.write_text(before, "utf-8")
+    condition = replace(BASE, tls=True, offload=True, mtu=576)
+    monkeypatch.setattr(packet_capture, "_GUIDE", guide)
+    monkeypatch.setattr(packet_capture, "CONDITIONS", {"Trial": condition})
+    monkeypatch.setattr(sys, "argv", ["packet_capture"])
+
+    packet_capture.main()
+
+    after = guide.read_text("utf-8")
+    (row,) = (line for line in after.splitlines() if line.startswith("| Trial"))
+    percentages = [float(cell) for cell in row.split("|")[2:-1]]
+    assert percentages == pytest.approx([0, 0, 0, 0], abs=1)
+    assert "| Plaintext" in before
+    assert "| Plaintext" not in after
+    assert after.count("\n## ") == before.count("\n## ")
