@@ -484,6 +484,9 @@ class Client:
         await stream.write([encode_ready(claims)])
         ids = format_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
+        if self.secrets is not None and not self.secrets.may_attack(welcome.devices):
+            message = "devices %s will not attack; add them to [devices] byzantine in --experiment"
+            logger.warning(message, ids)
 
         if columns_without_scales(welcome.problem):
             # The server answers the `Ready` message with the scales of these columns.

@@ -71,7 +71,11 @@ def _set_attack_from_experiment(client: "Client", options: argparse.Namespace) -
 
     with error_context("--experiment"):
         experiment = read_experiment_file(options.experiment, assignments)
-    if experiment.attack is None or isinstance(experiment.attack, ExternalAttack):
+    if isinstance(experiment.attack, ExternalAttack):
+        problem = f"the [attack] command in {options.experiment} is a whole device"
+        fix = 'start it instead of comlad-byzantine, or add kind = "filter" if it is a filter'
+        raise ConfigError(f"{problem}; {fix}", key="--attack", code="missing")
+    if experiment.attack is None:
         message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
         raise ConfigError(message, key="--attack", code="missing")
 

@@ -128,3 +128,18 @@ def test_gives_other_tables_to_the_attack(tmp_path: Path, setting: str) -> None:
     server = read_experiment_file(Path(file), [f"attack.{setting}"])
 
     assert client("--experiment", file, "--set", setting).attack_options == server.attack_options
+
+
+def test_does_not_replace_an_external_attacker(tmp_path: Path) -> None:
+    file = written(tmp_path, 'attack={command=["./attacker"]}')
+
+    with pytest.raises(ConfigError, match="start it instead of comlad-byzantine"):
+        client("--experiment", file)
+
+
+def test_knows_which_devices_never_attack(tmp_path: Path) -> None:
+    secrets = client("--experiment", written(tmp_path, "devices.byzantine=[2]")).secrets
+
+    assert secrets is not None
+    assert secrets.may_attack([1, 2])
+    assert not secrets.may_attack([0, 1])

@@ -1,6 +1,6 @@
 """The roles of the devices: which are Byzantine, their keys, and which share a process."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
@@ -23,6 +23,12 @@ class Secrets:
     seed: int
     devices: Devices
     load_objective: Callable[[], Objective]
+
+    def may_attack(self, ids: Collection[int]) -> bool:
+        """Return True if one of these devices can be Byzantine in some round."""
+        if self.devices.redraw:
+            return self.devices.byzantine_count > 0
+        return not byzantine_devices(self.devices, self.seed).isdisjoint(ids)
 
     @cached_property
     def keys(self) -> tuple[bytes, ...]:
