@@ -12,6 +12,7 @@ from typing import Any
 
 import tomli_w
 
+from comlad.attacks import Filter
 from comlad.config import format_ids, is_reference, read_toml, require, unreadable_file_error
 from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
@@ -208,6 +209,8 @@ class _PodFiles:
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
         validation = tables["problem"].pop("validation", None)
+        if isinstance(experiment.attack, Filter):
+            del tables["attack"]["directory"]  # in the pods, it is that of experiment.toml
         for name, table in tables.items():
             if name != "script":  # a path in [script] is only a string to comlad
                 tables[name] = self._relocated(table)
@@ -232,7 +235,23 @@ class _PodFiles:
             self._copy(path)
         if validation is not None:
             tables["problem"]["validation"] = self._relocated(validation)
-            self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
+        if isinstance(experiment.attack, Filter) and experiment.devices.byzantine_count:
+            tables["attack"]["command"] = self._relocated_filter(experiment.attack)
+        self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
+
+    def _relocated_filter(self, attack: Filter) -> list[str]:
+        """Copy the local files that a filter's command names; return the command for the pods."""
+        program, *arguments = attack.command
+        directory = Path(attack.directory or "")
+        if "/" in program and not os.path.isabs(program):  # otherwise it must be in the image
+            attack.check_program()
+            program = self._copy(directory / program)
+
+        command = [program]
+        for word in arguments:
+            is_local_file = not os.path.isabs(word) and os.path.isfile(directory / word)
+            command.append(self._copy(directory / word) if is_local_file else word)
+        return command
 
     def _relocated(self, value: Any) -> Any:
         """Rewrite the paths in nested tables; `read_experiment_file` has made them absolute."""
@@ -286,6 +305,10 @@ def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int]
 
     if defense := describe_default_defense(deployment.experiment):
         lines.insert(0, defense)
+
+    attack = deployment.experiment.attack
+    if byzantine and isinstance(attack, Filter):
+        lines.insert(0, f"the image must be able to run the filter {attack.command[0]} (--image)")
 
     uploads = sorted(files.on_volume)
     if deployment.data_entry:

@@ -443,3 +443,31 @@ def test_writes_nothing_that_cannot_run(
 
     assert error in capsys.readouterr().err
     assert not Path("kubernetes").exists()
+
+
+def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin/flip").touch(mode=0o755)
+    (tmp_path / "rule.py").touch()
+    table = f"kind='filter', command=['bin/flip', 'rule.py', '-v'], directory='{tmp_path}'"
+    deployment = Deployment(sized_experiment(None, 10, 2, [f"attack={{{table}}}"]))
+
+    description = write_manifests(deployment, tmp_path / "out")
+
+    objects = objects_of(deployment)
+    for_attackers, for_honest = objects["Kustomization", ""]["configMapGenerator"]
+    assert for_attackers["files"] == ["files/experiment.toml", "files/flip", "files/rule.py"]
+    assert for_honest["files"] == []
+    attack = tomllib.loads((tmp_path / "out/files/experiment.toml").read_text("utf-8"))["attack"]
+    assert attack["command"] == ["./flip", "./rule.py", "-v"]
+    assert "directory" not in attack
+    files, *_ = objects["Job", "comlad-byzantine"]["spec"]["template"]["spec"]["volumes"]
+    assert files["configMap"]["defaultMode"] == 0o555
+    assert "the image must be able to run the filter" in description
+
+
+def test_refuses_a_filter_that_has_not_been_built(tmp_path: Path) -> None:
+    experiment = sized_experiment(None, 10, 2, ["attack={kind='filter', command=['./flip']}"])
+
+    with raises("unavailable", "attack.command"):
+        write_manifests(Deployment(experiment), tmp_path)

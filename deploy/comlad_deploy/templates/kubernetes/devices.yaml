@@ -163,6 +163,7 @@ spec:
         - name: files
           configMap:
             name: {{ "comlad-experiment" if attacks else "comlad-code" }}
+            defaultMode: 0555  # a filter or a training script may be a program
         - name: tmp
           emptyDir:
             sizeLimit: 16Mi
