@@ -4,6 +4,9 @@ Each device is a separate service rather than a replica, so that it mounts only 
 and data. The file works with both docker-compose 1.29 and `docker compose`.
 """
 
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from comlad.config import require
@@ -11,6 +14,23 @@ from comlad.files import write_generated_file
 from comlad_deploy.templates import JINJA
 
 _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network supports
+
+
+@dataclass(frozen=True, slots=True)
+class AttackerServices:
+    """The Byzantine devices of a Compose file that is generated for one checked experiment.
+
+    Attributes:
+        ids: Their device IDs. They are never restarted, which would hide a failing attack.
+        image: Their image, or None for the comlad image.
+        command: The external device that they run, or None if their image has a filter.
+        directory: The working directory of `command`.
+    """
+
+    ids: Sequence[int]
+    image: str | None = None
+    command: Sequence[str] | None = None
+    directory: str | None = None
 
 
 def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
@@ -21,12 +41,15 @@ def write_compose(devices: int, own_data: bool, out: Path | None) -> None:
         write_generated_file(out, compose_file(devices, own_data))
 
 
-def compose_file(count: int, own_data: bool = False) -> str:
+def compose_file(
+    count: int, own_data: bool = False, attackers: AttackerServices | None = None
+) -> str:
     """Render the text of compose.yaml.
 
     Args:
         count: The number of devices.
         own_data: Whether the server and each device get a private data volume.
+        attackers: The Byzantine devices, or None for a file that suits any choice of them.
 
     Raises:
         ConfigError: The number of devices is out of range.
@@ -36,4 +59,16 @@ def compose_file(count: int, own_data: bool = False) -> str:
     if own_data:
         owners = ["server", *(f"device-{device}" for device in range(count))]
     template = JINJA.get_template("compose.yaml")
-    return template.render(count=count, own_data=own_data, data_owners=owners)
+    return template.render(
+        count=count,
+        own_data=own_data,
+        data_owners=owners,
+        is_checked=attackers is not None,
+        attackers=attackers or AttackerServices(ids=()),
+        literal=_literal,
+    )
+
+
+def _literal(value: str | Sequence[str]) -> str:
+    """Write a value as YAML in which Compose does not substitute variables."""
+    return json.dumps(value, ensure_ascii=False).replace("$", "$$")

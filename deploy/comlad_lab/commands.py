@@ -318,7 +318,8 @@ COMMANDS = (
         "comlad_deploy.compose:write_compose",
         "write a Docker Compose file for a server and N devices",
         "Write a Docker Compose file with containers for the server, the devices, certificate "
-        "creation and the report. Use it together with the other files in deploy/compose.",
+        "creation and the report. The experiment.toml next to it must have the same number of "
+        "devices.",
         _DEVICES,
         flag("--own-data", 'give each device its own data volume, for data = "devices"'),
         option("--out", "FILE", "output file (default: stdout)", type=Path),

@@ -57,7 +57,7 @@ def progress(
             discarded += event["discarded"]
         elif event.get("event") == "round":
             done = event["round"] + 1 - discarded
-            texts.update(_metric_texts(event))
+            texts.update(metric_texts(event))
             show(done, ", ".join(texts.values()))
 
     def show_evaluation(record: logging.LogRecord) -> bool:
@@ -76,7 +76,7 @@ def progress(
             logger.setLevel(logging.NOTSET)
 
 
-def _metric_texts(event: dict[str, Any]) -> dict[str, str]:
+def metric_texts(event: dict[str, Any]) -> dict[str, str]:
     """Format the metrics of a round's event, by name."""
     values = {**event.get("metrics", {}), **event}
     texts = {}

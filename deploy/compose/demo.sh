@@ -1,90 +1,235 @@
 #!/usr/bin/env bash
-# make cluster-demo: builds the image, runs the cluster in compose.yaml, and prints its report.
-# DATA=own runs hospitals/compose.yaml instead, in which each device has its own data.
-# Only the report and the image are kept. Exits with 1 if the run does not finish within LIMIT
-# seconds, a container fails, or an in-process run gives a different model. Environment variables
-# override the settings in .env.
+# make cluster-demo: builds the image, checks the settings, runs a cluster, and prints its report.
+# .env lists the variables. DATA=own runs the five hospitals in hospitals/ instead.
+#
+# The host needs no Python, so the decisions are made in the image, by deploy/comlad_lab/cluster.
+# Only the report and the image are kept. The exit status is 2 for invalid settings. It is 1 if the
+# run or the attack fails, the replay gives a different model, or LIMIT seconds have passed.
 set -euo pipefail
-if [[ -n ${OUT:-} ]]; then
+
+main() {
+  read_settings
+  find_compose
+  scratch=$(mktemp -d)
+  trap 'rm -rf "$scratch"' EXIT
+  trap 'exit 130' INT TERM HUP
+
+  say "building the image $COMLAD_IMAGE, which takes a few minutes the first time"
+  compose compose.yaml build setup \
+    || fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
+  generate_compose_file
+
   mkdir -p "$OUT"
-  OUT=$(cd "$OUT" && pwd)
-fi
-cd "$(dirname "$0")"
-export OUT=${OUT:-$PWD/out}
+  move_previous_results
+  remove_cluster
+  trap 'remove_cluster; rm -rf "$scratch"' EXIT
+  start_cluster
+  follow_run
+
+  [[ $(docker wait "$report") = 0 ]] || exit 1
+  say "the results are in $OUT; open dashboard.html"
+}
+
+say() {
+  echo "cluster-demo: $*"
+}
 
 fail() {
-  echo "cluster-demo: $*" >&2
+  say "$@" >&2
   exit 1
 }
 
-[[ -z ${PAGE_PORT+set} ]] || fail "the variable PAGE_PORT was renamed; set DASHBOARD_PORT instead"
+# Paths in the environment start from the current directory, and those in .env from that file.
+read_settings() {
+  [[ -z ${PAGE_PORT+set} ]] || fail "the variable PAGE_PORT was renamed; set DASHBOARD_PORT instead"
+  [[ -z ${OUT-} || $OUT = /* ]] || OUT=$PWD/$OUT
+  [[ -z ${EXPERIMENT-} || $EXPERIMENT = /* || -n ${EXPERIMENT_ROOT-} ]] || EXPERIMENT=$PWD/$EXPERIMENT
+  [[ -z ${EXPERIMENT_ROOT-} || $EXPERIMENT_ROOT = /* ]] || EXPERIMENT_ROOT=$PWD/$EXPERIMENT_ROOT
+  export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-comlad-demo}
+  project=label=com.docker.compose.project=$COMPOSE_PROJECT_NAME
+  has_port=${DASHBOARD_PORT:+yes}
 
-case ${DATA-} in
-  "") ;;
-  own) cd hospitals ;;
-  *) fail "DATA must be 'own' or unset, but is '$DATA'" ;;
-esac
+  cd "$(dirname "$0")"
+  [[ ${DATA-} != own ]] || cd hospitals
+  local line name value
+  while IFS= read -r line; do
+    [[ $line =~ ^([A-Z_]+)=(.*)$ ]] || continue
+    name=${BASH_REMATCH[1]}
+    value=${BASH_REMATCH[2]}
+    [[ ! $value =~ ^[\"\'](.*)[\"\']$ ]] || value=${BASH_REMATCH[1]}
+    [[ -n ${!name+set} ]] || export "$name=$value"
+  done <.env
 
-command -v docker >/dev/null || fail "docker is not installed: https://docs.docker.com/engine/install"
-answer=$(docker info --format '{{.ServerVersion}}' 2>&1) \
-  || fail "cannot connect to Docker; start the daemon, or check your permissions (${answer##*$'\n'})"
-if docker compose version >/dev/null 2>&1; then
-  compose=(docker compose)
-elif command -v docker-compose >/dev/null; then
-  compose=(docker-compose)
-else
-  fail "neither docker compose nor docker-compose (1.29 or newer) is installed"
-fi
-echo "cluster-demo: Docker engine $answer, $("${compose[@]}" version --short)"
-
-export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-comlad-demo}
-number=1
-while [[ -e $OUT/earlier-$number ]]; do number=$((number + 1)); done
-for file in "$OUT"/{report.txt,report.json,dashboard.html,run,comparison}; do
-  if [[ -e $file ]]; then
-    mkdir -p "$OUT/earlier-$number"
-    mv "$file" "$OUT/earlier-$number"
-  fi
-done
-[[ ! -e $OUT/earlier-$number ]] || echo "cluster-demo: moved the previous results to $OUT/earlier-$number"
-
-down() {
-  "${compose[@]}" down --volumes --remove-orphans >/dev/null 2>&1 \
-    || echo "cluster-demo: ${compose[*]} down failed; see docker ps -a" >&2
+  OUT=${OUT:-out}
+  [[ $OUT = /* ]] || OUT=$(cd "$(dirname "$OUT")" && pwd)/$(basename "$OUT")
+  local file=${EXPERIMENT:-experiment.toml}
+  [[ $file = /* ]] || file=${EXPERIMENT_ROOT:-$PWD}/$file
+  [[ -f $file ]] || fail "EXPERIMENT must name a file, but $file does not exist"
+  file=$(cd "$(dirname "$file")" && pwd -P)/${file##*/}
+  EXPERIMENT_ROOT=$(cd "${EXPERIMENT_ROOT:-${file%/*}/}" && pwd -P)
+  [[ $file = "$EXPERIMENT_ROOT"/* ]] || fail "$file is not in $EXPERIMENT_ROOT; unset EXPERIMENT_ROOT"
+  export OUT EXPERIMENT_ROOT EXPERIMENT=${file#"$EXPERIMENT_ROOT"/}
 }
 
-"${compose[@]}" build keys || fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
-down
-trap down EXIT
-if [[ -z ${DASHBOARD_PORT-} ]] && (: </dev/tcp/127.0.0.1/8080) 2>/dev/null; then
-  export DASHBOARD_PORT=0  # 8080 is in use
-fi
-[[ ${DASHBOARD_PORT-} = 0 ]] || echo "cluster-demo: the dashboard is at http://localhost:${DASHBOARD_PORT:-8080}"
-timeout --foreground "${LIMIT:-600}" "${compose[@]}" up --no-build --no-color \
-  || fail "the run did not finish within ${LIMIT:-600} seconds"
-
-failed=0
-for container in $("${compose[@]}" ps -a -q); do
-  read -r name status < <(docker inspect --format '{{.Name}} {{.State.ExitCode}}' "$container")
-  if [[ $status != 0 ]]; then
-    echo "cluster-demo: ${name#/} exited with status $status" >&2
-    failed=1
+find_compose() {
+  command -v docker >/dev/null || fail "docker is not installed: https://docs.docker.com/engine/install"
+  local answer
+  answer=$(docker info --format '{{.ServerVersion}}' 2>&1) \
+    || fail "cannot connect to Docker; start the daemon, or check your permissions (${answer##*$'\n'})"
+  if docker compose version >/dev/null 2>&1; then
+    compose_command=(docker compose)
+  elif command -v docker-compose >/dev/null; then
+    compose_command=(docker-compose)
+  else
+    fail "neither docker compose nor docker-compose (1.29 or newer) is installed"
   fi
-done
-[[ $failed = 0 ]] || fail "a container failed"
-for file in dashboard.html report.txt report.json run/{summary.json,dashboard.html}; do
-  [[ -s $OUT/$file ]] || fail "$OUT/$file is missing"
-done
-echo
-cat "$OUT/report.txt"
-echo
-if [[ ${DATA-} = own ]]; then
-  echo "Accuracy on the server's held-out samples, for each honest hospital alone and for joint training:"
-  cat "$OUT/comparison/table.md"
-  echo
-elif [[ -e $OUT/comparison/table.md ]]; then
-  echo "The same experiment with other defenses, each run in one process (one seed):"
-  cat "$OUT/comparison/table.md"
-  echo
-fi
-echo "cluster-demo: an in-process run gives the same model; the dashboard is in $OUT/dashboard.html"
+}
+
+# Usage: compose FILE ARGUMENT... The output is shown only after a failure.
+compose() {
+  "${compose_command[@]}" --project-directory . --file "$@" >"$scratch/log" 2>&1 \
+    || { tail -n 30 "$scratch/log" >&2; return 1; }
+}
+
+# Check the settings in the image, which prints a Compose file for them.
+generate_compose_file() {
+  local image=$COMLAD_IMAGE
+  if [[ -n ${ATTACKER_IMAGE-} ]]; then
+    docker image inspect "$ATTACKER_IMAGE" >/dev/null 2>&1 \
+      || fail "there is no image $ATTACKER_IMAGE; build it, or run docker pull $ATTACKER_IMAGE"
+    ATTACKER_CONFIG=$(docker image inspect --format '{{json .Config}}' "$ATTACKER_IMAGE")
+    export ATTACKER_CONFIG
+    # In an image that is built on comlad's, the check also finds the attacker's program.
+    [[ $ATTACKER_CONFIG != *'"org.opencontainers.image.title":"comlad"'* ]] || image=$ATTACKER_IMAGE
+  fi
+
+  local status=0
+  docker run --rm --init --network none --user 0:0 --entrypoint cluster \
+    --volume "$EXPERIMENT_ROOT:/experiment:ro" \
+    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,PAGE} \
+    --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} \
+    "$image" plan >"$scratch/compose.yaml" || status=$?
+
+  if [[ $status = 3 ]]; then # the experiment has a path that starts with ../
+    local parent=${EXPERIMENT_ROOT%/*}
+    [[ -n $parent ]] || fail "a path in the experiment leads to /, which containers do not mount"
+    EXPERIMENT=${EXPERIMENT_ROOT##*/}/$EXPERIMENT
+    EXPERIMENT_ROOT=$parent
+    say "the experiment refers to a parent directory, so the containers mount $parent"
+    generate_compose_file
+  elif [[ $status != 0 ]]; then
+    exit "$status"
+  fi
+}
+
+move_previous_results() {
+  local number=1 file
+  while [[ -e $OUT/earlier-$number ]]; do number=$((number + 1)); done
+  for file in "$OUT"/{report.txt,report.json,dashboard.html,run,comparison}; do
+    if [[ -e $file ]]; then
+      mkdir -p "$OUT/earlier-$number"
+      mv "$file" "$OUT/earlier-$number"
+    fi
+  done
+  [[ ! -e $OUT/earlier-$number ]] || say "moved the previous results to $OUT/earlier-$number"
+}
+
+# Labels also find the objects of an interrupted demo that had a different Compose file.
+# shellcheck disable=SC2046
+remove_cluster() {
+  docker rm --force $(docker ps --all --quiet --filter "$project") >/dev/null 2>&1 || true
+  docker volume rm $(docker volume ls --quiet --filter "$project") >/dev/null 2>&1 || true
+  docker network rm $(docker network ls --quiet --filter "$project") >/dev/null 2>&1 || true
+  [[ -z $(docker volume ls --quiet --filter "$project") ]] \
+    || fail "cannot remove the volumes of $COMPOSE_PROJECT_NAME; see docker volume ls"
+}
+
+start_cluster() {
+  if [[ -z $has_port ]] && (: <"/dev/tcp/127.0.0.1/${DASHBOARD_PORT:-8080}") 2>/dev/null; then
+    export DASHBOARD_PORT=0 # the default port is in use
+  fi
+  say "starting the containers"
+  if ! compose "$scratch/compose.yaml" up --detach --no-build; then
+    docker logs "$(container setup)" >&2 || true
+    fail "the cluster did not start"
+  fi
+  server=$(container server)
+  report=$(container report)
+  show_dashboard
+}
+
+container() {
+  docker ps --all --quiet --filter "$project" --filter "label=com.docker.compose.service=$1"
+}
+
+show_dashboard() {
+  local address
+  if address=$(docker port "$server" 8080 2>/dev/null); then
+    say "the dashboard is at http://localhost:${address##*:}"
+  fi
+}
+
+# Show the progress and the report, and react to containers that exit, until the report has ended.
+follow_run() {
+  local containers states deadline=$((SECONDS + ${LIMIT:-600}))
+  local format='{{index .Config.Labels "com.docker.compose.service"}} {{.State.Status}}'
+  format+=' {{if .State.OOMKilled}}out-of-memory{{else}}{{.State.ExitCode}}{{end}} {{.State.FinishedAt}}'
+  containers=$(docker ps --all --quiet --filter "$project")
+  restarts=0
+  touch "$scratch/exits"
+
+  while true; do
+    # shellcheck disable=SC2086
+    states=$(docker inspect --format "$format" $containers 2>/dev/null) \
+      || fail "a container of the cluster was removed"
+    show_new_lines "$server"
+    show_new_lines "$report"
+
+    local service state status time
+    while read -r service state status time; do
+      if [[ $state = exited && $status != 0 ]] && ! grep -qF "$service $time" "$scratch/exits"; then
+        echo "$service $time" >>"$scratch/exits"
+        handle_exit "$service" "$status" </dev/null
+      fi
+    done <<<"$states"
+
+    [[ $states != *"report exited"* ]] || return 0
+    ((SECONDS < deadline)) || fail "the run did not finish within ${LIMIT:-600} seconds; increase LIMIT"
+    sleep 1
+  done
+}
+
+show_new_lines() {
+  local log=$scratch/$1.log shown=0
+  [[ ! -e $log ]] || shown=$(wc -l <"$log")
+  docker logs "$1" >"$log" 2>&1 || true
+  tail -n "+$((shown + 1))" "$log"
+}
+
+handle_exit() {
+  local service=$1 status=$2
+  case $service in
+    server) # Docker does not restart a container after docker kill or docker stop.
+      [[ $status != out-of-memory ]] || fail "the server ran out of memory; increase SERVER_MEMORY"
+      ((++restarts <= 5)) || fail "the server has stopped $restarts times"
+      say "the server has stopped (status $status); restarting it from its last checkpoint"
+      docker start "$server" >/dev/null
+      show_dashboard
+      ;;
+    device-*)
+      local verdict
+      if verdict=$(docker run --rm --network none --volumes-from "$server:ro" "$COMLAD_IMAGE" \
+        cluster explain-exit "${service#device-}" "$status" 2>&1); then
+        say "$verdict"
+      else
+        docker logs --tail 10 "$(container "$service")" >&2
+        fail "${verdict#cluster: }"
+      fi
+      ;;
+    report)
+      [[ $status = 1 ]] || say "the report's container has stopped (status $status)" >&2
+      ;;
+  esac
+}
+
+main

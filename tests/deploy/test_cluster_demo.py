@@ -1,17 +1,23 @@
-"""The Compose cluster on a Docker engine: `pytest -m docker`. Takes some minutes."""
+"""The Compose cluster on a Docker engine: `pytest -m docker`. Takes some minutes.
+
+Some tests use the installed Compose, and the others the one in CURRENT_COMPOSE, if that is set.
+"""
 
 import json
 import os
+import re
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 from clones import clone_working_tree
-from cluster import SMALL, summary_in, wait_for_count, write_experiment_file
+from cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
 
 from comlad_deploy.compose import write_compose
 
@@ -20,11 +26,15 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
 ROOT = Path(__file__).parent.parent.parent
 SETTINGS = {
     "COMPOSE_PROJECT_NAME": f"comlad-test-{os.getpid()}",
-    "COMLAD_IMAGE": "comlad:test",
+    "COMLAD_IMAGE": os.environ.get("COMLAD_IMAGE", "comlad:test"),
     "DASHBOARD_PORT": "0",
 }
+IMAGE = SETTINGS["COMLAD_IMAGE"]
+CURRENT = {}
+if program := os.environ.get("CURRENT_COMPOSE"):
+    CURRENT["PATH"] = f"{Path(program).parent}{os.pathsep}{os.environ['PATH']}"
 
-# Enough for both kills to come before the last round, however fast the machine is.
+# Enough for all kills to come before the last round, however fast the machine is.
 ROUNDS = 2000
 
 
@@ -50,6 +60,51 @@ def compose(*words: object, **settings: str) -> str:
     return run(*command, *words, **settings)
 
 
+@contextmanager
+def started_demo(out: Path, **settings: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the demo in its own process group, with its output in out/log."""
+    with (out / "log").open("wb") as log:
+        process = subprocess.Popen(
+            [ROOT / "deploy/compose/demo.sh"],
+            cwd=out,
+            env={**os.environ, **SETTINGS, "OUT": str(out), "LIMIT": "1200", **settings},
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            # A background job of a shell inherits an ignored SIGINT, which bash cannot trap.
+            preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509 (no threads)
+        )
+    try:
+        yield process
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGTERM)
+        process.wait()
+
+
+def run_demo(out: Path, status: int = 0, /, **settings: str) -> str:
+    """The output of a demo, which must exit with `status` and leave nothing behind."""
+    with started_demo(out, **settings) as process:
+        process.wait()
+    output = (out / "log").read_text()
+    assert process.returncode == status, output
+    assert remaining_objects() == []
+    return output
+
+
+def wait_for_line(process: subprocess.Popen[bytes], out: Path, text: str) -> None:
+    """Wait until a demo prints `text`. Its own time limit ends the wait otherwise."""
+    while text not in (out / "log").read_text():
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(timeout=0.1)
+        assert process.returncode is None, (out / "log").read_text()
+
+
+def report_in(out: Path) -> dict[str, Any]:
+    result: dict[str, Any] = json.loads((out / "report.json").read_text())
+    return result
+
+
 def remaining_objects() -> list[str]:
     """Containers, volumes and networks of this test's project."""
     label = f"label=com.docker.compose.project={SETTINGS['COMPOSE_PROJECT_NAME']}"
@@ -57,13 +112,14 @@ def remaining_objects() -> list[str]:
     return [line for kind in kinds for line in run("docker", *kind, "-qf", label).splitlines()]
 
 
-def in_process(out: Path) -> str:
+def in_process(out: Path, *options: str) -> str:
     """Replay a run in one process inside the image, and return the model's digest."""
     mounted = f"{out / 'run'}:/run-to-repeat:ro"
     repeated = run(
         *("docker", "run", "--rm", "--network=none", f"--volume={mounted}"),
         *(SETTINGS["COMLAD_IMAGE"], "comlad", "run", "/run-to-repeat/experiment.toml", "--json"),
         *("--engine=inprocess", "--out=/tmp/again", "--replay=/run-to-repeat/rounds.jsonl"),
+        *options,
     )
     digest: str = json.loads(repeated)["model_sha256"]
     return digest
@@ -78,14 +134,24 @@ def demo(tmp_path_factory: pytest.TempPathFactory) -> Path:
     clone = clone_working_tree(tmp_path_factory.mktemp("clone"), umask=0o077, autocrlf=True)
     if os.geteuid() == 0:
         run("chown", "-R", "1234:1234", clone)
-    run("make", "--silent", "-C", clone, "cluster-demo", OUT=str(out))
+    output = run("make", "--silent", "-C", clone, "cluster-demo", OUT=str(out), **CURRENT)
+    (out.parent / "cluster.log").write_text(output)
     return out
 
 
 @pytest.fixture(scope="module")
 def report(demo: Path) -> dict[str, Any]:
-    result: dict[str, Any] = json.loads((demo / "report.json").read_text())
-    return result
+    return report_in(demo)
+
+
+def test_prints_the_progress_the_dashboard_and_one_report(demo: Path) -> None:
+    output = (demo.parent / "cluster.log").read_text()
+    other_lines = [line for line in output.splitlines() if not re.match(r"round \d+ of 300", line)]
+
+    assert re.search(r"the dashboard is at http://localhost:[1-9]", output)
+    assert re.search(r"(?m)^round \d+ of 300, loss", output)
+    assert output.count((demo / "report.txt").read_text()) == output.count("model     sha256") == 1
+    assert len(other_lines) < 80
 
 
 def test_trains_with_seven_honest_and_three_byzantine_containers(report: dict[str, Any]) -> None:
@@ -160,11 +226,11 @@ def test_containers_run_a_training_script(tmp_path: Path) -> None:
         script.write("    import humanize\n    open('saved-by-the-script', 'w').close()\n")
     write_compose(5, False, example / "compose.yaml")
     file = "--file", example / "compose.yaml"
-    settings = {"ROUNDS": "20", "BYZANTINE": "4", "DEVICE_MEMORY": "512m", "PACKAGES": "humanize"}
-    settings |= {"COMLAD_SOURCE": str(ROOT), "COMLAD_IMAGE": "comlad:test-script"}
+    settings = {"BYZANTINE": "4", "PACKAGES": "humanize", **CURRENT}
+    settings |= {"COMLAD_SOURCE": str(ROOT), "COMLAD_IMAGE": f"{IMAGE}-script"}
 
     try:
-        compose(*file, "build", "keys", **settings)
+        compose(*file, "build", "setup", **settings)
         output = compose(*file, "up", "--no-build", **settings)
         form = "{{.RestartCount}} {{.State.ExitCode}}"
         ends = {inspect(name, form) for name in ("server", "report", "device-0", "device-4")}
@@ -191,10 +257,10 @@ def test_a_run_that_cannot_resume_fails_the_report_and_restarts_no_server(
     assert demo.exists()  # the image
     file = write_experiment_file(tmp_path, SMALL | {"evaluation": {"every": 1}} | changes)
     script = """
-        exec 2>&1; export BYZANTINE= ROUNDS=3 TABLE=60; mkdir /out; comlad keys /keys --devices 1
+        exec 2>&1; mkdir /out; DEVICES=1 ROUNDS=3 cluster setup 1
         comlad-device --server 127.0.0.1:5757 --device 0 --keys /keys &
-        cluster-server 1; echo "server: $?"
-        cluster-report; echo "report: $?"
+        cluster server; echo "server: $?"
+        cluster report; echo "report: $?"
     """
 
     output = run(
@@ -206,47 +272,112 @@ def test_a_run_that_cannot_resume_fails_the_report_and_restarts_no_server(
         assert text in output
 
 
-@pytest.fixture
-def cluster(demo: Path, tmp_path: Path) -> Iterator[Path]:
-    """The output directory of a new cluster with the demo's image."""
-    assert demo.exists()
-    settings = {"OUT": str(tmp_path), "ROUNDS": str(ROUNDS)}
-    try:
-        compose("up", "--detach", "--no-build", **settings)
-        yield tmp_path
-    finally:
-        take_down_after_kills(settings)
+@pytest.mark.usefixtures("demo")
+def test_wrong_settings_fail_once_before_the_cluster_starts(tmp_path: Path) -> None:
+    output = run_demo(tmp_path, 2, ATTACK="alie", ATTACK_PARAMETERS="factor=-2.0")
+
+    _, error = output.splitlines()
+    assert "alie has no key 'factor'" in error
 
 
-def take_down_after_kills(settings: dict[str, str]) -> None:
-    """Remove the cluster. The engine may keep an endpoint of a container that it has restarted."""
-    try:
-        compose("down", "--volumes", "--remove-orphans", **settings)
-    except AssertionError as error:
-        if "has active endpoints" not in str(error):
-            raise
-        # Compose has stopped at that network, after the containers and before the volumes.
-        label = f"label=com.docker.compose.project={SETTINGS['COMPOSE_PROJECT_NAME']}"
-        volumes = run("docker", "volume", "ls", "--quiet", "--filter", label).split()
-        if volumes:
-            run("docker", "volume", "rm", *volumes)
+@pytest.mark.usefixtures("demo")
+def test_a_filter_in_an_image_gives_the_model_of_sign_flip_on_twenty_devices(
+    tmp_path: Path,
+) -> None:
+    image = f"{IMAGE}-flip"
+    build = "docker", "build", "--network=host", f"--build-arg=COMLAD_IMAGE={IMAGE}"
+    run(*build, f"--tag={image}", ROOT / "examples/attacker")
+    compose_file = (ROOT / "deploy/compose/compose.yaml").read_bytes()
 
+    output = run_demo(tmp_path, DEVICES="20", ROUNDS="5", ATTACKER_IMAGE=image, **CURRENT)
 
-def test_resumes_after_a_device_and_the_server_were_killed(cluster: Path) -> None:
-    if os.geteuid() != 0 or "DOCKER_HOST" in os.environ:
-        pytest.skip("killing processes of containers needs root and a local engine")
-
-    wait_for_count(rounds_closed, 100, "round")
-    kill("device-3")
-    wait_for_count(rounds_closed, 300, "round")
-    kill("server")
-
-    run("docker", "wait", container("report"))
-    report = json.loads((cluster / "report.json").read_text())
-    assert report["rounds"] == ROUNDS
+    report = report_in(tmp_path)
+    assert report["experiment"]["attack"]["kind"] == "filter"
+    assert [device["accepted"] for device in report["by_device"]] == [5] * 20
     assert report["replay"]["equal"]
-    for service in ("device-3", "server"):
-        assert inspect(service, "{{.RestartCount}} {{.State.ExitCode}}") == "1 0"
+    assert report["model_sha256"] == in_process(tmp_path, "--set=attack={kind='sign-flip'}")
+    assert "| trimmed mean |" in output
+    assert (ROOT / "deploy/compose/compose.yaml").read_bytes() == compose_file
+
+
+@pytest.mark.usefixtures("demo")
+def test_runs_the_attack_command_of_an_experiment_after_an_interrupted_demo(tmp_path: Path) -> None:
+    attacker = tmp_path / "attacker"
+    attacker.write_text("#!/bin/sh\nexec comlad-byzantine --attack sign-flip --set factor=-0.3\n")
+    attacker.chmod(0o700)
+    (tmp_path / "experiments").mkdir()
+    changes = {"devices": {"count": 3, "byzantine": 1}, "attack": {"command": ["../attacker"]}}
+    write_experiment_file(tmp_path / "experiments", SMALL | changes)
+    experiment = "experiments/small.toml"
+
+    with started_demo(tmp_path, EXPERIMENT=experiment, ROUNDS="1000000") as interrupted:
+        wait_for_line(interrupted, tmp_path, "the dashboard is at")
+        os.killpg(interrupted.pid, signal.SIGINT)
+        assert interrupted.wait() == 130
+    assert remaining_objects() == []
+    output = run_demo(tmp_path, EXPERIMENT=experiment)
+
+    built_in = "--set=attack={kind='sign-flip', factor=-0.3}"
+    assert report_in(tmp_path)["model_sha256"] == in_process(tmp_path, built_in)
+    assert "not replayed: one process cannot simulate an external attacker" in output
+
+
+FOREIGN_DEVICE = """
+import os, socket, ssl, sys
+os.chdir(os.environ["COMLAD_KEYS"])
+context = ssl.create_default_context(cafile="ca.pem")
+context.load_cert_chain("cert.pem", "key.pem")
+context.check_hostname = False
+context.set_alpn_protocols(["h2"])
+host, port = os.environ["COMLAD_SERVER"].split(":")
+context.wrap_socket(socket.create_connection((host, int(port)))).recv(1)
+print("connected as", os.environ["COMLAD_DEVICE"], *sys.argv[1:])
+sys.exit(7)
+"""
+
+
+@pytest.mark.usefixtures("demo")
+def test_an_image_without_comlad_gets_its_key_and_its_crash_fails_the_demo(tmp_path: Path) -> None:
+    base = os.environ.get("PYTHON_IMAGE", "python:3.12-slim")
+    command = 'CMD ["python3", "device.py", "$HOME"]'
+    (tmp_path / "Dockerfile").write_text(f"FROM {base}\nWORKDIR /app\nCOPY device.py .\n{command}")
+    (tmp_path / "device.py").write_text(FOREIGN_DEVICE)
+    (tmp_path / "device.py").chmod(0o644)
+    image = f"{IMAGE}-foreign"
+    run("docker", "build", f"--tag={image}", tmp_path)
+
+    output = run_demo(tmp_path, 1, DEVICES="3", BYZANTINE="1", ATTACKER_IMAGE=image)
+
+    assert "connected as 1 $HOME" in output
+    assert "the attack has failed: Byzantine device 1 exited with status 7" in output
+
+
+@pytest.mark.usefixtures("demo")
+def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path: Path) -> None:
+    settings = {"DEVICES": "4", "BYZANTINE": "0", "ATTACK": "alie", "ROUNDS": str(ROUNDS)}
+    can_crash = os.geteuid() == 0 and "DOCKER_HOST" not in os.environ
+
+    with started_demo(tmp_path, **settings, **CURRENT) as process:
+        wait_for_line(process, tmp_path, f"of {ROUNDS}, loss")
+        wait_for_count(rounds_closed, 100, "round")
+        run("docker", "kill", container("server"))
+        wait_for_line(process, tmp_path, "restarting it from its last checkpoint")
+        if can_crash:
+            kill("device-2")
+            wait_until(lambda: inspect("device-2", "{{.RestartCount}}") == "1", "the restart")
+        wait_for_count(rounds_closed, rounds_closed() + 50, "round")
+        run("docker", "kill", container("device-3"))
+        process.wait()
+
+    output = (tmp_path / "log").read_text()
+    assert process.returncode == 0, output
+    assert "device 3 was stopped" in output
+    report = report_in(tmp_path)
+    assert report["experiment"]["attack"]["kind"] == "alie"
+    assert report["rounds"] == ROUNDS
+    assert report["resumed"]
+    assert report["by_device"][3]["missing"] > 0
+    assert report["replay"]["equal"]
 
 
 def kill(service: str) -> None:
@@ -254,7 +385,7 @@ def kill(service: str) -> None:
     process = int(inspect(service, "{{.State.Pid}}"))
     # With a remote engine, the PID would belong to a different machine.
     command = Path(f"/proc/{process}/cmdline").read_bytes()
-    assert b"cluster-server" in command or b"comlad-device" in command
+    assert b"comlad-device" in command
     os.kill(process, 9)
 
 

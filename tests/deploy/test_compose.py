@@ -1,12 +1,9 @@
 """The files of the Compose cluster; test_cluster_demo.py runs it."""
 
-import json
 import os
 import re
 import shlex
-import stat
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +12,11 @@ import yaml
 from example_copies import run_script
 from expected_errors import raises
 
-from comlad_deploy.compose import compose_file, write_compose
+from comlad_deploy.compose import AttackerServices, compose_file, write_compose
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 COMPOSE = DEPLOY / "compose"
-SCRIPTS = DEPLOY / "docker" / "bin"
+EXPERIMENT = "${EXPERIMENT_ROOT:-.}:/experiment:ro"
 
 
 def read_compose(count: int, own_data: bool = False) -> dict[str, Any]:
@@ -42,11 +39,10 @@ def test_has_a_service_for_each_device(count: int) -> None:
     services = read_compose(count)["services"]
 
     assert list(services) == [
-        *("keys", "server", "report", "prometheus", "grafana"),
+        *("setup", "server", "report", "prometheus", "grafana"),
         *(f"device-{i}" for i in range(count)),
     ]
-    assert services["keys"]["command"] == ["cluster-keys", str(count)]
-    assert services["server"]["command"] == ["cluster-server", str(count)]
+    assert services["setup"]["command"] == ["cluster", "setup", str(count)]
 
 
 def test_only_this_host_can_open_the_dashboard() -> None:
@@ -88,7 +84,7 @@ def test_mounts_only_a_containers_own_key() -> None:
         assert keys[f"device-{device}"] == [f"key-{device}:/keys:ro"]
     assert keys["server"] == ["key-server:/keys:ro", "key-watcher:/watcher:ro"]
     assert keys["report"] == []
-    assert "key-authority:/keys" in keys["keys"]
+    assert "key-authority:/keys" in keys["setup"]
 
 
 def test_mounts_only_a_containers_own_data() -> None:
@@ -102,18 +98,16 @@ def test_mounts_only_a_containers_own_data() -> None:
     for owner in ("server", "device-0", "device-1", "device-2"):
         assert data.pop(owner) == [f"data-{owner}:/data/{owner}:ro"]
     # Containers that see all the data have no network access.
-    assert {name for name, volumes in data.items() if volumes} == {"data", "report"}
-    assert services["data"]["network_mode"] == services["report"]["network_mode"] == "none"
+    assert {name for name, volumes in data.items() if volumes} == {"setup", "report"}
+    assert services["setup"]["network_mode"] == services["report"]["network_mode"] == "none"
 
 
 def test_mounts_the_files_beside_the_experiment_where_they_are_needed() -> None:
     services = read_compose(2)["services"]
 
-    mounting = [
-        name for name, service in services.items() if ".:/experiment:ro" in service["volumes"]
-    ]
+    mounting = [name for name, service in services.items() if EXPERIMENT in service["volumes"]]
 
-    assert mounting == ["keys", "server", "report", "device-0", "device-1"]
+    assert mounting == ["setup", "server", "report", "device-0", "device-1"]
     for name in mounting[1:]:
         assert "experiment-copy:/copies/experiment:ro" in services[name]["volumes"]
 
@@ -125,46 +119,7 @@ def test_mounts_no_other_files_whose_permissions_depend_on_the_umask() -> None:
         volume for service in services for volume in service["volumes"] if volume[0] in "./$"
     }
 
-    assert mounted == {".:/experiment:ro", "${OUT:-./out}:/out"}
-
-
-NEEDED = ["data/a.csv", "experiment.toml", "lib/model.py", "train.py"]
-UNNAMED = ["hospital-0/samples.csv", "keys/ca.key", "notes.txt"]
-
-
-@pytest.mark.parametrize(
-    ("umask", "change", "copied"),
-    [
-        ("022", "true", []),
-        ("022", "chmod 600 notes.txt", []),
-        ("027", "true", NEEDED),
-        ("077", "true", NEEDED),
-        ("022", "chmod 750 .", NEEDED),
-        ("022", "chmod 640 train.py; chmod 700 keys hospital-0", [*NEEDED, "notes.txt"]),
-        ("022", f"chmod 600 experiment.toml {' '.join(UNNAMED)}", NEEDED),
-    ],
-)
-def test_shares_only_the_private_files_that_the_experiment_needs(
-    tmp_path: Path, umask: str, change: str, copied: list[str]
-) -> None:
-    program = shlex.join([sys.executable, str(SCRIPTS / "cluster-files")])
-    script = f"""
-        mkdir -p copies/experiment; touch copies/experiment/outdated.py
-        umask {umask}; mkdir experiment; cd experiment; mkdir data lib hospital-0 keys out
-        touch {" ".join(NEEDED + UNNAMED)} .env out/model.npy
-        echo 'problem = {{ data = "./data", label = "" }}' > experiment.toml
-        {change}
-        {program} . {shlex.quote(str(DEPLOY / "metrics"))} ../copies
-    """
-
-    run_script(script, tmp_path)
-
-    copy = tmp_path / "copies" / "experiment"
-    files = {path for path in copy.rglob("*") if path.is_file()}
-    assert files == {copy / name for name in copied}
-    assert all(path.stat().st_mode & stat.S_IROTH for path in copy.rglob("*"))
-    assert (tmp_path / "copies/prometheus/prometheus.yml").exists()
-    assert (tmp_path / "copies/grafana/dashboards/comlad.json").exists()
+    assert mounted == {EXPERIMENT, "${OUT:-./out}:/out"}
 
 
 def test_a_clone_with_autocrlf_has_the_same_scripts(tmp_path: Path) -> None:
@@ -213,116 +168,43 @@ def test_env_file_sets_every_variable_of_compose_yaml(directory: str, default: s
     given = {line.partition("=")[0] for line in lines if line and not line.startswith("#")}
 
     assert given - asked == {"COMPOSE_PROJECT_NAME"}
-    assert asked - given == default
+    assert asked - given == {"EXPERIMENT_ROOT", *default}
+
+
+@pytest.mark.parametrize("own_data", [False, True])
+def test_only_setup_gets_the_experiments_variables_and_none_has_a_default(own_data: bool) -> None:
+    services = read_compose(2, own_data)["services"]
+    variables = services.pop("setup")["environment"]
+    directory = COMPOSE / "hospitals" if own_data else COMPOSE
+    del variables["DATA"]
+    variables.pop("SPLIT", None)
+
+    assert set(variables.values()) == {None}
+    for name in variables:
+        assert f"\n#{name}=" in (directory / ".env").read_text("utf-8")
+        assert not any(name in service.get("environment", {}) for service in services.values())
+
+
+def test_the_demo_checks_the_variables_that_setup_gets() -> None:
+    lists = re.findall(r"--env=\{(.*)\}", (COMPOSE / "demo.sh").read_text("utf-8"))
+    services = yaml.safe_load(compose_file(1, True, AttackerServices([])))["services"]
+
+    assert set(",".join(lists).split(",")) >= set(services["setup"]["environment"])
+
+
+def test_only_attackers_and_the_replay_use_the_image_of_a_filter() -> None:
+    services = yaml.safe_load(compose_file(3, attackers=AttackerServices([1], "mine")))["services"]
+
+    users = [name for name, service in services.items() if service["image"] == "mine"]
+
+    assert users == ["report", "device-1"]
+    assert services["device-1"]["restart"] == "no"
 
 
 @pytest.mark.parametrize("count", [0, 1001])
 def test_refuses_an_invalid_number_of_devices(count: int) -> None:
     with raises("invalid-value", "--devices"):
         compose_file(count)
-
-
-@pytest.fixture
-def programs(tmp_path: Path) -> Path:
-    """A directory with programs that print their arguments."""
-    for name in ("comlad-device", "comlad-byzantine"):
-        program = tmp_path / name
-        program.write_text('#!/bin/sh\nprintf "%s\\n" "$(basename "$0")" "$@"\n')
-        program.chmod(0o755)
-    return tmp_path
-
-
-def device_command(device: str, byzantine: str, programs: Path, experiment: str) -> list[str]:
-    """The command that cluster-device starts for one of ten devices."""
-    (programs / "experiment.toml").write_text(experiment)
-    script = (SCRIPTS / "cluster-device").read_text("utf-8").replace("$experiment/", "")
-    settings = {
-        "BYZANTINE": byzantine,
-        "ATTACK": "sign-flip",
-        "ATTACK_PARAMETERS": "factor=-2.0 other=1",
-        "PATH": f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}",
-    }
-    command = ["sh", "-c", script, "", device, "10"]
-    return subprocess.check_output(command, cwd=programs, env=settings, text=True).splitlines()
-
-
-@pytest.mark.parametrize("byzantine", ["", "3"])
-def test_passes_on_the_words_of_a_training_script(byzantine: str, programs: Path) -> None:
-    script = ["python", "my train.py", "--name=it's $HOME *", ""]
-
-    words = device_command("3", byzantine, programs, f"devices.command = {json.dumps(script)}")
-
-    assert words[words.index("--") + 1 :] == ["cluster-script", "/experiment", *script]
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("device", "byzantine", "program"),
-    [
-        ("8", "8,9", "comlad-byzantine"),
-        ("9", "8,9", "comlad-byzantine"),
-        ("7", "8,9", "comlad-device"),
-        ("1", "8,19,10", "comlad-device"),
-        ("0", "", "comlad-device"),
-    ],
-)
-def test_starts_byzantine_devices_with_the_attack(
-    device: str, byzantine: str, program: str, programs: Path
-) -> None:
-    called, *words = device_command(device, byzantine, programs, "rounds = 1")
-
-    attack = ["--set", "factor=-2.0", "--set", "other=1", "--attack", "sign-flip"]
-    experiment = ["--experiment", "experiment.toml", "--set", "devices.count=10"]
-    assert called == program
-    assert words[:4] == ["--server", "server:5757", "--device", device]
-    assert words[words.index("--code") + 1] == "/experiment"
-    if program == "comlad-byzantine":
-        assert words[-12:] == [*attack, *experiment, "--set", f"devices.byzantine=[{byzantine}]"]
-    else:
-        assert "--attack" not in words
-
-
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    ("summary", "status"),
-    [
-        ({"stopped": "any reason", "loss": {"final": None}}, 0),
-        ({"loss": {"final": 1.0}}, 0),  # no round took a step
-        ({"stopped": "diverged? no", "loss": {"final": 1.0}}, 1),
-        ({"stopped": "any reason"}, 1),  # the server has no test data
-    ],
-)
-def test_a_failed_server_is_restarted_only_if_it_can_resume(
-    summary: dict[str, Any], status: int, programs: Path
-) -> None:
-    server = programs / "comlad-server"
-    server.write_text(f"#!/bin/sh\necho '{json.dumps(summary)}' >summary.json; exit 1\n")
-    server.chmod(0o755)
-    script = (SCRIPTS / "cluster-server").read_text("utf-8").replace("/results", ".")
-    path = f"{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-    settings = {"BYZANTINE": "", "ROUNDS": "1", "TABLE": "5", "PATH": path}
-
-    done = subprocess.run(["sh", "-c", script, "", "1"], cwd=programs, env=settings, check=False)
-
-    assert done.returncode == status
-    assert (programs / "failed").exists() == (status == 0)
-
-
-def test_server_names_the_replacement_of_the_variable_page(tmp_path: Path) -> None:
-    script = (SCRIPTS / "cluster-server").read_text("utf-8").replace("/results", ".")
-
-    done = subprocess.run(
-        ["sh", "-c", script, "", "1"],
-        cwd=tmp_path,
-        env={"PAGE": "page:8080", "PATH": os.environ["PATH"]},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-    assert done.returncode == 2
-    assert "PAGE was renamed; set DASHBOARD instead" in done.stderr
-    assert (tmp_path / "refused").exists()
 
 
 def test_demo_names_the_replacement_of_the_variable_page_port(tmp_path: Path) -> None:
@@ -340,17 +222,18 @@ def test_demo_names_the_replacement_of_the_variable_page_port(tmp_path: Path) ->
     assert "PAGE_PORT was renamed; set DASHBOARD_PORT instead" in done.stderr
 
 
-def test_demo_refuses_other_data() -> None:
+def test_demo_names_a_missing_experiment_file(tmp_path: Path) -> None:
     done = subprocess.run(
         [COMPOSE / "demo.sh"],
-        env={**os.environ, "DATA": "mine"},
+        cwd=tmp_path,
+        env={**os.environ, "EXPERIMENT": "typo.toml"},
         capture_output=True,
         text=True,
         check=False,
     )
 
     assert done.returncode == 1
-    assert "'mine'" in done.stderr
+    assert f"{tmp_path}/typo.toml does not exist" in done.stderr
 
 
 def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> None:

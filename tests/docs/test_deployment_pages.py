@@ -62,11 +62,7 @@ def test_runs_on_emulated_links(page: str, blocks: slice, tmp_path: Path) -> Non
 
 @pytest.mark.long
 def test_the_cluster_runs_the_com_lad_of_the_demo(tmp_path: Path) -> None:
-    settings = dict(re.findall(r"(?m)^(\w+)=(.*)", (COMPOSE / ".env").read_text("utf-8")))
-    experiment = (COMPOSE / "experiment.toml").read_text("utf-8")
-    devices = f"[devices]\ncount = 10\nbyzantine = [{settings['BYZANTINE']}]"
-    attack = f"[attack]\nkind = '{settings['ATTACK']}'\n{settings['ATTACK_PARAMETERS']}"
-    (tmp_path / "experiment.toml").write_text(experiment.replace("[devices]", devices) + attack)
+    shutil.copy(COMPOSE / "experiment.toml", tmp_path)
     baselines = (COMPOSE / "baselines.toml").read_text("utf-8").replace("/results/", "")
     (tmp_path / "baselines.toml").write_text(baselines)
 
@@ -75,7 +71,7 @@ def test_the_cluster_runs_the_com_lad_of_the_demo(tmp_path: Path) -> None:
         for number, study in enumerate((str(tmp_path / "baselines.toml"), "demo.toml"))
     )
 
-    assert settings["ROUNDS"] == "300"
+    assert "\nrounds = 300\n" in (COMPOSE / "experiment.toml").read_text("utf-8")
     assert len(set(ours)) == 5
     assert ours[-1] == demo[3]
 

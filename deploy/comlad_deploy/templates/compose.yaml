@@ -8,9 +8,9 @@
 # Add --profile metrics before `up` and `down` to run Grafana on http://127.0.0.1:3000 and
 # Prometheus on http://127.0.0.1:9090.
 #
-# docker-compose 1.29 also works. .env sets the Byzantine devices, their attack and a few other
-# options; experiment.toml defines the rest of the experiment. Containers can read the other files
-# in this directory, such as data and a training script. `up` resumes an interrupted run.
+# docker-compose 1.29 also works. experiment.toml defines the run, and must have {{ count }} devices.
+# Variables such as ROUNDS and ATTACK change it only if you set them; .env lists them. Containers can
+# read the other files in this directory, such as data. `up` resumes an interrupted run.
 {% if own_data %}
 #
 # Each device has its own data in a private volume, and the server has held-out samples. To use
@@ -26,25 +26,27 @@ x-comlad: &comlad
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
+x-files:
+  - &experiment ${EXPERIMENT_ROOT:-.}:/experiment:ro
+
 x-device: &device
   <<: *comlad
   depends_on:
-    keys: {condition: service_completed_successfully}
-    {% if own_data %}
-    data: {condition: service_completed_successfully}
-    {% endif %}
+    setup: {condition: service_completed_successfully}
   restart: on-failure:5
   stop_grace_period: 2m  # time for a training script to save
-  mem_limit: ${DEVICE_MEMORY:-128m}
-  environment: &attack
-    BYZANTINE: ${BYZANTINE-0,4,6}
-    ATTACK: ${ATTACK:-sign-flip}
-    ATTACK_PARAMETERS: ${ATTACK_PARAMETERS-}
+  mem_limit: ${DEVICE_MEMORY:-1024m}
+  environment:
+    # Docker passes the host's proxy on to containers, but the proxy cannot resolve this name.
+    no_grpc_proxy: server
+    # This volume keeps the local optimizer's state and the dataset across container restarts.
+    XDG_STATE_HOME: /state
+    COMLAD_CACHE: /state/datasets
 
 services:
-  # Creates missing certificates. No other container can read the CA's private key.
-  # If the other containers cannot read the experiment's files, also copies these files for them.
-  keys:
+  # Checks the settings, and saves them in the volume `plan` for all other containers. Creates
+  # missing certificates. No other container can read the CA's private key.
+  setup:
     <<: *comlad
     build:
       context: ${COMLAD_SOURCE:-../..}
@@ -57,13 +59,34 @@ services:
         - PIP_INDEX_URL
         - PIP_EXTRA_INDEX_URL
         - PIP_TRUSTED_HOST
-    command: [cluster-keys, "{{ count }}"]
+    command: [cluster, setup, "{{ count }}"{{ ", checked" if is_checked else "" }}]
     user: "0:0"
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     network_mode: none
-    mem_limit: 128m
+    mem_limit: ${SERVER_MEMORY:-2048m}
+    # A variable without a value is passed on only if it is set.
+    environment:
+      EXPERIMENT:
+      EXPERIMENT_ROOT:
+      DEVICES:
+      BYZANTINE:
+      ROUNDS:
+      ATTACK:
+      ATTACK_PARAMETERS:
+      ATTACKER_IMAGE:
+      {% if is_checked %}
+      ATTACKER_CONFIG:
+      {% endif %}
+      {% if own_data %}
+      DATA: own
+      SPLIT: ${SPLIT:-breast-cancer}
+      {% else %}
+      DATA:
+      {% endif %}
     volumes:
-      - .:/experiment:ro
+      - plan:/plan
+      - results:/results
+      - *experiment
       - experiment-copy:/copies/experiment
       - prometheus-settings:/copies/prometheus
       - grafana-settings:/copies/grafana
@@ -73,38 +96,20 @@ services:
       {% for device in range(count) %}
       - key-{{ device }}:/keys/device-{{ device }}
       {% endfor %}
-{% if own_data %}
-
-  # Splits a dataset among the devices, unless the files already exist.
-  data:
-    <<: *comlad
-    command: [cluster-data, "{{ count }}"]
-    user: "0:0"
-    network_mode: none
-    mem_limit: 512m
-    environment:
-      SPLIT: ${SPLIT:-breast-cancer}
-    volumes:
       {% for owner in data_owners %}
       - data-{{ owner }}:/data/{{ owner }}
       {% endfor %}
-{% endif %}
 
   server:
     <<: *comlad
     depends_on:
-      keys: {condition: service_completed_successfully}
-      {% if own_data %}
-      data: {condition: service_completed_successfully}
-      {% endif %}
-    command: [cluster-server, "{{ count }}"]
+      setup: {condition: service_completed_successfully}
+    command: [cluster, server]
     restart: on-failure:5
-    mem_limit: ${SERVER_MEMORY:-512m}
+    mem_limit: ${SERVER_MEMORY:-2048m}
     stop_grace_period: 30s
     environment:
-      <<: *attack
-      ROUNDS: ${ROUNDS:-300}
-      TABLE: ${TABLE:-5}
+      TABLE:
       METRICS: metrics:9464
       DASHBOARD: dashboard:8080
     ports: ["127.0.0.1:${DASHBOARD_PORT:-8080}:8080"]
@@ -115,8 +120,9 @@ services:
       default:
       metrics: {aliases: [metrics]}
     volumes:
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - results:/results
       - key-server:/keys:ro
       - key-watcher:/watcher:ro
@@ -133,30 +139,38 @@ services:
   report:
     <<: *comlad
     depends_on: [server]
-    command: [cluster-report]
+    {% if attackers.image and not attackers.command %}
+    image: {{ literal(attackers.image) }}  # the replay needs the filter
+    {% endif %}
+    entrypoint: [cluster, report]
     user: "0:0"
     cap_add: [SETUID, SETGID]
     network_mode: none
-    mem_limit: 768m
+    mem_limit: ${SERVER_MEMORY:-2048m}
     volumes:
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - results:/results:ro
       - ${OUT:-./out}:/out
       {% for owner in data_owners %}
       - data-{{ owner }}:/data/{{ owner }}:ro
       {% endfor %}
-    {% if own_data %}
-    environment:
-      <<: *attack
-      ROUNDS: ${ROUNDS:-300}
-    {% endif %}
+{% if attackers.command %}
+
+  # Ends once the server accepts connections, because an external device may not retry.
+  listening:
+    <<: *comlad
+    depends_on: [server]
+    command: [cluster, wait]
+    mem_limit: 256m
+{% endif %}
 
   prometheus:
     <<: *comlad
     profiles: [metrics]
     depends_on:
-      keys: {condition: service_completed_successfully}
+      setup: {condition: service_completed_successfully}
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     mem_limit: 512m
     networks: [metrics]
@@ -170,7 +184,7 @@ services:
     <<: *comlad
     profiles: [metrics]
     depends_on:
-      keys: {condition: service_completed_successfully}
+      setup: {condition: service_completed_successfully}
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     mem_limit: 512m
     networks: [metrics]
@@ -190,12 +204,34 @@ services:
 
   device-{{ device }}:
     <<: *device
-    command: [cluster-device, "{{ device }}", "{{ count }}"]
+    {% set is_attacker = device in attackers.ids %}
+    {% if is_attacker %}
+    restart: "no"
+    {% endif %}
+    {% if is_attacker and attackers.image %}
+    image: {{ literal(attackers.image) }}
+    user: "10001:10001"  # the owner of the key
+    {% endif %}
+    {% if is_attacker and attackers.command %}
+    entrypoint: {{ literal(attackers.command) }}
+    working_dir: {{ literal(attackers.directory) }}
+    depends_on:
+      listening: {condition: service_completed_successfully}
+    environment:
+      COMLAD_SERVER: server:5757
+      COMLAD_DEVICE: "{{ device }}"
+      COMLAD_KEYS: /keys
+      no_grpc_proxy: server
+      HOME: /tmp
+    {% else %}
+    entrypoint: [sh, /plan/device-{{ device }}.sh]
+    {% endif %}
     volumes:
       - key-{{ device }}:/keys:ro
       - state-{{ device }}:/state
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       {% if own_data %}
       - data-device-{{ device }}:/data/device-{{ device }}:ro
       {% endif %}
@@ -206,6 +242,7 @@ networks:
   metrics:
 
 volumes:
+  plan:
   results:
   experiment-copy:
   prometheus:

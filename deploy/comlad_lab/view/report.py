@@ -25,7 +25,7 @@ from comlad.runs import (
     read_summary,
     translate_read_errors,
 )
-from comlad_lab.replay import replay_run
+from comlad_lab.replay import ReplayResult, replay_run
 from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
 from comlad_server.dashboard import write_dashboard
@@ -44,7 +44,13 @@ Reason = dict[str, Any]  # an entry of "reasons" in report.json
 
 
 def report(
-    directory: Path, out: Path | None, *, wait: float, replay: bool, data: str | None, as_json: bool
+    directory: Path,
+    out: Path | None,
+    *,
+    wait: float,
+    replay: bool | ReplayResult | str,
+    data: str | None,
+    as_json: bool,
 ) -> None:
     """Write report.txt, report.json and dashboard.html, and print the report.
 
@@ -52,7 +58,8 @@ def report(
         directory: The run's output directory.
         out: The directory for the report; None for the run's directory.
         wait: The seconds to wait for the run to end.
-        replay: Also replay the run in this process, and compare the models.
+        replay: Also replay the run in this process, and compare the models. A caller that has
+            already tried passes the result, or the reason why there is none.
         data: The devices' local data for the replay.
         as_json: Print JSON instead of text.
 
@@ -70,13 +77,10 @@ def report(
     status = run.status()
 
     is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
-    replayed = None
-    replay_text = None
-    if replay and is_secret:
-        replay_text = _SECRET_NOISE_MESSAGE
-    elif replay:
-        replayed = replay_run(run, data)
-        replay_text = str(replayed)
+    if replay is True:
+        replay = _SECRET_NOISE_MESSAGE if is_secret else replay_run(run, data)
+    replayed = replay if isinstance(replay, ReplayResult) else None
+    replay_text = str(replay) if replay else None
 
     with translate_read_errors(directory / "summary.json"):
         text = _format_report(summary, status, reasons, replay_text)
@@ -87,9 +91,7 @@ def report(
     contents["by_device"] = status.to_json()["devices"]
     contents["reasons"] = reasons
     if replay:
-        contents["replay"] = (
-            asdict(replayed) if replayed else {"equal": None, "reason": _SECRET_NOISE_MESSAGE}
-        )
+        contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": replay}
     contents["dashboard"] = str(dashboard)
     encoded = json.dumps(contents, indent=2)
     write_file(out / "report.json", encoded + "\n")

@@ -8,9 +8,9 @@
 # Add --profile metrics before `up` and `down` to run Grafana on http://127.0.0.1:3000 and
 # Prometheus on http://127.0.0.1:9090.
 #
-# docker-compose 1.29 also works. .env sets the Byzantine devices, their attack and a few other
-# options; experiment.toml defines the rest of the experiment. Containers can read the other files
-# in this directory, such as data and a training script. `up` resumes an interrupted run.
+# docker-compose 1.29 also works. experiment.toml defines the run, and must have 5 devices.
+# Variables such as ROUNDS and ATTACK change it only if you set them; .env lists them. Containers can
+# read the other files in this directory, such as data. `up` resumes an interrupted run.
 #
 # Each device has its own data in a private volume, and the server has held-out samples. To use
 # your own data, replace these volumes with directories that contain samples.csv and held-out.csv.
@@ -24,23 +24,27 @@ x-comlad: &comlad
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
+x-files:
+  - &experiment ${EXPERIMENT_ROOT:-.}:/experiment:ro
+
 x-device: &device
   <<: *comlad
   depends_on:
-    keys: {condition: service_completed_successfully}
-    data: {condition: service_completed_successfully}
+    setup: {condition: service_completed_successfully}
   restart: on-failure:5
   stop_grace_period: 2m  # time for a training script to save
-  mem_limit: ${DEVICE_MEMORY:-128m}
-  environment: &attack
-    BYZANTINE: ${BYZANTINE-0,4,6}
-    ATTACK: ${ATTACK:-sign-flip}
-    ATTACK_PARAMETERS: ${ATTACK_PARAMETERS-}
+  mem_limit: ${DEVICE_MEMORY:-1024m}
+  environment:
+    # Docker passes the host's proxy on to containers, but the proxy cannot resolve this name.
+    no_grpc_proxy: server
+    # This volume keeps the local optimizer's state and the dataset across container restarts.
+    XDG_STATE_HOME: /state
+    COMLAD_CACHE: /state/datasets
 
 services:
-  # Creates missing certificates. No other container can read the CA's private key.
-  # If the other containers cannot read the experiment's files, also copies these files for them.
-  keys:
+  # Checks the settings, and saves them in the volume `plan` for all other containers. Creates
+  # missing certificates. No other container can read the CA's private key.
+  setup:
     <<: *comlad
     build:
       context: ${COMLAD_SOURCE:-../..}
@@ -53,13 +57,27 @@ services:
         - PIP_INDEX_URL
         - PIP_EXTRA_INDEX_URL
         - PIP_TRUSTED_HOST
-    command: [cluster-keys, "5"]
+    command: [cluster, setup, "5"]
     user: "0:0"
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     network_mode: none
-    mem_limit: 128m
+    mem_limit: ${SERVER_MEMORY:-2048m}
+    # A variable without a value is passed on only if it is set.
+    environment:
+      EXPERIMENT:
+      EXPERIMENT_ROOT:
+      DEVICES:
+      BYZANTINE:
+      ROUNDS:
+      ATTACK:
+      ATTACK_PARAMETERS:
+      ATTACKER_IMAGE:
+      DATA: own
+      SPLIT: ${SPLIT:-breast-cancer}
     volumes:
-      - .:/experiment:ro
+      - plan:/plan
+      - results:/results
+      - *experiment
       - experiment-copy:/copies/experiment
       - prometheus-settings:/copies/prometheus
       - grafana-settings:/copies/grafana
@@ -71,17 +89,6 @@ services:
       - key-2:/keys/device-2
       - key-3:/keys/device-3
       - key-4:/keys/device-4
-
-  # Splits a dataset among the devices, unless the files already exist.
-  data:
-    <<: *comlad
-    command: [cluster-data, "5"]
-    user: "0:0"
-    network_mode: none
-    mem_limit: 512m
-    environment:
-      SPLIT: ${SPLIT:-breast-cancer}
-    volumes:
       - data-server:/data/server
       - data-device-0:/data/device-0
       - data-device-1:/data/device-1
@@ -92,16 +99,13 @@ services:
   server:
     <<: *comlad
     depends_on:
-      keys: {condition: service_completed_successfully}
-      data: {condition: service_completed_successfully}
-    command: [cluster-server, "5"]
+      setup: {condition: service_completed_successfully}
+    command: [cluster, server]
     restart: on-failure:5
-    mem_limit: ${SERVER_MEMORY:-512m}
+    mem_limit: ${SERVER_MEMORY:-2048m}
     stop_grace_period: 30s
     environment:
-      <<: *attack
-      ROUNDS: ${ROUNDS:-300}
-      TABLE: ${TABLE:-5}
+      TABLE:
       METRICS: metrics:9464
       DASHBOARD: dashboard:8080
     ports: ["127.0.0.1:${DASHBOARD_PORT:-8080}:8080"]
@@ -112,8 +116,9 @@ services:
       default:
       metrics: {aliases: [metrics]}
     volumes:
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - results:/results
       - key-server:/keys:ro
       - key-watcher:/watcher:ro
@@ -128,14 +133,15 @@ services:
   report:
     <<: *comlad
     depends_on: [server]
-    command: [cluster-report]
+    entrypoint: [cluster, report]
     user: "0:0"
     cap_add: [SETUID, SETGID]
     network_mode: none
-    mem_limit: 768m
+    mem_limit: ${SERVER_MEMORY:-2048m}
     volumes:
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - results:/results:ro
       - ${OUT:-./out}:/out
       - data-server:/data/server:ro
@@ -144,15 +150,12 @@ services:
       - data-device-2:/data/device-2:ro
       - data-device-3:/data/device-3:ro
       - data-device-4:/data/device-4:ro
-    environment:
-      <<: *attack
-      ROUNDS: ${ROUNDS:-300}
 
   prometheus:
     <<: *comlad
     profiles: [metrics]
     depends_on:
-      keys: {condition: service_completed_successfully}
+      setup: {condition: service_completed_successfully}
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v3.5.0}
     mem_limit: 512m
     networks: [metrics]
@@ -166,7 +169,7 @@ services:
     <<: *comlad
     profiles: [metrics]
     depends_on:
-      keys: {condition: service_completed_successfully}
+      setup: {condition: service_completed_successfully}
     image: ${GRAFANA_IMAGE:-grafana/grafana:12.1.0}
     mem_limit: 512m
     networks: [metrics]
@@ -185,52 +188,57 @@ services:
 
   device-0:
     <<: *device
-    command: [cluster-device, "0", "5"]
+    entrypoint: [sh, /plan/device-0.sh]
     volumes:
       - key-0:/keys:ro
       - state-0:/state
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - data-device-0:/data/device-0:ro
 
   device-1:
     <<: *device
-    command: [cluster-device, "1", "5"]
+    entrypoint: [sh, /plan/device-1.sh]
     volumes:
       - key-1:/keys:ro
       - state-1:/state
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - data-device-1:/data/device-1:ro
 
   device-2:
     <<: *device
-    command: [cluster-device, "2", "5"]
+    entrypoint: [sh, /plan/device-2.sh]
     volumes:
       - key-2:/keys:ro
       - state-2:/state
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - data-device-2:/data/device-2:ro
 
   device-3:
     <<: *device
-    command: [cluster-device, "3", "5"]
+    entrypoint: [sh, /plan/device-3.sh]
     volumes:
       - key-3:/keys:ro
       - state-3:/state
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - data-device-3:/data/device-3:ro
 
   device-4:
     <<: *device
-    command: [cluster-device, "4", "5"]
+    entrypoint: [sh, /plan/device-4.sh]
     volumes:
       - key-4:/keys:ro
       - state-4:/state
-      - .:/experiment:ro
+      - *experiment
       - experiment-copy:/copies/experiment:ro
+      - plan:/plan:ro
       - data-device-4:/data/device-4:ro
 
 networks:
@@ -238,6 +246,7 @@ networks:
   metrics:
 
 volumes:
+  plan:
   results:
   experiment-copy:
   prometheus:

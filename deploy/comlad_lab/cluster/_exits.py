@@ -1,0 +1,51 @@
+"""Decide what the exit of a device's container means for `make cluster-demo`."""
+
+from comlad.config import read_fields, read_toml
+from comlad.coordinator import Devices
+from comlad.errors import ComladError
+from comlad.rounds import process_groups
+from comlad.runs import read_summary
+from comlad_lab.cluster._volumes import Variables, Volumes
+from comlad_server.audit_files import read_findings
+
+_SIGNAL_STATUSES = ("130", "137", "143")  # after docker stop or docker kill
+
+
+def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status: str) -> None:
+    """Print a line about a device that has exited, if the run's result still decides the demo.
+
+    Args:
+        status: The exit status, which is not 0, or "out-of-memory".
+
+    Raises:
+        ComladError: The run cannot start, or it would wrongly appear to withstand an attack.
+    """
+    device = int(device_id)
+    rounds_file = volumes.results / "rounds.jsonl"
+    has_started = rounds_file.exists() and rounds_file.stat().st_size > 0
+    if status in _SIGNAL_STATUSES:
+        effect = "the run continues if enough devices remain"
+        if not has_started:
+            effect = "the run cannot start without it, unless the experiment has a quorum"
+        print(f"device {device} was stopped; {effect}")
+        return
+
+    if "stopped" in (read_summary(volumes.results) or {}):
+        print(f"device {device} has exited, because the run ended early")
+        return
+
+    findings = read_findings(volumes.results)
+    if any(finding.is_ban and finding.device == device for finding in findings):
+        print(f"device {device} has exited, because an audit excluded it")
+        return
+
+    ending = f"exited with status {status}"
+    if status == "out-of-memory":
+        ending = "ran out of memory (see DEVICE_MEMORY)"
+    tables = read_toml(volumes.plan / "experiment.toml")
+    _, attackers = process_groups(read_fields(Devices, tables["devices"]), tables["seed"], 1)
+    if (device,) in attackers:
+        raise ComladError(f"the attack has failed: Byzantine device {device} {ending}")
+    if not has_started:
+        raise ComladError(f"device {device} {ending} before the run started")
+    print(f"device {device} {ending}; the run continues if enough devices remain")

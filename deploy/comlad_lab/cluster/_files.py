@@ -1,0 +1,148 @@
+"""Make the files that a Compose cluster needs readable for every container's user.
+
+In a clone with umask 027 or 077, these users cannot read the files on the host, and get a copy.
+Byzantine devices can read the copy too. So it contains a private file only if the experiment needs
+it: its TOML files, the files that they name, and Python source code.
+"""
+
+import os
+import shutil
+import stat
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from comlad.config import DEVICE_ID, is_reference, read_toml
+from comlad.errors import ConfigError, join_names
+from comlad_lab.cluster._volumes import OutsideRootError, Volumes
+
+BASELINES = "baselines.toml"
+
+
+def share_experiment(
+    volumes: Volumes, file: Path, tables: Mapping[str, Any], data: str | None
+) -> tuple[Path, list[str]]:
+    """Copy the experiment's files, but only if a needed file is private.
+
+    Args:
+        file: The experiment file, relative to `volumes.experiment`.
+        tables: Its contents, with the user's changes.
+        data: The path of the devices' local data with {device}, relative to the experiment file.
+
+    Returns:
+        The directory from which the containers read the files, and lines for the user.
+
+    Raises:
+        OutsideRootError: The experiment names a file above `volumes.experiment`.
+    """
+    source = volumes.experiment
+    target = volumes.copies / "experiment"
+    _remove_contents(target)
+
+    named = {file, file.with_name(BASELINES), *_named_paths(source, file, tables, data)}
+    files = set(_files_in(source, file.parent))
+    for path in named:
+        files.update(_files_in(source, path))
+        if path.suffix == ".py":  # it may import its neighbors
+            neighbors = (source / path.parent).glob("*.py")
+            files.update(neighbor.relative_to(source) for neighbor in neighbors)
+
+    public = {path for path in files if _is_public(source, path)}
+    needed = {path for path in files if path.suffix == ".py" or named & {path, *path.parents}}
+    if needed <= public:
+        return source, []
+
+    for path in needed | public:
+        _copy_file(source / path, target / path)
+    notes = [f"sharing private files with all containers: {_listing(needed - public)}"]
+    if hidden := files - needed - public:
+        notes.append(f"keeping other private files hidden: {_listing(hidden)}")
+    return target, notes
+
+
+def share_metrics_settings(volumes: Volumes) -> None:
+    """Copy the settings of Prometheus and Grafana from the image into their volumes."""
+    metrics = volumes.root / "usr/share/comlad/metrics"
+    _copy_file(metrics / "prometheus.yml", volumes.copies / "prometheus/prometheus.yml")
+    for file in _files_in(metrics, Path("grafana")):
+        _copy_file(metrics / file, volumes.copies / file)
+
+
+def _named_paths(
+    root: Path, file: Path, tables: Mapping[str, Any], data: str | None
+) -> Iterator[Path]:
+    """Yield each string of the experiment and of its baselines as a path relative to `root`."""
+    texts = list(_strings_in({name: tables[name] for name in tables if name != "name"}))
+    with suppress(ConfigError):  # the baselines are optional
+        texts += _strings_in(read_toml(root / file.with_name(BASELINES)))
+    if data is not None:
+        texts.append(data)
+
+    for text in texts:
+        name = text.rpartition(":")[0] if is_reference(text) else text
+        if os.path.isabs(name):
+            continue
+        path = Path(os.path.normpath(file.parent / name))
+        if path.parts[:1] == ("..",):
+            problem = f"the containers cannot read {text}, which is outside EXPERIMENT_ROOT"
+            fix = "use make cluster-demo EXPERIMENT=FILE, which mounts the necessary directory"
+            raise OutsideRootError(f"{problem}; {fix}", code="unreadable")
+
+        if DEVICE_ID in name or "{seed}" in name:
+            pattern = str(path).replace(DEVICE_ID, "[0-9]*").replace("{seed}", "[0-9]*")
+            yield from (match.relative_to(root) for match in root.glob(pattern))
+        elif not file.is_relative_to(path):  # "" and "." would select every file
+            yield path
+
+
+def _strings_in(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        yield from _strings_in(list(value.values()))
+    elif isinstance(value, list):
+        for item in value:
+            yield from _strings_in(item)
+
+
+def _files_in(root: Path, path: Path) -> Iterator[Path]:
+    """Yield a file, or the files of a directory except for hidden files and results.
+
+    All paths are relative to `root`.
+    """
+    if os.path.isfile(root / path):
+        yield path
+    for parent, subdirectories, names in os.walk(root / path):
+        subdirectories[:] = [name for name in subdirectories if name[0] != "." and name != "out"]
+        for name in names:
+            file = Path(parent, name)
+            if name[0] != "." and file.is_file():
+                yield file.relative_to(root)
+
+
+def _is_public(root: Path, file: Path) -> bool:
+    """Return True if every user can read a file, given by its path inside `root`."""
+    can_reach = all((root / parent).stat().st_mode & stat.S_IXOTH for parent in file.parents)
+    mode = (root / file).stat().st_mode
+    is_private_program = mode & stat.S_IXUSR and not mode & stat.S_IXOTH
+    return can_reach and bool(mode & stat.S_IROTH) and not is_private_program
+
+
+def _remove_contents(directory: Path) -> None:
+    for path in directory.glob("*"):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+
+def _copy_file(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.copyfile(source, target)
+    is_program = source.stat().st_mode & stat.S_IXUSR
+    target.chmod(0o755 if is_program else 0o644)
+
+
+def _listing(files: set[Path]) -> str:
+    return join_names(sorted(map(str, files)))
