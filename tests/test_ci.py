@@ -29,6 +29,7 @@ STUBS = {
     "id": "echo 1000",  # only root installs packages and starts services
     "docker": "true",
     "actionlint": "true",
+    "micromamba": "true",
 }
 
 
