@@ -6,6 +6,7 @@ server and the devices, but include that of the filters. This benchmark needs a 
 
 import argparse
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -15,20 +16,22 @@ import comlad
 from bench.harness import describe_machine, markdown
 
 _EXAMPLE = Path(__file__).resolve().parents[1] / "examples" / "attacker"
+_ENGINES = ("inprocess", "processes")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.filters", description=__doc__)
     parser.add_argument("--rounds", type=int, default=300)
     parser.add_argument("--repeat", type=int, default=5)
+    parser.add_argument("--engine", choices=_ENGINES, help="default: both")
     options = parser.parse_args()
+    engines: Sequence[Any] = [options.engine] if options.engine else _ENGINES
 
     rows: list[Any] = [("engine", "built-in (s)", "flip.c (s)", "median ratio", "range")]
     with TemporaryDirectory() as directory:
         program = Path(directory, "flip")
         subprocess.run(["cc", "-O2", "-o", program, _EXAMPLE / "flip.c"], check=True)
-        rows.append(compare("inprocess", program, options.rounds, options.repeat))
-        rows.append(compare("processes", program, options.rounds, options.repeat))
+        rows += [compare(engine, program, options.rounds, options.repeat) for engine in engines]
     print(f"{markdown(rows)}\n\n{describe_machine()}")
 
 
@@ -48,8 +51,8 @@ def compare(
         filtered = train({"attack.command": [str(program)]})
         if built_in["model_sha256"] != filtered["model_sha256"]:
             raise RuntimeError(f"the two attacks give different models with the engine {engine}")
-        built_in_s.append(built_in["seconds"])
-        filter_s.append(filtered["seconds"])
+        built_in_s.append(built_in["wall_seconds"])
+        filter_s.append(filtered["wall_seconds"])
 
     ratios = [ours / theirs for ours, theirs in zip(filter_s, built_in_s, strict=True)]
     spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
