@@ -23,7 +23,7 @@ def bandwidth(
     **options: Any,
 ) -> str | None:
     """Return an estimate if a model or its size is given. Otherwise run and print a measurement."""
-    models = [str(file) for file in files if is_model_path(file)]
+    models: list[Path | str] = [file for file in files if is_model_path(file)]
     experiments = [file for file in files if not is_model_path(file)]
     if parameters is not None:
         models.append(parameters)
@@ -32,7 +32,7 @@ def bandwidth(
         return None
 
     if len(models) > 1:
-        problem = f"an estimate takes one model, but got {' and '.join(models)}"
+        problem = f"an estimate takes one model, but got {' and '.join(map(str, models))}"
         fix = "pass one size or one file; for a sharded model, pass its directory"
         raise ConfigError(f"{problem}; {fix}", key="--parameters", code="conflict")
     if experiments:

@@ -63,12 +63,13 @@ class Seconds(NamedTuple):
 
 
 def estimate_bandwidth(
-    model: str, devices: int | None, links: Sequence[str], *, as_json: bool = False
+    model: Path | str, devices: int | None, links: Sequence[str], *, as_json: bool = False
 ) -> str:
     """Return the report of an estimate.
 
     Args:
-        model: A number of float32 parameters, such as "1e9" or "7B", or the path of a model.
+        model: A number of float32 parameters, such as "1e9" or "7B", or the path of a model. A
+            `Path` is never read as a number.
         devices: The number of devices, or None for the default.
         links: Values of --link; empty for the default links.
         as_json: Whether to return JSON instead of text.
@@ -91,7 +92,10 @@ def is_model_path(path: Path) -> bool:
     return path.suffix in _MODEL_SUFFIXES or path.is_dir()
 
 
-def _layout(model: str) -> Layout:
+def _layout(model: Path | str) -> Layout:
+    if isinstance(model, Path):
+        return read_layout(model)
+
     match = _COUNT.fullmatch(model.lower())
     if match is None and is_model_path(Path(model)) and model:
         return read_layout(Path(model))

@@ -146,6 +146,14 @@ def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> N
     assert "Buffers" in text
 
 
+@pytest.mark.parametrize("argument", ["7B", "./7B/", "--parameters ./7B"])
+def test_a_directory_may_be_named_like_a_count(argument: str) -> None:
+    Path("7B").mkdir()
+    write_model("7B/model.safetensors", {"w": ("F32", [1000])})
+
+    assert estimate_json(argument)["parameters"] == 1000
+
+
 def test_a_float64_model_travels_as_float64() -> None:
     write_model("model.safetensors", {"w": ("F64", [1000])})
 
