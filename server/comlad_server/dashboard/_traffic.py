@@ -42,8 +42,9 @@ class TrafficComparison:
         """Return the JSON data of the panel, in bytes of all devices; None if it is unknown.
 
         "up", "down" and "float32" are payloads. "overhead" is the rest of the rounds' traffic, up
-        to the protocol layer "layer". "setup" and "saving_with_setup" are None if the TCP bytes
-        outside of rounds are unknown. "replied" is the share of the participants that replied.
+        to the protocol layer "layer"; it includes late replies. "setup" and "saving_with_setup" are
+        None if the TCP bytes outside of rounds are unknown. "replied" is the share of the
+        participants whose reply was accepted.
         """
         totals = run.totals
         if parameters is None or not self._participants:

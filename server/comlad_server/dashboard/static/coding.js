@@ -89,7 +89,7 @@ function describeIncidents({ devices, skipped, rolled_back: isRolledBack, decode
   const idle = devices.filter(({ spans }) => !spans.length).length;
   return [
     'This is the latest measured round, counted from 0.',
-    idle && `Empty rows: ${plural(idle, 'device')} had no task.`,
+    idle && `Empty rows: ${plural(idle, 'device')} got no task in this round.`,
     hasFailed && 'Decoding failed in this round.',
     suspects.length && `The decoder found ${plural(suspects.length, 'wrong update')}.`,
     skipped && `This round was skipped: ${skipped}.`,
