@@ -1,6 +1,7 @@
 """`comlad verify`: check the record of an audited run, and recompute its findings."""
 
 import json
+import shlex
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from hashlib import file_digest, sha256
@@ -10,6 +11,7 @@ from random import SystemRandom
 import numpy as np
 from threadpoolctl import threadpool_limits
 
+from comlad.attacks import Filter
 from comlad.audit import (
     Auditor,
     Case,
@@ -55,6 +57,8 @@ from comlad_server.audit_files import (
 
 History = Sequence[Participation]  # one entry per recorded round
 
+_MAX_COMMAND_LENGTH = 200  # in characters
+
 
 class VerificationError(ComladError):
     """A file of a run was modified, or its evidence does not support the record."""
@@ -99,6 +103,19 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
         yield from _check_rollbacks(participation)
         if rounds:
             yield _check_rounds(run, prepared, participation, count=rounds, is_alike=is_alike)
+
+
+def _refuse_filter(prepared: PreparedRun, directory: Path) -> None:
+    """Raise ConfigError if a replay would start a program that the unverified files name."""
+    attack = prepared.experiment.attack
+    if isinstance(attack, Filter) and prepared.experiment.devices.byzantine_count:
+        command = printable(shlex.join(attack.command), _MAX_COMMAND_LENGTH)
+        raise ConfigError(
+            f"a replay would start the filter `{command}`, which only the run's files name; remove "
+            f"--rounds, or run comlad report {directory} --replay if you trust this command",
+            key="--rounds",
+            code="conflict",
+        )
 
 
 def _check_chain(file: Path) -> str:
@@ -281,6 +298,7 @@ def _check_rounds(
             f"recomputed {replies:,} updates from {len(drawn):,} rounds: {verdict}"
         )
     else:
+        _refuse_filter(prepared, run.directory)
         simulation = Simulation(prepared, participation=participation)
         hint = "; different hardware or external attacks require [audit] keep_replies = true"
         for recorded in participation:
