@@ -25,6 +25,10 @@ def filter_table(mode: str = "flip", *arguments: object, **keys: object) -> dict
 def main(mode: str, pid_file: str = os.devnull) -> None:
     with open(pid_file, "a", encoding="utf-8") as file:  # pathlib is slow to import
         print(os.getpid(), file=file)
+    if mode == "starts a daemon" and os.fork() == 0:
+        os.setsid()
+        os.close(sys.stdout.fileno())
+        main("never reads", pid_file)
     if mode == "never reads":
         signal.pause()
 

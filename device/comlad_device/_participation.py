@@ -15,6 +15,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
+from comlad.attacks import closing_attack
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad_device._client import Client
 from comlad_device._signals import DELIVERY_S
@@ -50,7 +51,8 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
         started = monotonic()
         earlier_run = client.run_id
         try:
-            await _join_next_run(client, scripts)
+            with closing_attack(client.attack):
+                await _join_next_run(client, scripts)
         except Exception as error:
             has_timed_out = isinstance(error, NoServerError) and bool(client.connect_timeout_s)
             if has_timed_out or scripts.is_closed:

@@ -17,7 +17,7 @@ from pathlib import Path
 from threading import Lock
 from weakref import finalize
 
-from comlad.process.watchdog import watchdog
+from comlad.process.watchdog import end_marked_processes, watchdog
 
 # A program has this long to exit after its input has been closed.
 _EXIT_WAIT_S = 1.0
@@ -95,6 +95,9 @@ class FilterPrograms:
     def _start(self) -> "_Program":
         if self._watchdog_variables is None:
             self._watchdog_variables = self._cleanup.enter_context(watchdog())
+            # A child in its own session survives the end of its program's process group.
+            (marker,) = self._watchdog_variables
+            self._cleanup.callback(end_marked_processes, marker, _EXIT_WAIT_S)
 
         try:
             process = subprocess.Popen(

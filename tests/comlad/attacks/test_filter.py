@@ -1,7 +1,7 @@
 """The attack `filter`: its messages, its failures, and the lifetime of its programs."""
 
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path, PurePath
 from typing import Any, Protocol
@@ -10,6 +10,7 @@ import numpy as np
 import psutil
 import pytest
 from attack_samples import attack_of, regression_view, view_of
+from cluster import wait_until
 from expected_errors import raises
 from filter_program import filter_table
 from samples import fresh_rng, tables
@@ -192,6 +193,17 @@ class TestLifetime:
 
         pids = pids_in(tmp_path / "pids")
         assert [psutil.pid_exists(pid) for pid in pids] == [False, False]
+
+    def test_closing_ends_a_detached_child(self, filter_of: Start, tmp_path: Path) -> None:
+        configured = filter_of("starts a daemon", tmp_path / "pids")
+        configured(regression_view())
+        wait_until(lambda: len(pids_in(tmp_path / "pids")) == 2, "the child")
+        child = psutil.Process(pids_in(tmp_path / "pids")[1])
+
+        configured.close()
+
+        with suppress(psutil.NoSuchProcess):
+            assert child.status() == psutil.STATUS_ZOMBIE
 
     def test_a_failed_program_is_replaced(self, filter_of: Start) -> None:
         configured = filter_of("answers once")
