@@ -418,7 +418,10 @@ class _Cluster:
         excluded = {finding.device for finding in read_findings(self._directory) if finding.is_ban}
         if excluded.issuperset(device.ids):
             return None
-        return reason or f"{_describe_devices(device.ids)} exited before the run started"
+        reason = reason or f"{_describe_devices(device.ids)} exited before the run started"
+        if not (device.program or self._has_started):
+            reason += '; if the program reads updates from its input, set attack.kind = "filter"'
+        return reason
 
 
 def _device_exit_wait_s(experiment: Experiment) -> float:

@@ -18,6 +18,7 @@ import tomli_w
 from cluster import (
     PATIENCE_S,
     devices,
+    free_address,
     run_comlad,
     serving,
     summary_in,
@@ -202,6 +203,58 @@ def test_a_device_never_runs_the_command_of_the_server(tmp_path: Path) -> None:
 
     assert summary["faults"]["missing"] == 0
     assert pids_in(tmp_path / "pids") == []
+
+
+def test_a_device_that_keeps_running_starts_a_new_program_for_each_run(tmp_path: Path) -> None:
+    given = tables("devices.byzantine=[4]", attack=filter_table("counts"), aggregator=MEAN)
+    address = free_address()
+    options = ["--keep-running", f"--experiment={write_experiment_file(tmp_path, given)}"]
+
+    models = []
+    with (
+        devices(address, "0-3", options=["--keep-running"]),
+        devices(address, 4, options=options, program="comlad_device.byzantine"),
+    ):
+        for name in ("first", "second"):
+            (tmp_path / name).mkdir()
+            with serving(given, tmp_path / name, listen=address) as server:
+                models.append(server.finish()["model_sha256"])
+
+    assert models == [model_of(given)] * 2
+
+
+def test_verify_does_not_start_the_recorded_program(tmp_path: Path) -> None:
+    given = tables(attack=filter_table("flip", tmp_path / "pids"), audit={}, aggregator=None)
+    model_of(given, out=tmp_path / "run")
+    (tmp_path / "pids").unlink()
+
+    done = run_comlad("verify", tmp_path / "run", "--rounds=1")
+
+    assert done.returncode == 2
+    assert "--replay" in done.stderr
+    assert pids_in(tmp_path / "pids") == []
+    main(["verify", str(tmp_path / "run")])
+    main(["report", str(tmp_path / "run"), "--replay"])
+
+
+def test_verify_checks_the_stored_replies_of_a_filter(tmp_path: Path) -> None:
+    attack = filter_table("flip", tmp_path / "pids")
+    given = tables(attack=attack, audit={"keep_replies": True}, aggregator=None)
+    model_of(given, out=tmp_path / "a")
+    (tmp_path / "pids").unlink()
+
+    main(["verify", str(tmp_path / "a"), "--rounds=1"])
+
+    assert pids_in(tmp_path / "pids") == []
+
+
+def test_a_filter_without_its_kind_gets_a_hint(tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, tables(attack={"command": filter_command("flip")}))
+
+    done = run_comlad("run", file, "--per-process=5", cwd=tmp_path)
+
+    assert done.returncode == 1
+    assert 'set attack.kind = "filter"' in done.stderr
 
 
 def test_a_restarted_server_and_attacker_continue_the_run(tmp_path: Path) -> None:

@@ -481,7 +481,7 @@ _IMPOSSIBLE = {
     (_REDRAWN_ATTACKERS, _EXTERNAL_ATTACK): "an external attacker is Byzantine in every round; "
     "set devices.redraw = false",
     (_EXTERNAL_ATTACK, _INPROCESS): "an external attacker needs a server to connect to; "
-    "use --engine processes",
+    'use --engine processes, or set attack.kind = "filter" for a filter program',
 }
 _NOT_IMPLEMENTED = {
     (_LOCAL_OPTIMIZER, _PRIVACY): f"{_ONE_GRADIENT}; remove [local]",
