@@ -210,7 +210,7 @@ class _PodFiles:
         tables = write_experiment(replace(experiment, network=None, devices=devices))
         validation = tables["problem"].pop("validation", None)
         if isinstance(experiment.attack, Filter):
-            del tables["attack"]["directory"]  # in the pods, it is that of experiment.toml
+            del tables["attack"]["directory"]  # the default suits the pods
         for name, table in tables.items():
             if name != "script":  # a path in [script] is only a string to comlad
                 tables[name] = self._relocated(table)

@@ -17,7 +17,9 @@ main() {
   say "building the image $COMLAD_IMAGE, which takes a few minutes the first time"
   compose compose.yaml build setup \
     || fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
+  inspect_attacker_image
   generate_compose_file
+  check_attacker_image
 
   mkdir -p "$OUT"
   move_previous_results
@@ -50,9 +52,12 @@ read_settings() {
   has_port=${DASHBOARD_PORT:+yes}
 
   cd "$(dirname "$0")"
-  [[ ${DATA-} != own ]] || cd hospitals
+  if [[ ${DATA-} = own ]]; then
+    cd hospitals
+    say "DATA=own takes its settings from $PWD/.env"
+  fi
   local line name value
-  while IFS= read -r line; do
+  while IFS= read -r line || [[ -n $line ]]; do
     [[ $line =~ ^([A-Z_]+)=(.*)$ ]] || continue
     name=${BASH_REMATCH[1]}
     value=${BASH_REMATCH[2]}
@@ -60,6 +65,8 @@ read_settings() {
     [[ -n ${!name+set} ]] || export "$name=$value"
   done <.env
 
+  LIMIT=${LIMIT:-600}
+  [[ $LIMIT =~ ^[1-9][0-9]*$ ]] || fail "LIMIT must be a number of seconds, such as 600, but is $LIMIT"
   OUT=${OUT:-out}
   [[ $OUT = /* ]] || OUT=$(cd "$(dirname "$OUT")" && pwd)/$(basename "$OUT")
   local file=${EXPERIMENT:-experiment.toml}
@@ -91,24 +98,32 @@ compose() {
     || { tail -n 30 "$scratch/log" >&2; return 1; }
 }
 
+inspect_attacker_image() {
+  [[ -n ${ATTACKER_IMAGE-} ]] || return 0
+  ATTACKER_CONFIG=$(docker image inspect --format '{{json .Config}}' "$ATTACKER_IMAGE" 2>/dev/null) \
+    || fail "there is no image $ATTACKER_IMAGE; build it, or run docker pull $ATTACKER_IMAGE"
+  export ATTACKER_CONFIG
+}
+
+# Usage: run_check OPTION... IMAGE COMMAND. Runs a command of `cluster` with the user's settings.
+run_check() {
+  docker run --rm --init --network none --entrypoint cluster \
+    --volume "$EXPERIMENT_ROOT:/experiment:ro" \
+    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,TABLE,PAGE} \
+    --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} "$@"
+}
+
+# An image that is built on comlad's can look for its program. It gets only an attacker's permissions.
+check_attacker_image() {
+  [[ -n ${ATTACKER_IMAGE-} && $ATTACKER_CONFIG = *'"org.opencontainers.image.title":"comlad"'* ]] || return 0
+  run_check --user 10001:10001 --read-only --cap-drop ALL --security-opt no-new-privileges \
+    "$ATTACKER_IMAGE" check-attack || exit 2
+}
+
 # Check the settings in the image, which prints a Compose file for them.
 generate_compose_file() {
-  local image=$COMLAD_IMAGE
-  if [[ -n ${ATTACKER_IMAGE-} ]]; then
-    docker image inspect "$ATTACKER_IMAGE" >/dev/null 2>&1 \
-      || fail "there is no image $ATTACKER_IMAGE; build it, or run docker pull $ATTACKER_IMAGE"
-    ATTACKER_CONFIG=$(docker image inspect --format '{{json .Config}}' "$ATTACKER_IMAGE")
-    export ATTACKER_CONFIG
-    # In an image that is built on comlad's, the check also finds the attacker's program.
-    [[ $ATTACKER_CONFIG != *'"org.opencontainers.image.title":"comlad"'* ]] || image=$ATTACKER_IMAGE
-  fi
-
   local status=0
-  docker run --rm --init --network none --user 0:0 --entrypoint cluster \
-    --volume "$EXPERIMENT_ROOT:/experiment:ro" \
-    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,PAGE} \
-    --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} \
-    "$image" plan >"$scratch/compose.yaml" || status=$?
+  run_check --user 0:0 "$COMLAD_IMAGE" plan >"$scratch/compose.yaml" || status=$?
 
   if [[ $status = 3 ]]; then # the experiment has a path that starts with ../
     local parent=${EXPERIMENT_ROOT%/*}
@@ -171,7 +186,7 @@ show_dashboard() {
 
 # Show the progress and the report, and react to containers that exit, until the report has ended.
 follow_run() {
-  local containers states deadline=$((SECONDS + ${LIMIT:-600}))
+  local containers states deadline=$((SECONDS + LIMIT))
   local format='{{index .Config.Labels "com.docker.compose.service"}} {{.State.Status}}'
   format+=' {{if .State.OOMKilled}}out-of-memory{{else}}{{.State.ExitCode}}{{end}} {{.State.FinishedAt}}'
   containers=$(docker ps --all --quiet --filter "$project")
@@ -187,16 +202,32 @@ follow_run() {
 
     local service state status time
     while read -r service state status time; do
-      if [[ $state = exited && $status != 0 ]] && ! grep -qF "$service $time" "$scratch/exits"; then
+      if [[ $state = exited ]] && ! is_expected_exit "$service" "$status" \
+        && ! grep -qF "$service $time" "$scratch/exits"; then
         echo "$service $time" >>"$scratch/exits"
         handle_exit "$service" "$status" </dev/null
       fi
     done <<<"$states"
 
-    [[ $states != *"report exited"* ]] || return 0
-    ((SECONDS < deadline)) || fail "the run did not finish within ${LIMIT:-600} seconds; increase LIMIT"
+    [[ $states != *"report exited "[012]" "* ]] || return 0
+    ((SECONDS < deadline)) || fail "the run did not finish within $LIMIT seconds; $(limit_advice "$states")"
     sleep 1
   done
+}
+
+# Usage: is_expected_exit SERVICE STATUS. A device must not exit before the training has finished.
+is_expected_exit() {
+  [[ $2 = 0 ]] && { [[ $1 != device-* ]] || grep -q "^training has finished" "$scratch/$server.log"; }
+}
+
+limit_advice() {
+  local stopped
+  stopped=$(awk '/^device-.* exited [^0]/ { printf " %s", $1 }' <<<"$1")
+  if [[ -n $stopped ]]; then
+    echo "it may have waited for$stopped; restart such a device with docker start, or increase LIMIT"
+  else
+    echo "increase LIMIT"
+  fi
 }
 
 show_new_lines() {
@@ -211,7 +242,7 @@ handle_exit() {
   case $service in
     server) # Docker does not restart a container after docker kill or docker stop.
       [[ $status != out-of-memory ]] || fail "the server ran out of memory; increase SERVER_MEMORY"
-      ((++restarts <= 5)) || fail "the server has stopped $restarts times"
+      ((++restarts <= 5)) || fail "the server has stopped again, after five restarts"
       say "the server has stopped (status $status); restarting it from its last checkpoint"
       docker start "$server" >/dev/null
       show_dashboard
@@ -220,14 +251,19 @@ handle_exit() {
       local verdict
       if verdict=$(docker run --rm --network none --volumes-from "$server:ro" "$COMLAD_IMAGE" \
         cluster explain-exit "${service#device-}" "$status" 2>&1); then
-        say "$verdict"
+        [[ -z $verdict ]] || say "$verdict"
+        [[ $verdict != *"was stopped"* ]] || say "to bring it back, run docker start $(container "$service")"
       else
         docker logs --tail 10 "$(container "$service")" >&2
         fail "${verdict#cluster: }"
       fi
       ;;
     report)
-      [[ $status = 1 ]] || say "the report's container has stopped (status $status)" >&2
+      [[ $status != [12] ]] || return 0 # it has printed its reason
+      [[ $status != out-of-memory ]] || fail "the report ran out of memory; increase SERVER_MEMORY"
+      ((++restarts <= 5)) || fail "the report's container has stopped (status $status)"
+      say "the report's container has stopped (status $status); restarting it"
+      docker start "$report" >/dev/null
       ;;
   esac
 }

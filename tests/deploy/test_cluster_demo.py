@@ -19,6 +19,7 @@ import pytest
 from clones import clone_working_tree
 from cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
 
+from comlad.config import read_toml
 from comlad_deploy.compose import write_compose
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
@@ -289,14 +290,19 @@ def test_a_filter_in_an_image_gives_the_model_of_sign_flip_on_twenty_devices(
     run(*build, f"--tag={image}", ROOT / "examples/attacker")
     compose_file = (ROOT / "deploy/compose/compose.yaml").read_bytes()
 
-    output = run_demo(tmp_path, DEVICES="20", ROUNDS="5", ATTACKER_IMAGE=image, **CURRENT)
+    # A robust aggregator can discard the attackers, so that all attacks give the same model.
+    tables = read_toml(ROOT / "deploy/compose/experiment.toml") | {"aggregator": {"kind": "mean"}}
+    (tmp_path / "experiments").mkdir()
+    file = write_experiment_file(tmp_path / "experiments", tables)
+    settings = {"EXPERIMENT": str(file), "DEVICES": "20", "ROUNDS": "5", "ATTACKER_IMAGE": image}
+
+    output = run_demo(tmp_path, **settings, **CURRENT)
 
     report = report_in(tmp_path)
     assert report["experiment"]["attack"]["kind"] == "filter"
     assert [device["accepted"] for device in report["by_device"]] == [5] * 20
-    assert report["replay"]["equal"]
     assert report["model_sha256"] == in_process(tmp_path, "--set=attack={kind='sign-flip'}")
-    assert "| trimmed mean |" in output
+    assert "not replayed: only the attackers' containers run ATTACKER_IMAGE" in output
     assert (ROOT / "deploy/compose/compose.yaml").read_bytes() == compose_file
 
 
@@ -353,6 +359,30 @@ def test_an_image_without_comlad_gets_its_key_and_its_crash_fails_the_demo(tmp_p
 
 
 @pytest.mark.usefixtures("demo")
+@pytest.mark.parametrize(
+    ("lines", "status", "message"),
+    [
+        ('CMD ["cat"]', 1, "LABEL comlad.attack=filter"),
+        ('LABEL comlad.attack=filter\nCMD ["absent"]', 2, "absent is not on its PATH"),
+    ],
+    ids=["no label", "no program"],
+)
+def test_a_broken_attacker_image_fails_with_a_fix(
+    tmp_path: Path, lines: str, status: int, message: str
+) -> None:
+    (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\n{lines}\n")
+    image = f"{IMAGE}-broken"
+    run("docker", "build", f"--tag={image}", tmp_path)
+    tmp_path.chmod(0o755)  # an attacker's user must be able to read the experiment
+    file = write_experiment_file(tmp_path, SMALL | {"devices": {"count": 3, "byzantine": 1}})
+    file.chmod(0o644)
+
+    output = run_demo(tmp_path, status, EXPERIMENT=str(file), ATTACKER_IMAGE=image)
+
+    assert message in output
+
+
+@pytest.mark.usefixtures("demo")
 def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path: Path) -> None:
     settings = {"DEVICES": "4", "BYZANTINE": "0", "ATTACK": "alie", "ROUNDS": str(ROUNDS)}
     can_crash = os.geteuid() == 0 and "DOCKER_HOST" not in os.environ
@@ -366,6 +396,7 @@ def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path:
             kill("device-2")
             wait_until(lambda: inspect("device-2", "{{.RestartCount}}") == "1", "the restart")
         wait_for_count(rounds_closed, rounds_closed() + 50, "round")
+        run("docker", "kill", container("report"))
         run("docker", "kill", container("device-3"))
         process.wait()
 

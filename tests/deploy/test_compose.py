@@ -192,12 +192,12 @@ def test_the_demo_checks_the_variables_that_setup_gets() -> None:
     assert set(",".join(lists).split(",")) >= set(services["setup"]["environment"])
 
 
-def test_only_attackers_and_the_replay_use_the_image_of_a_filter() -> None:
+def test_only_attackers_use_the_image_of_a_filter() -> None:
     services = yaml.safe_load(compose_file(3, attackers=AttackerServices([1], "mine")))["services"]
 
     users = [name for name, service in services.items() if service["image"] == "mine"]
 
-    assert users == ["report", "device-1"]
+    assert users == ["device-1"]
     assert services["device-1"]["restart"] == "no"
 
 

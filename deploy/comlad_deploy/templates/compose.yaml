@@ -139,9 +139,6 @@ services:
   report:
     <<: *comlad
     depends_on: [server]
-    {% if attackers.image and not attackers.command %}
-    image: {{ literal(attackers.image) }}  # the replay needs the filter
-    {% endif %}
     entrypoint: [cluster, report]
     user: "0:0"
     cap_add: [SETUID, SETGID]

@@ -1,4 +1,8 @@
-"""Usage: cluster plan | setup DEVICES | server | wait | report | explain-exit DEVICE STATUS."""
+"""Usage: cluster COMMAND.
+
+The commands are plan, check-attack, setup DEVICES, server, wait, report, and explain-exit DEVICE
+STATUS.
+"""
 
 import logging
 import os
@@ -11,6 +15,7 @@ from comlad_lab.cluster._volumes import OutsideRootError, Volumes
 # Each function is imported on use, so that containers with little to do start quickly.
 _COMMANDS = {
     "plan": "_setup:print_compose_file",
+    "check-attack": "_setup:check_attacker_image",
     "setup": "_setup:set_up",
     "server": "_server:run_server",
     "wait": "_server:wait_for_server",

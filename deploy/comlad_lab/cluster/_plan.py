@@ -39,7 +39,7 @@ from comlad_lab.cluster._volumes import Variables, Volumes
 
 # An image with this label declares that its command is a filter.
 _FILTER_LABEL = ("comlad.attack", "filter")
-_DEFAULT_COMMAND = ["comlad", "--help"]  # that of deploy/docker/Dockerfile
+_DEFAULT_COMMAND = ["comlad", "--help"]  # the CMD of deploy/docker/Dockerfile
 _RENAMED = {"PAGE": "DASHBOARD", "PAGE_PORT": "DASHBOARD_PORT"}
 
 
@@ -115,6 +115,7 @@ class Plan:
         for variable, assignments in self.changes.items():
             lines.append(f"  {variable} sets {', '.join(assignments)}")
         lines.append(f"  Byzantine devices: {self._describe_attackers()}")
+        lines.append(f"  the defense assumes f = {experiment.devices.tolerated}")
         return [*lines, *self.notes]
 
     def _describe_attackers(self) -> str:
@@ -154,6 +155,12 @@ def read_plan(volumes: Volumes, variables: Variables) -> Plan:
     for old, new in _RENAMED.items():
         if old in variables:
             raise ConfigError(f"the variable {old} was renamed; set {new} instead", code="renamed")
+
+    if table := variables.get("TABLE"):
+        is_positive = re.fullmatch(r"\d*\.?\d+", table) is not None and float(table) > 0
+        require(is_positive, "TABLE", table, "must be a number of seconds, such as 5")
+    if variables.get("SPLIT") and variables.get("DATA") != "own":
+        raise ConfigError("SPLIT has no effect by itself; add DATA=own", code="conflict")
 
     name = variables.get("EXPERIMENT") or "experiment.toml"
     is_relative = not Path(name).is_absolute() and ".." not in Path(name).parts

@@ -52,8 +52,11 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
     experiment = read_experiment_file(volumes.plan / "experiment.toml")
     settings = json.loads((volumes.plan / "report.json").read_text("utf-8"))
     _copy_results(volumes)
+    obstacle = _obstacle_to_simulation(experiment, settings["has_attacker_image"])
     if failure:
         replay: ReplayResult | str = "not replayed: the run has failed"
+    elif obstacle:
+        replay = f"not replayed: {obstacle}"
     else:
         replay = replay_if_possible(experiment, volumes.results, settings["data"])
 
@@ -68,6 +71,8 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
 
     if settings["data"] is not None:
         _compare_with_local_training(volumes, experiment, settings["data"])
+    elif settings["baselines"] is not None and obstacle:
+        print(f"The baselines were skipped: {obstacle}.")
     elif settings["baselines"] is not None:
         _compare_with_baselines(volumes, experiment, settings["baselines"])
 
@@ -89,8 +94,6 @@ def replay_if_possible(
     experiment: Experiment, results: Path, data: str | None
 ) -> ReplayResult | str:
     """Replay a run, or explain why a different model would not indicate an error."""
-    if _has_external_attack(experiment):
-        return "not replayed: one process cannot simulate an external attacker"
     if experiment.uses_scripts:
         return "not replayed: only the devices run the training script"
 
@@ -110,8 +113,13 @@ def replay_if_possible(
     return replayed
 
 
-def _has_external_attack(experiment: Experiment) -> bool:
-    return isinstance(experiment.attack, ExternalAttack)
+def _obstacle_to_simulation(experiment: Experiment, has_attacker_image: bool) -> str | None:
+    """The reason why this container cannot simulate the attack; None if it can."""
+    if isinstance(experiment.attack, ExternalAttack):
+        return "one process cannot simulate an external attacker"
+    if has_attacker_image:  # it is not trusted, and this container can read all data
+        return "only the attackers' containers run ATTACKER_IMAGE"
+    return None
 
 
 def _is_locked(path: Path) -> bool:
@@ -173,9 +181,7 @@ def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data:
 
 
 def _compare_with_baselines(volumes: Volumes, experiment: Experiment, baselines: str) -> None:
-    if _has_external_attack(experiment):
-        print("The baselines were skipped: one process cannot simulate an external attacker.")
-    elif experiment.rounds > _MAX_COMPARED_ROUNDS:
+    if experiment.rounds > _MAX_COMPARED_ROUNDS:
         print(f"The baselines were skipped: the run has more than {_MAX_COMPARED_ROUNDS} rounds.")
     else:
         title = "The same experiment with other defenses, each run in one process (one seed):"

@@ -93,7 +93,9 @@ def _follow(events: Iterable[dict[str, Any]], volumes: Volumes) -> None:
                 discarded += event["discarded"]
             case {"event": "round", "round": round} if time.monotonic() >= next_line_s:
                 next_line_s = time.monotonic() + _PROGRESS_INTERVAL_S
-                texts = [f"round {round + 1 - discarded} of {rounds}"]
+                # A rollback is announced before the round that it also discards.
+                kept = max(round + 1 - discarded, 0)
+                texts = [f"round {kept} of {rounds}"]
                 texts += metric_texts(event).values()
                 print(", ".join(texts))
             case {"event": "finished"}:  # the server may still wait for absent devices

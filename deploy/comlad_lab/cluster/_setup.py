@@ -28,17 +28,27 @@ _USER = 10001  # the programs run as this user; only the owner can read a key
 
 
 def print_compose_file(volumes: Volumes, variables: Variables) -> None:
-    """Check the settings, describe them on stderr, and print a Compose file for them.
-
-    demo.sh runs this function in the attackers' image if that contains comlad.
-    """
+    """Check the settings, describe them on stderr, and print a Compose file for them."""
     plan = read_plan(volumes, variables)
-    if plan.image is None or plan.image.has_comlad:
+    if plan.image is None:
         check_attack(plan)
     _check_and_describe(plan, volumes, variables)
 
     own_data = variables.get("DATA") == "own"
     print(compose_file(plan.experiment.devices.count, own_data, _attacker_services(plan)), end="")
+
+
+def check_attacker_image(volumes: Volumes, variables: Variables) -> None:
+    """Raise ConfigError if this image, which is ATTACKER_IMAGE, lacks the attack's program.
+
+    That image is not trusted, so this check runs with the permissions of an attacker. It is
+    skipped if these do not suffice to read the experiment.
+    """
+    try:
+        plan = read_plan(volumes, variables)
+    except (ConfigError, OSError):
+        return
+    check_attack(plan)
 
 
 def set_up(volumes: Volumes, variables: Variables, service_count: str, checked: str = "") -> None:
@@ -134,7 +144,11 @@ def _write_plan(plan: Plan, volumes: Volumes) -> None:
     write_experiment_file(volumes.plan, plan.experiment)
     volumes.server_lock.touch()
     baselines = plan.file.with_name(BASELINES)
-    for_report = {"data": plan.data, "baselines": str(baselines) if baselines.exists() else None}
+    for_report = {
+        "data": plan.data,
+        "baselines": str(baselines) if baselines.exists() else None,
+        "has_attacker_image": plan.image is not None,
+    }
     write_file(volumes.plan / "report.json", json.dumps(for_report))
 
     attackers = _attackers(plan)
