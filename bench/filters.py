@@ -32,7 +32,7 @@ def main() -> None:
         program = Path(directory, "flip")
         subprocess.run(["cc", "-O2", "-o", program, _EXAMPLE / "flip.c"], check=True)
         rows += [compare(engine, program, options.rounds, options.repeat) for engine in engines]
-    print(f"{markdown(rows)}\n\n{describe_machine()}")
+    print(f"{markdown(iter(rows))}\n\n{describe_machine()}")
 
 
 def compare(
