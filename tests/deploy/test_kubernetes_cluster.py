@@ -125,12 +125,20 @@ def test_devices_get_python_files_and_their_own_data(directory: Path) -> None:
     assert run("kubectl -n sites exec comlad-server-0 -- ls /data", directory) == "held-out.csv\n"
 
 
-def test_pods_run_a_training_script(directory: Path) -> None:
+def test_pods_run_a_training_script_and_a_filter(directory: Path) -> None:
     example = shutil.copytree(ROOT / "examples" / "scikit-learn", directory / "example")
+    program = (ROOT / "tests/filter_program.py").read_text("utf-8")
+    (example / "attacker").write_text(f"#!/usr/bin/env python3\n{program}")
+    (example / "attacker").chmod(0o755)
+    file = example / "experiment.toml"
+    attack = '"filter", command = ["./attacker", "flip"], timeout_s = 60'
+    file.write_text(file.read_text("utf-8").replace('"sign-flip"', attack))
 
     run(SCRIPT, example)
 
-    assert results(example, "script")["sites"]["metrics"]["accuracy"] > 0.9
+    summary = results(example, "script")
+    assert summary["experiment"]["attack"]["kind"] == "filter"
+    assert summary["sites"]["metrics"]["accuracy"] > 0.9
 
 
 def test_the_keys_of_a_thousand_devices_are_accepted(directory: Path, tmp_path: Path) -> None:
