@@ -4,7 +4,6 @@ import json
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -29,6 +28,7 @@ class RunReader:
         self.totals = Totals(0)
         self._position = 0  # in rounds.jsonl, after the last line that was read
         self._last_line = b""
+        self._assigned_line = b""  # the last line with an assignment
         # Whether a running process holds the lock on rounds.jsonl; None if that is unknown.
         self._has_writer: bool | None = False
 
@@ -36,8 +36,8 @@ class RunReader:
         """Add each new, completely written round to `totals`, and yield it.
 
         Reading restarts at round 0 if the run was resumed or replaced since the last call. The
-        records of a run that has ended omit `device_bytes`, which are slow to parse, unless they
-        have an `assignment`. The totals of these bytes are taken from the summary instead.
+        records of a run that has ended omit `device_bytes`, which are slow to parse. Their totals
+        are taken from the summary instead.
 
         Raises:
             ConfigError: A file is missing or invalid, or the summary has more rounds than the log.
@@ -57,32 +57,30 @@ class RunReader:
                 lines.seek(0)
                 self._position = 0
                 self._last_line = b""
+                self._assigned_line = b""
                 self.totals = Totals(self.experiment["devices"]["count"])
 
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
+                text = line if self.summary is None else _without_device_bytes(line)
                 with error_context(f"{file}:"):
-                    record = self._add_line(line)
+                    record = RoundRecord.from_json(json.loads(text))
+                self.totals.add(record)
                 self._position += len(line)
                 self._last_line = line
+                if record.assignment is not None:
+                    self._assigned_line = line
                 yield record
 
         if self.summary is not None:
             self._add_summary(self.summary, file)
 
-    def _add_line(self, line: bytes) -> RoundRecord:
-        """Parse a line of rounds.jsonl, and add its record to the totals."""
-        has_ended = self.summary is not None
-        if has_ended and b', "assignment": {' not in line:
-            line = _without_device_bytes(line)
-        record = RoundRecord.from_json(json.loads(line))
-
-        if has_ended and record.device_bytes:
-            self.totals.add(replace(record, device_bytes={}))
-        else:
-            self.totals.add(record)
-        return record
+    def last_assigned_round(self) -> RoundRecord | None:
+        """The last record with an `assignment` that has been read, including its `device_bytes`."""
+        if not self._assigned_line:
+            return None
+        return RoundRecord.from_json(json.loads(self._assigned_line))
 
     def _seek_to_new_lines(self, lines: BinaryIO) -> bool:
         """Seek past the last line that was read; return False if there is none or it changed."""

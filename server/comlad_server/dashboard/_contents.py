@@ -174,7 +174,7 @@ class RunContents:
     def _coding(self) -> dict[str, Any] | None:
         """The round to draw; None if there is none, or if its tasks are still secret."""
         run = self._run
-        record = self._coded_round
+        record = run.last_assigned_round()
         if record is None:
             return None
 
@@ -191,7 +191,6 @@ class RunContents:
         return describe_round(record, run.experiment["coding"]) | {"rolled_back": is_rolled_back}
 
     def _clear(self) -> None:
-        self._coded_round: RoundRecord | None = None  # the last one with an assignment
         self._traffic = TrafficComparison()
         self._evaluated = Curve()
         self._sites = Curve()
@@ -207,8 +206,6 @@ class RunContents:
         self._axes = {name: row[name] for name in _AXES}
         if record.replies:
             self._replies.append(record.replies)
-        if record.assignment is not None:
-            self._coded_round = record
         self._traffic.add(record, self._run.totals.devices)
 
     def _add_sites(self, combined: Mapping[str, float]) -> None:

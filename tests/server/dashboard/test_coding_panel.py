@@ -17,10 +17,11 @@ from comlad.coding import Cyclic
 from comlad.experiment import PreparedRun
 from comlad.method import LocalUpdate, TaskBatch
 from comlad.rounds import draw_tasks
-from comlad.runs import RunReader
+from comlad.runs import RoundRecord, RunReader
 from comlad_lab.run import RunSettings, run_prepared
 from comlad_server.dashboard._coding import describe_round
 from comlad_server.dashboard._contents import RunContents
+from comlad_server.operations._tracker import StatusTracker
 
 Computed = dict[tuple[int, int], list[int]]  # the ascending subsets, by round and device
 
@@ -56,7 +57,13 @@ def drawn_rounds(out: Path) -> Iterator[dict[str, Any]]:
     run = RunReader(out)
     for record in run.read():
         if record.assignment is not None:
-            yield describe_round(record, run.experiment["coding"])
+            yield describe_round(last_assigned_round(run), run.experiment["coding"])
+
+
+def last_assigned_round(run: RunReader) -> RoundRecord:
+    record = run.last_assigned_round()
+    assert record is not None
+    return record
 
 
 def subsets_in(panel: dict[str, Any], device: int) -> list[int]:
@@ -112,7 +119,9 @@ def test_draws_a_custom_code_without_loading_it(computed: Computed, tmp_path: Pa
     run_simulated(prepared, tmp_path)
 
     assert check_rounds(tmp_path, computed) == {"accepted"}
-    *_, last = RunReader(tmp_path).read()
+    run = RunReader(tmp_path)
+    list(run.read())
+    last = last_assigned_round(run)
     assert len(describe_round(last, {"kind": "not installed"})["devices"][0]["spans"]) == 2
 
 
@@ -243,3 +252,13 @@ def test_records_two_numbers_per_device_and_only_in_measured_rounds(tmp_path: Pa
     lines = [json.loads(line) for line in (tmp_path / "rounds.jsonl").read_text().splitlines()]
     assert [line["round"] for line in lines if "assignment" in line] == [*range(20), 29, 34]
     assert lines[0]["assignment"].keys() == {"tasks", "permutation"}
+
+
+def test_a_restarted_server_restores_a_finished_run_with_assignments(tmp_path: Path) -> None:
+    prepared = small("rounds=40")  # only some of these rounds are measured
+    summary = run_simulated(prepared, tmp_path)
+    tracker = StatusTracker(prepared.experiment, None)
+
+    tracker.restore(RunReader(tmp_path).read(), summary)
+
+    assert tracker.status().closed_rounds == 40
