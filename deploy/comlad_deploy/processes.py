@@ -418,10 +418,13 @@ class _Cluster:
         excluded = {finding.device for finding in read_findings(self._directory) if finding.is_ban}
         if excluded.issuperset(device.ids):
             return None
-        reason = reason or f"{_describe_devices(device.ids)} exited before the run started"
-        if not (device.program or self._has_started):
-            reason += '; if the program reads updates from its input, set attack.kind = "filter"'
-        return reason
+        if reason is not None:
+            return reason
+
+        problem = f"{_describe_devices(device.ids)} exited before the run started"
+        if device.program:
+            return problem
+        return f'{problem}; if the program reads updates from its input, set attack.kind = "filter"'
 
 
 def _device_exit_wait_s(experiment: Experiment) -> float:

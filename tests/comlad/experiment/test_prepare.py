@@ -45,6 +45,7 @@ REQUIRED = {
     "limit": 1.0,
     "trusted": 0,
     "levels": 4,
+    "command": ["cat"],
 }
 # Few coordinates and a load of 1, with which devices and server take their shortcuts.
 SPARSE: dict[str, Any] = {
