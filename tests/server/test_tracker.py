@@ -4,6 +4,7 @@ from run_events import Event, ready, round_event, tracker_after
 from comlad.runs import RunState
 
 STARTED: Event = {"event": "started", "round": 0}
+WAITING_FOR_ALL: Event = {"event": "waiting", "devices": [0, 1, 2]}
 
 
 def gone(*devices: int) -> Event:
@@ -17,6 +18,7 @@ def gone(*devices: int) -> Event:
         ([STARTED], RunState.TRAINING),
         ([STARTED, {"event": "waiting", "devices": [0]}], RunState.WAITING),
         ([STARTED, {"event": "waiting", "devices": [0]}, round_event(0, 3)], RunState.TRAINING),
+        ([STARTED, WAITING_FOR_ALL, round_event(0, 3)], RunState.WAITING),
         ([STARTED, {"event": "finished", "directory": "out"}], RunState.FINISHED),
         ([{"event": "stopped", "reason": "SIGTERM", "resumable": True}], RunState.STOPPED),
         ([{"event": "stopped", "reason": "diverged", "resumable": False}], RunState.FAILED),

@@ -66,6 +66,7 @@ class StatusTracker:
             self._totals = resumed.snapshot.totals()
             self._totals.set_membership(Membership.of(experiment.devices))
             self._faults["stranger"] = resumed.totals.get("strangers", 0)
+        self._waits_for_all = False  # whether the last wait was for every device
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
         self._setup_bytes: int | None = None
@@ -127,8 +128,11 @@ class StatusTracker:
             case "started" | "round":
                 if "record" in event:
                     self._totals.add(event["record"])
-                self._state = RunState.TRAINING
-                self._reason = ""
+                # A round is recorded after it has closed, so its devices may have left since.
+                if self._connected or not self._waits_for_all:
+                    self._state = RunState.TRAINING
+                    self._reason = ""
+                    self._waits_for_all = False
                 now = self._clock()
                 if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
                     self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
@@ -143,6 +147,7 @@ class StatusTracker:
             case "waiting" | "paused":
                 self._state = RunState.WAITING
                 self._reason = f"waiting for {format_devices(event['devices'])}"
+                self._waits_for_all = len(event["devices"]) >= self._devices.member_count
             case "stopped":
                 self._state = RunState.STOPPED if event["resumable"] else RunState.FAILED
                 self._reason = event["reason"]
