@@ -418,13 +418,15 @@ class _Cluster:
         excluded = {finding.device for finding in read_findings(self._directory) if finding.is_ban}
         if excluded.issuperset(device.ids):
             return None
-        if reason is not None:
-            return reason
+        return reason or _describe_early_exit(device)
 
-        problem = f"{_describe_devices(device.ids)} exited before the run started"
-        if device.program:
-            return problem
-        return f'{problem}; if the program reads updates from its input, set attack.kind = "filter"'
+
+def _describe_early_exit(device: _DeviceCommand) -> str:
+    """The reason for ending a run in which a process has exited with 0 before the first round."""
+    problem = f"{_describe_devices(device.ids)} exited before the run started"
+    if device.program:
+        return problem
+    return f'{problem}; if the program reads updates from its input, set attack.kind = "filter"'
 
 
 def _device_exit_wait_s(experiment: Experiment) -> float:
