@@ -31,6 +31,7 @@ _TOOLS = ("ip", "tc", "iptables", "tcpdump", "tshark")
 _PROGRAMS = Path(sys.executable).parent
 _PORT = 5757
 _TIMEOUT_S = 300
+_OUTAGE_S = 2  # how long the router resets connections
 # The host that sends the packets of each direction.
 _SENDERS = {"up": "device", "down": "server"}
 _SUBNETS = {"server": 1, "device": 2}
@@ -290,7 +291,7 @@ def _train(condition: Condition, hosts: dict[str, int], directory: Path) -> None
         if condition.fault == "reset":
             rule = "FORWARD -p tcp -j REJECT --reject-with tcp-reset"
             _run(hosts["router"], f"iptables -A {rule}")
-            time.sleep(2)
+            time.sleep(_OUTAGE_S)
             _run(hosts["router"], f"iptables -D {rule}")
         if condition.fault == "crash":
             server.kill()

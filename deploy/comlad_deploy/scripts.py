@@ -3,11 +3,9 @@
 import logging
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 from typing import cast
 
 from comlad.coordinator import Devices
@@ -15,6 +13,7 @@ from comlad.errors import RoundError
 from comlad.estimators import Vector
 from comlad.experiment import Experiment, PreparedRun
 from comlad.method import ScriptResult, ScriptUpdate
+from comlad.process.filters import program_search_path
 from comlad.process.watchdog import watchdog
 from comlad.rng import device_key
 from comlad.runs import describe_versions
@@ -38,8 +37,7 @@ def script_environment(devices: Devices, device: int) -> dict[str, str]:
         "COMLAD_DEVICE": str(device),
         "COMLAD_DEVICE_COUNT": str(devices.count),
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # as with torchrun
-        # "python" is this interpreter, even if its virtual environment is not activated.
-        "PATH": os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()]),
+        "PATH": program_search_path(),
         "PYTHONUNBUFFERED": "1",
     }
 

@@ -3,8 +3,8 @@
 # .env lists the variables. DATA=own runs the five hospitals in hospitals/ instead.
 #
 # The host needs no Python, so the decisions are made in the image, by deploy/comlad_lab/cluster.
-# Only the report and the image are kept. The exit status is 2 for invalid settings. It is 1 if the
-# run or the attack fails, the replay gives a different model, or LIMIT seconds have passed.
+# Only the report and the image are kept. The exit status is 2 if the image refuses the settings. It is
+# 1 for any other failure: of Docker, the run, the attack or the replay, or after LIMIT seconds.
 set -euo pipefail
 
 main() {

@@ -64,7 +64,9 @@ def test_flip_c_has_at_most_30_lines() -> None:
     assert len((EXAMPLES / "attacker/flip.c").read_text("utf-8").splitlines()) <= 30
 
 
-@pytest.mark.skipif(not (shutil.which("cc") and shutil.which("node")), reason="needs cc and node")
+@pytest.mark.skipif(
+    not (shutil.which("cc") and shutil.which("node")), reason="NOT TESTED HERE: needs cc and node"
+)
 def test_the_filters_of_the_guide_give_the_models_of_the_built_in_attacks(tmp_path: Path) -> None:
     file = copy_examples(tmp_path, rounds=5) / "attacker/experiment.toml"
     small = {"devices": {"count": 4, "byzantine": 1}, "aggregator": MEAN}

@@ -62,6 +62,11 @@ class Filter(Validated):
         return self.statistics
 
     def __call__(self, view: View) -> Vector:
+        """Return the program's reply as float64, shape (width,).
+
+        Raises:
+            AttackError: The program cannot start, exits, stalls, or writes a malformed reply.
+        """
         vectors = [view.honest]
         if self.statistics:
             vectors += [view.honest_vectors.mean, view.honest_vectors.deviation]
@@ -134,7 +139,7 @@ def _describe_missing(name: str, directory: Path) -> str:
     if "/" not in name and exists:
         return f'{name} is not on the PATH; write "./{name}" for the file in {directory}'
     if " " in name and not exists:
-        return f"there is no program {name!r}; make each argument a separate item of the list"
+        return f"the program {name!r} was not found; make each argument a separate item of the list"
     if "/" not in name:
         return f"{name} is not on the PATH; install it, or give its path"
     if exists:

@@ -35,10 +35,10 @@ def find_program(name: str, directory: Path) -> str | None:
     """
     if "/" in name:
         return shutil.which(directory.absolute() / name)
-    return shutil.which(name, path=_search_path())
+    return shutil.which(name, path=program_search_path())
 
 
-def _search_path() -> str:
+def program_search_path() -> str:
     """A PATH on which "python" is this interpreter, even if its environment is not activated."""
     return os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])
 
@@ -106,7 +106,7 @@ class FilterPrograms:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 cwd=self._directory,
-                env={**os.environ, **self._watchdog_variables, "PATH": _search_path()},
+                env={**os.environ, **self._watchdog_variables, "PATH": program_search_path()},
                 # Ctrl-C must not reach the program, because a run first completes its round.
                 start_new_session=True,
             )

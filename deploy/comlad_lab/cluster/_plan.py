@@ -40,7 +40,6 @@ from comlad_lab.cluster._volumes import Variables, Volumes
 # An image with this label declares that its command is a filter.
 _FILTER_LABEL = ("comlad.attack", "filter")
 _DEFAULT_COMMAND = ["comlad", "--help"]  # the CMD of deploy/docker/Dockerfile
-_RENAMED = {"PAGE": "DASHBOARD", "PAGE_PORT": "DASHBOARD_PORT"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,9 +151,8 @@ def read_plan(volumes: Volumes, variables: Variables) -> Plan:
     Raises:
         ConfigError: The file or a variable is invalid, or a cluster cannot run the experiment.
     """
-    for old, new in _RENAMED.items():
-        if old in variables:
-            raise ConfigError(f"the variable {old} was renamed; set {new} instead", code="renamed")
+    if "PAGE" in variables:
+        raise ConfigError("the variable PAGE was renamed; set DASHBOARD instead", code="renamed")
 
     if table := variables.get("TABLE"):
         is_positive = re.fullmatch(r"\d*\.?\d+", table) is not None and float(table) > 0

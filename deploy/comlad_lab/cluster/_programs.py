@@ -11,6 +11,7 @@ from comlad.attacks import Filter
 from comlad.config import install_advice
 from comlad.errors import ConfigError
 from comlad.experiment import ExternalAttack
+from comlad.process.filters import find_program
 from comlad_lab.cluster._plan import Plan
 
 _OWN_IMAGE = "put it into an image as in examples/attacker/Dockerfile, and set ATTACKER_IMAGE"
@@ -65,9 +66,9 @@ def check_attack(plan: Plan) -> None:
 
 
 def _obstacle(command: Sequence[str], directory: Path) -> str | None:
-    """The reason why a command cannot start in `directory`, or None if there is no evident one."""
+    """The reason why a command cannot start in `directory`; None if the checks find nothing."""
     name = command[0]
-    path = str(directory / name) if "/" in name else shutil.which(name)
+    path = str(directory / name) if "/" in name else find_program(name, directory)
     if path is None:
         return f"{name} is not on its PATH"
     if not os.path.isfile(path):

@@ -5,22 +5,21 @@ import json
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from contextlib import redirect_stdout
 from io import StringIO
-from itertools import count
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from comlad.attacks import Filter
 from comlad.config import DEVICE_ID
-from comlad.errors import ComladError
+from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, read_experiment_file
 from comlad.runs import RunReader, read_summary
+from comlad_lab.cluster._cli import run_comlad
 from comlad_lab.cluster._server import ABSENCE_LIMIT_S
-from comlad_lab.cluster._volumes import Variables, Volumes
+from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
 from comlad_lab.replay import ReplayResult, replay_run
 from comlad_lab.view.report import report
 
@@ -69,12 +68,15 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
     if failure:
         raise ComladError(failure)
 
-    if settings["data"] is not None:
-        _compare_with_local_training(volumes, experiment, settings["data"])
-    elif settings["baselines"] is not None and obstacle:
-        print(f"The baselines were skipped: {obstacle}.")
-    elif settings["baselines"] is not None:
-        _compare_with_baselines(volumes, experiment, settings["baselines"])
+    try:
+        if settings["data"] is not None:
+            _compare_with_local_training(volumes, experiment, settings["data"])
+        elif settings["baselines"] is not None and obstacle:
+            print(f"The baselines were skipped: {obstacle}.")
+        elif settings["baselines"] is not None:
+            _compare_with_baselines(volumes, experiment, settings["baselines"])
+    except ConfigError as error:  # the comparison is optional
+        print(f"The comparison was skipped, because {error}")
 
 
 def wait_for_outcome(volumes: Volumes, absence_limit_s: float) -> str:
@@ -144,11 +146,8 @@ def _copy_results(volumes: Volumes) -> None:
     """Copy the run's files to /out/run, and move those of a previous run out of the way."""
     out = volumes.out
     names = ("run", "comparison", "report.txt", "report.json", "dashboard.html")
-    if previous := [name for name in names if (out / name).exists()]:
-        earlier = next(path for n in count(1) if not (path := out / f"earlier-{n}").exists())
-        earlier.mkdir()
-        for name in previous:
-            (out / name).rename(earlier / name)
+    if previous := [out / name for name in names if (out / name).exists()]:
+        set_aside(previous, out)
 
     (out / "run").mkdir()
     for pattern in _RESULT_PATTERNS:
@@ -163,7 +162,7 @@ def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data:
     with TemporaryDirectory() as directory:
         runs = [f"{directory}/{device}" for device in honest]
         for device, run in zip(honest, runs, strict=True):
-            has_trained = _comlad(
+            run_comlad(
                 "run",
                 str(volumes.plan / "experiment.toml"),
                 "--engine=inprocess",
@@ -174,8 +173,6 @@ def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data:
                 "--set=attack={kind='sign-flip'}",  # no device runs it; the run's may need several
                 f"--set=name=device {device} alone",
             )
-            if not has_trained:
-                return
         title = "Accuracy on the server's held-out samples, for each honest device alone and for"
         _compare(volumes, f"{title} joint training:", *runs, str(volumes.results))
 
@@ -190,16 +187,6 @@ def _compare_with_baselines(volumes: Volumes, experiment: Experiment, baselines:
 
 def _compare(volumes: Volumes, title: str, *arguments: str) -> None:
     comparison = volumes.out / "comparison"
-    if _comlad("study", *arguments, f"--out={comparison}"):
-        print(title)
-        print((comparison / "table.md").read_text("utf-8"))
-
-
-def _comlad(*arguments: str) -> bool:
-    """Run a step of the optional comparison, and return True if it succeeds."""
-    command = [sys.executable, "-m", "comlad_lab.cli", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        reason = done.stderr.strip().rpartition("\n")[2].removeprefix("comlad: ")
-        print(f"The comparison was skipped, because it does not fit this experiment: {reason}")
-    return done.returncode == 0
+    run_comlad("study", *arguments, f"--out={comparison}")
+    print(title)
+    print((comparison / "table.md").read_text("utf-8"))

@@ -4,9 +4,8 @@ import json
 import os
 import shlex
 import shutil
-import subprocess
 import sys
-from itertools import chain, count
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -17,11 +16,12 @@ from comlad.experiment import ExternalAttack, code_directories, run_warnings
 from comlad.files import write_file
 from comlad.rounds import process_groups
 from comlad_deploy.compose import AttackerServices, compose_file
+from comlad_lab.cluster._cli import run_comlad
 from comlad_lab.cluster._files import BASELINES, share_metrics_settings
 from comlad_lab.cluster._plan import Plan, load_data, read_plan
 from comlad_lab.cluster._programs import check_attack, check_script
 from comlad_lab.cluster._server import SERVER_ADDRESS
-from comlad_lab.cluster._volumes import Variables, Volumes
+from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
 from comlad_server.result_files import write_experiment_file
 
 _USER = 10001  # the programs run as this user; only the owner can read a key
@@ -74,7 +74,7 @@ def set_up(volumes: Volumes, variables: Variables, service_count: str, checked: 
     _set_aside_finished_run(volumes)
     _write_plan(plan, volumes)
     share_metrics_settings(volumes)
-    _comlad("keys", str(volumes.keys), f"--devices={device_count}")
+    run_comlad("keys", str(volumes.keys), f"--devices={device_count}")
     for directory in volumes.keys.iterdir():
         if directory.name in ("server", "watcher") or directory.name.startswith("device-"):
             for path in (directory, *directory.iterdir()):
@@ -107,18 +107,10 @@ def _split_data(plan: Plan, volumes: Volumes, variables: Variables) -> None:
 
     with TemporaryDirectory() as directory:
         words = shlex.split(variables.get("SPLIT") or "breast-cancer")
-        _comlad("split", *words, f"--devices={device_count}", f"--out={directory}")
+        run_comlad("split", *words, f"--devices={device_count}", f"--out={directory}")
         for name, target in targets.items():
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(Path(directory, name), target)
-
-
-def _comlad(*arguments: str) -> None:
-    command = [sys.executable, "-m", "comlad_lab.cli", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        reason = done.stderr.strip().removeprefix("comlad: ")
-        raise ConfigError(f"comlad {arguments[0]} failed: {reason}")
 
 
 def _set_aside_finished_run(volumes: Volumes) -> None:
@@ -134,10 +126,7 @@ def _set_aside_finished_run(volumes: Volumes) -> None:
         return
 
     files = [path for path in results.iterdir() if not path.name.startswith(("earlier-", "lost+"))]
-    earlier = next(path for n in count(1) if not (path := results / f"earlier-{n}").exists())
-    earlier.mkdir()
-    for path in files:
-        path.rename(earlier / path.name)
+    set_aside(files, results)
 
 
 def _write_plan(plan: Plan, volumes: Volumes) -> None:

@@ -1,8 +1,9 @@
 """The directories that the containers of a Compose cluster share."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 
 from comlad.errors import ConfigError
@@ -66,3 +67,12 @@ class Volumes:
         host = variables.get("EXPERIMENT_ROOT") or "."
         mounts = "|".join(map(re.escape, [f"{self.copies}/experiment", str(self.experiment)]))
         return re.sub(rf"(?<![\w./-])({mounts})(?![\w.-])", lambda _: host, message)
+
+
+def set_aside(paths: Iterable[Path], directory: Path) -> None:
+    """Move files and directories into `directory`/earlier-N, with the lowest unused N."""
+    candidates = (directory / f"earlier-{number}" for number in count(1))
+    earlier = next(path for path in candidates if not path.exists())
+    earlier.mkdir()
+    for path in paths:
+        path.rename(earlier / path.name)
