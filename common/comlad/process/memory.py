@@ -25,8 +25,6 @@ logger = logging.getLogger(__name__)
 # A block has this much extra room, so that the same block can hold either a model or a message that
 # contains a dense vector and a header.
 _SLACK_BYTES = 2**16
-# If a larger fraction of the values has changed, copying all values is faster than patching them.
-_MAX_PATCHED_SHARE = 1 / 16
 
 # These blocks are free for reuse, with the most recently freed one last.
 _free_blocks: "list[_Block]" = []
@@ -83,10 +81,6 @@ def empty_pool() -> None:
 def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -> NDArray[Any]:
     """Copy a vector and replace its values at some indices. A large copy is read-only.
 
-    The function is fast if a large vector is patched repeatedly. Suppose that `b` is a patched copy
-    of `a`, and that `a` has been freed. A patched copy of `b` then reuses the memory of `a`, and
-    writes only the values at the indices of these two calls.
-
     Args:
         vector: The vector to copy, which is not modified.
         indices: The positions to replace, shape (k,).
@@ -97,20 +91,9 @@ def patched(vector: NDArray[Any], indices: NDArray[Any], values: NDArray[Any]) -
         copy[indices] = values
         return copy
 
-    block = _take_block(vector.nbytes, successor=vector)
-    all_indices = slice(None)
-    outdated = block.changed if block.precedes(vector) else all_indices
-    copy = block.lend(len(vector), vector.dtype)
-    copy[outdated] = vector[outdated]
+    copy = pooled(vector)
     copy[indices] = values
     copy.flags.writeable = False
-
-    # Record the difference, so that the next call can patch the block of `vector`.
-    is_sparse = len(indices) <= _MAX_PATCHED_SHARE * len(vector)
-    source_block = _lent_blocks.get(id(vector))
-    if is_sparse and not vector.flags.writeable and source_block is not None:
-        source_block.successor = weakref.ref(copy)
-        source_block.changed = indices.copy()
     return copy
 
 
@@ -156,24 +139,14 @@ class _Block:
 
     Attributes:
         memory: The bytes of the block.
-        successor: The vector that `patched` derived from this block's contents, if there is one.
-        changed: The only indices at which the successor differs from this block's contents.
         loan: The finalizer that returns the block to the pool.
     """
 
     memory: NDArray[np.uint8]
-    successor: weakref.ref[NDArray[Any]] | None = None
-    changed: NDArray[Any] | None = None
     loan: Any = None
-
-    def precedes(self, vector: NDArray[Any] | None) -> bool:
-        """Return True if this block contains `vector`, except at the indices `changed`."""
-        return vector is not None and self.successor is not None and self.successor() is vector
 
     def lend(self, length: int, dtype: DTypeLike) -> NDArray[Any]:
         """Create a vector in this block. The block returns to the pool when the vector is freed."""
-        self.successor = None
-        self.changed = None
         # `.data` is a memoryview. With the array itself, numpy's views of the vector would refer
         # directly to the block, and would not keep the vector alive.
         vector: NDArray[Any] = np.frombuffer(self.memory.data, dtype, length)
@@ -193,15 +166,10 @@ class _Block:
         del _lent_blocks[id(vector)]
 
 
-def _take_block(size: int, successor: NDArray[Any] | None = None) -> _Block:
-    """Take a block for `size` bytes from the pool, or allocate one if none fits.
-
-    A block that `precedes` the vector `successor` is preferred, because it needs the fewest writes.
-    """
+def _take_block(size: int) -> _Block:
+    """Take a block for `size` bytes from the pool, or allocate one if none fits."""
     newest_first = _free_blocks[::-1]
     fitting = [block for block in newest_first if 0 <= len(block.memory) - size <= 2 * _SLACK_BYTES]
-    # Sort that block first. Blocks that precede a different vector go last, to keep them available.
-    fitting.sort(key=lambda block: (not block.precedes(successor), block.successor is not None))
     for block in fitting:
         with suppress(ValueError):  # another thread has taken it
             _free_blocks.remove(block)

@@ -1,4 +1,3 @@
-import ctypes
 import platform
 import subprocess
 import sys
@@ -67,15 +66,14 @@ def test_patched_vectors_are_copies_whichever_are_kept_or_overwritten() -> None:
 
 
 @pytest.mark.usefixtures("small_blocks")
-def test_a_series_of_patches_leaves_other_numbers_untouched() -> None:
-    one = np.ones(1)
-    vector = patched(np.zeros(64), np.array([0]), one)
-    address = vector.ctypes.data
-    vector = patched(vector, np.array([1]), one)
-    ctypes.c_double.from_address(address + 8 * 3).value = 7  # in the unused block
+def test_a_large_patched_copy_is_read_only() -> None:
+    vector = np.zeros(64)
 
-    assert patched(vector, np.array([2]), one)[:5].tolist() == [1, 1, 1, 7, 0]
-    assert not vector.flags.writeable
+    copy = patched(vector, np.array([1]), np.ones(1))
+
+    assert copy[:3].tolist() == [0, 1, 0]
+    assert not copy.flags.writeable
+    assert not vector.any()
 
 
 @pytest.fixture
