@@ -3,7 +3,6 @@
 import json
 import logging
 import math
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
@@ -255,18 +254,10 @@ def open_tracker(kind: Kind, run: TrackedRun) -> AbstractContextManager[Tracker]
 
 @contextmanager
 def _tensorboard(run: TrackedRun) -> Iterator[Tracker]:
-    # Make `import torch` fail; tensorboardX would spend 1.6 s and 219 MB on it for one type.
-    hides_torch = "torch" not in sys.modules
-    if hides_torch:
-        sys.modules["torch"] = None  # type: ignore[assignment]
-    try:
-        from tensorboardX.event_file_writer import EventsWriter
-        from tensorboardX.proto.event_pb2 import Event
-        from tensorboardX.proto.summary_pb2 import Summary
-        from tensorboardX.summary import hparams
-    finally:
-        if hides_torch:
-            del sys.modules["torch"]
+    from tensorboardX.event_file_writer import EventsWriter
+    from tensorboardX.proto.event_pb2 import Event
+    from tensorboardX.proto.summary_pb2 import Summary
+    from tensorboardX.summary import hparams
 
     def log(rounds: int, values: dict[str, float]) -> None:
         timestamp = run.started + values["seconds"]  # so "relative" time is training time

@@ -299,7 +299,6 @@ def test_writes_a_file_for_tensorboard_and_replaces_it(run: Callable[..., Path])
         found |= {(each.tag, event.step): each.simple_value for each in event.summary.value}
     assert [found["loss", step] for step in range(1, 11)] == pytest.approx(losses(directory))
     assert ("_hparams_/session_start_info", 0) in found
-    assert "torch" not in sys.modules or sys.modules["torch"] is not None
 
 
 @pytest.mark.parametrize(
