@@ -28,7 +28,6 @@ from comlad.config import error_context, require
 from comlad.coordinator import events
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
 from comlad.experiment import PreparedRun, prepare, read_experiment, read_start, reassigns_subsets
-from comlad.method import Extras
 from comlad.rounds import (
     Arithmetic,
     RoundPlan,
@@ -212,8 +211,6 @@ def _check_evidence(
     recorded = _recorded_digests(history, device, round)
     _require(digests == recorded, f"the evidence differs from the record: {sentence}")
 
-    extras = Extras.from_values(history[round].extras)
-    _require(case.assignment.extras == extras, f"the evidence has the wrong extras: {sentence}")
     # Older evidence does not state `max_staleness`, which is then read as 0.
     has_staleness = case.assignment.max_staleness in (0, history[round].max_staleness)
     _require(has_staleness, f"the evidence has the wrong max_staleness: {sentence}")
@@ -356,7 +353,7 @@ def _replay_server(
 
     for round, recorded in enumerate(participation):
         arrivals.begin(round, coordinator)
-        opened = session.open_round(recorded.participants, recorded.extras)
+        opened = session.open_round(recorded.participants)
         arrivals.broadcast(opened, coordinator)
         auditor.replay(recorded)
         coordinator.handle(events.Claimed(recorded.samples))

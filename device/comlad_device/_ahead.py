@@ -33,7 +33,6 @@ class TrainedAhead(NamedTuple):
         return (
             assignment.round == predicted.round
             and assignment.slots is None
-            and assignment.extras.data == predicted.extras.data
             and all(
                 states.get(device, NO_STATE).estimator is state.estimator
                 for device, state in self.states.items()

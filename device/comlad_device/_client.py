@@ -506,7 +506,6 @@ class Client:
             dtype,
             copy=self._model,
             buffers=group.method.initial_buffers,
-            extra_fields=group.method.local.extra_fields,
         )
         return _Joined(decoder=decoder, group=group, claims=claims, welcome=welcome)
 

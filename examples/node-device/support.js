@@ -35,7 +35,6 @@ function checkRound(round) {
   refuseUnsupported({
     'a model in float16': round.model !== 'model_float16',
     'changes of the model (downlink.delta)': round.model !== 'model_change',
-    'extra fields': round.extras.length === 0,
   });
 }
 

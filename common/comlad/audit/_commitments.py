@@ -21,7 +21,6 @@ from comlad.compression import Buffer
 from comlad.coordinator import Cohort, ReplyStatus
 from comlad.errors import MessageError, Status
 from comlad.estimators import Estimator, StateVectors
-from comlad.method import Extras
 from comlad.problems import Arrays
 from comlad.rounds import (
     NO_STATE,
@@ -298,7 +297,6 @@ class Case:
             "mask_key": assignment.mask_key(0).hex(),
             "full_round": assignment.full_round,
             "max_staleness": assignment.max_staleness,
-            "extras": assignment.extras.to_json(),
             "last_accepted": assignment.last_accepted,
             "steps": len(assignment.steps[0]) if assignment.steps else assignment.steps,
             "states": vector_names,
@@ -321,7 +319,6 @@ class Case:
             common_mask_key=bytes.fromhex(values["mask_key"]),
             full_round=values["full_round"],
             max_staleness=values.get("max_staleness", 0),
-            extras=Extras.from_values(values.get("extras", {})),
             last_accepted=last_accepted,
             steps=[range(values["steps"])] if values.get("steps") else None,
         )

@@ -28,7 +28,6 @@ from comlad.audit._commitments import DIGEST_BYTES
 from comlad.compression import Buffer
 from comlad.coordinator import Cohort, events
 from comlad.estimators import StateVectors, Vector
-from comlad.method import Extras
 from comlad.rng import device_key
 from comlad.rounds import (
     Announce,
@@ -252,7 +251,6 @@ class Rollback(RoundHook):
             "scale": np.array([self._auditor.scale]),
             "sent": None if plan.model is before.model else plan.model,
             "permutation": plan.permutation,
-            "extras": np.frombuffer(plan.extras.data, np.uint8) if plan.extras.data else None,
             "replies": np.array(rows, np.uint32).reshape(-1, 4),
             "recovered": np.array(sorted(replies.recovered_devices()), np.uint32),
             "digests": np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES),
@@ -323,8 +321,7 @@ class Rollback(RoundHook):
         model = _sent_model(entry)
         round, full_round, max_staleness = entry["round"].tolist()
         state = ServerState(round, model, sent=method.downlink.start(model, {}))
-        extras = Extras(bytes(entry.get("extras", b"")))
-        plan = plan_round(method, state, max_staleness=max_staleness, extras=extras)
+        plan = plan_round(method, state, max_staleness=max_staleness)
 
         assignment = plan.assignment_for([device])
         if assignment.last_accepted:

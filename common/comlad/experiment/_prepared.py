@@ -121,9 +121,6 @@ class PreparedRun(LoadedRun):
             return defaults
         return read_start_buffers(start_from, like=defaults)
 
-    def plan_extras(self, state: ServerState) -> Mapping[str, Any]:
-        return {}
-
     def coordinator(
         self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
     ) -> Coordinator:

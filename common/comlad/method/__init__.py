@@ -23,7 +23,6 @@ from comlad.method._downlink import (
     SentModel,
     model_checksum,
 )
-from comlad.method._extras import MAX_EXTRAS_BYTES, NO_EXTRAS, ExtraFields, Extras
 from comlad.method._failure import Failure, FailureReason
 from comlad.method._local_steps import COUNTER_NAMES, Local
 from comlad.method._local_update import (
@@ -53,17 +52,13 @@ from comlad.method._validation import CandidateLoss, ValidationLoss
 __all__ = [
     "COUNTER_NAMES",
     "MASK_KEY_BYTES",
-    "MAX_EXTRAS_BYTES",
     "MAX_UPDATES",
-    "NO_EXTRAS",
     "AggregatorInput",
     "CandidateLoss",
     "Collector",
     "DeviceMethod",
     "Downlink",
     "DownlinkStage",
-    "ExtraFields",
-    "Extras",
     "Failure",
     "FailureReason",
     "Local",

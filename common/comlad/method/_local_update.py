@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any, ClassVar, NamedTuple, Protocol, Self, cast
+from typing import Any, NamedTuple, Protocol, Self, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,7 +30,6 @@ from comlad.estimators import (
     supports_blocks,
 )
 from comlad.lazy import LazyVector
-from comlad.method._extras import ExtraFields
 from comlad.method._failure import Failure
 from comlad.method._local_steps import Local, LocalTraining, map_rows
 from comlad.method._tasks import Minibatches, TaskBatch
@@ -83,9 +82,6 @@ class LocalUpdate:
     minibatches: Minibatches = field(default_factory=Minibatches)
     settings: Local = field(default_factory=Local)
     evaluator: SiteEvaluator | None = field(default=None, kw_only=True)
-
-    # The fields that this stage reads from `TaskBatch.extras`. A device refuses all others.
-    extra_fields: ClassVar[ExtraFields] = {}
 
     @property
     def update_objective(self) -> Objective:
@@ -329,9 +325,9 @@ class Script(Protocol):
     ) -> None:
         """Let the script train from `model`, unless it has just trained this round from `base`.
 
-        `base` is a digest of the global model, its buffers, the device's data `subsets` and the
-        plan's extras. The round alone does not identify them, because a restarted server may repeat
-        it with a different model.
+        `base` is a digest of the global model, its buffers and the device's data `subsets`. The
+        round alone does not identify them, because a restarted server may repeat it with a
+        different model.
         `global_model` is None if `model` is the global model. If the round `overlaps` with the
         previous one, `base` covers the device's start instead, and `score` gets the global model.
         """
@@ -473,13 +469,12 @@ class ScriptUpdate(LocalUpdate):
 
 
 def _digest_of(task: TaskBatch) -> bytes:
-    """Identify the model, the buffers, the subsets and the extras from which a script trains."""
+    """Identify the model, the buffers and the subsets from which a script trains."""
     # The digest only recognizes a repeated round, so it need not be cryptographic. A SHA-256 of the
     # model would take almost half of a site's CPU time.
     digest = xxh3_128(np.ascontiguousarray(task.model).data)
     digest.update(task.buffers.tobytes())
     digest.update(task.subsets.astype(np.int64).tobytes())
-    digest.update(task.extras.data)
     return digest.digest()
 
 

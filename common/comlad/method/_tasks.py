@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 from comlad.config import PositiveInt32, Validated, invalid_value_error
 from comlad.estimators import Vector
-from comlad.method._extras import NO_EXTRAS, Extras
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
 
@@ -86,7 +85,6 @@ class TaskBatch:
     samples: Samples | None = None
     steps: Sequence[Steps] | None = None  # the local steps of each device; None for all K
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
-    extras: Extras = NO_EXTRAS
     # The start of each device; None if all train from `model` and `buffers`.
     starts: Sequence[Start] | None = None
 

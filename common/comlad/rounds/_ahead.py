@@ -47,7 +47,6 @@ def next_assignment(assignment: Assignment, slots: Sequence[int]) -> Assignment:
         tasks=assignment.tasks[list(slots)],
         subsets=None if subsets is None else subsets[list(slots)],
         last_accepted=(LastAccepted(next_round),) * len(slots),
-        extras=assignment.extras,
     )
 
 

@@ -98,7 +98,6 @@ class DeviceGroup:
             subsets=assignment.task_subsets(local.coding),
             steps=assignment.steps,
             buffers=assignment.buffers,
-            extras=assignment.extras,
         )
         return local.minibatches.add_to(batch, local.objective)
 

@@ -20,7 +20,7 @@ from comlad.coding import Coding, draw_round
 from comlad.compression import mask_scope
 from comlad.coordinator import CacheView
 from comlad.estimators import StateVectors, Vector
-from comlad.method import NO_EXTRAS, DeviceMethod, Extras, Method, SentModel, Steps
+from comlad.method import DeviceMethod, Method, SentModel, Steps
 from comlad.problems import NO_BUFFERS
 from comlad.process.patches import BuiltOnRead
 from comlad.rng import RandomStream, server_generator
@@ -90,7 +90,7 @@ class ServerState:
 class Assignment:
     """The part of a round's plan that one device process receives, with one row per device.
 
-    The protocol fixes these fields. To send a new value to the devices, put it in `extras`.
+    A new field must also be added to the wire format, the audit evidence and the rollback history.
     """
 
     round: int
@@ -107,7 +107,6 @@ class Assignment:
     steps: Sequence[Steps] | None = None  # None if all devices take all K local steps; not sent
     max_staleness: int = 0  # the number of later rounds in which a reply may still count
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)  # shape (B,)
-    extras: Extras = NO_EXTRAS
 
     def task_subsets(self, coding: Coding) -> _Indices:
         """The subsets of each device's task, shape (rows, d)."""
@@ -182,7 +181,6 @@ def plan_round(
     state: ServerState,
     participants: _Ids | None = None,
     max_staleness: int = 0,
-    extras: Extras = NO_EXTRAS,
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
     rng = server_generator(method.seed, RandomStream.PLAN, state.round)
@@ -216,7 +214,6 @@ def plan_round(
         last_accepted=last_accepted,
         max_staleness=max_staleness,
         buffers=state.buffers,
-        extras=extras,
         participants=participants,
         sent=state.sent,
         checksum=checksum,

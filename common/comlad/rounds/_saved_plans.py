@@ -8,7 +8,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.method import Extras
 from comlad.rounds._plan import BROADCAST_ONLY, LastAccepted, RoundPlan
 
 # The name of the array that contains the JSON text of all fields that are not arrays.
@@ -48,8 +47,6 @@ def _to_json(value: object) -> Any:
             return value
         case bytes():
             return {"bytes": value.hex()}
-        case Extras():
-            return {"extras": value.data.hex()}
         case LastAccepted():
             return {"last_accepted": list(value)}
         case tuple():
@@ -61,8 +58,6 @@ def _from_json(value: Any) -> object:
     match value:
         case {"bytes": digits}:
             return bytes.fromhex(digits)
-        case {"extras": digits}:
-            return Extras(bytes.fromhex(digits))
         case {"last_accepted": numbers}:
             return LastAccepted(*numbers)
         case list():

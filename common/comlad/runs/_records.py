@@ -177,7 +177,6 @@ class Participation:
         attack_sees_cache: Whether omniscient attackers could see the server's cached updates. They
             cannot in a networked run.
         reports: The metrics that devices have reported since the previous round.
-        extras: The extra fields of the round's plan.
         membership: The devices that belonged to the run; None if they cannot change.
         was_networked: Whether the round ran over a network. Only `from_json` sets this.
     """
@@ -199,7 +198,6 @@ class Participation:
     too_late: Mapping[int, int] = field(default_factory=dict)
     attack_sees_cache: bool = False
     reports: Mapping[int, SiteReport] = field(default_factory=dict)
-    extras: Mapping[str, Any] = field(default_factory=dict)
     membership: Membership | None = None
     was_networked: bool = field(default=False, compare=False)
 
@@ -231,7 +229,6 @@ class Participation:
             "too_late": _with_string_keys(self.too_late),
             "max_staleness": self.max_staleness,
             "attack_sees_cache": self.attack_sees_cache,
-            "extras": dict(self.extras),
             "claimed": _drop_empty(claims),
         }
         line.update(_drop_empty(optional))
@@ -267,7 +264,6 @@ class Participation:
             too_late=_with_int_keys(line.get("too_late", {})),
             attack_sees_cache=line.get("attack_sees_cache", False),
             reports={int(device): SiteReport(**report) for device, report in reports.items()},
-            extras=dict(line.get("extras", {})),
             membership=Membership.from_json(line["membership"]) if "membership" in line else None,
             was_networked="phases" in line,
         )

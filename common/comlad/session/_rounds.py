@@ -67,5 +67,4 @@ class ClosedRound(NamedTuple):
             too_late=cohort.too_late,
             attack_sees_cache=self.opened.attack_sees_cache,
             reports=self.opened.reports,
-            extras=self.opened.plan.extras.to_json(),
         )

@@ -18,9 +18,9 @@ import numpy as np
 
 from comlad.audit import CommittedStates
 from comlad.coordinator import Coordinator, Membership
-from comlad.errors import MessageError, RoundError
+from comlad.errors import RoundError
 from comlad.estimators import Vector
-from comlad.method import Extras, Failure, FailureReason, Method, TrainedModel, ValidationLoss
+from comlad.method import Failure, FailureReason, Method, TrainedModel, ValidationLoss
 from comlad.network import Fleet
 from comlad.process.memory import pooled
 from comlad.rounds import (
@@ -112,9 +112,6 @@ class Job(Protocol):
 
     def initial_buffers(self) -> Vector:
         """Return the initial model's B untrained values, such as batch norm statistics."""
-
-    def plan_extras(self, state: ServerState) -> Mapping[str, Any]:
-        """The extra fields of the plan of round `state.round`, as JSON values by name."""
 
     def coordinator(
         self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
@@ -257,29 +254,14 @@ class Session:
         self._latest = self._capture(self.state, self.coordinator.roster.samples)
         self._recorded = self._latest
 
-    def open_round(
-        self, candidates: _Ids | None = None, extras: Mapping[str, Any] | None = None
-    ) -> OpenRound:
-        """Open and plan the next round. A replay passes the recorded participants and extras.
-
-        Raises:
-            RoundError: The devices would refuse the plan's extras.
-        """
-        if extras is None:
-            extras = self._job.plan_extras(self.state)
-        plan_extras = Extras.from_values(extras)
-        try:
-            plan_extras.check(self.method.local.extra_fields)
-        except MessageError as error:
-            raise RoundError(f"round {self.state.round}: {error}", code="mismatch") from error
-
+    def open_round(self, candidates: _Ids | None = None) -> OpenRound:
+        """Open and plan the next round. A replay passes the recorded participants."""
         cohort = self.coordinator.open(self.state.round, self.state.cache.view(), candidates)
         plan = plan_round(
             self.method,
             self.state,
             participants=cohort.participants,
             max_staleness=self.coordinator.devices.max_staleness,
-            extras=plan_extras,
         )
         for hook in self.hooks:
             plan = hook.opened(plan, self.state, cohort, self.plans)

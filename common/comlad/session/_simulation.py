@@ -115,8 +115,7 @@ class Simulation:
         recorded = source.begin(round, coordinator)
         self._disconnect(coordinator.roster.departed(round))
 
-        extras = recorded.extras if source.is_replay else None
-        opened = session.open_round(recorded.participants, extras)
+        opened = session.open_round(recorded.participants)
         actions = source.broadcast(opened, coordinator)
         if source.is_replay:
             for hook in session.hooks:

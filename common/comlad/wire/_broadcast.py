@@ -313,7 +313,6 @@ def _without_model(plan: RoundPlan) -> tuple[list[Buffer], int]:
         full_round=plan.full_round,
         max_staleness=plan.max_staleness,
         model_id=0 if plan.sent is None else plan.sent.id,
-        extras=plan.extras.data,
     )
     if plan.permutation is not None and not _is_known(plan.permutation, plan):
         message.permutation = encode_permutation(plan.permutation)

@@ -13,11 +13,8 @@ from comlad.compression import Buffer, Payload, RoundRobin, decode_indices, mask
 from comlad.errors import MessageError
 from comlad.method import (
     MASK_KEY_BYTES,
-    MAX_EXTRAS_BYTES,
     MAX_UPDATES,
     Downlink,
-    ExtraFields,
-    Extras,
     SentModel,
     model_checksum,
     split_keys,
@@ -69,7 +66,6 @@ class RoundDecoder:
         dtype: The type of the gradients, to which received models are converted.
         copy: The process's copy of the model. It is required in a run with `downlink.bits`.
         buffers: The method's `initial_buffers`, which determine the type and size of received ones.
-        extra_fields: The `extra_fields` of the local update. By default, a Round must have none.
     """
 
     def __init__(
@@ -78,9 +74,7 @@ class RoundDecoder:
         dtype: DTypeLike = np.float64,
         copy: "ModelCopy | None" = None,
         buffers: _Model = NO_BUFFERS,
-        extra_fields: ExtraFields | None = None,
     ) -> None:
-        self._extra_fields = extra_fields or {}
         self._copy = copy
         self._buffers = buffers
         self._dimension = welcome.dimension
@@ -112,8 +106,7 @@ class RoundDecoder:
         device_bytes = subset_bytes + _SLOT_FIELD_BYTES
         model_bytes = 8 * self._dimension + self._buffers.nbytes
         framing_bytes = 256
-        extras_bytes = MAX_EXTRAS_BYTES if self._extra_fields else 0
-        shared_bytes = model_bytes + subset_bytes + extras_bytes + framing_bytes
+        shared_bytes = model_bytes + subset_bytes + framing_bytes
         return shared_bytes + self._slot_count * device_bytes
 
     @property
@@ -240,8 +233,6 @@ class RoundDecoder:
         if self._round_robin_key and not common_mask_key:
             common_mask_key = RoundRobin.round_key(self._round_robin_key, message.round)
         self._check_mask_keys(common_mask_key, message.mask_keys, participants)
-        extras = Extras(message.extras)
-        extras.check(self._extra_fields)
 
         if model is None:
             model = self._decode_model(message, views)
@@ -267,7 +258,6 @@ class RoundDecoder:
             slots=slots,
             max_staleness=message.max_staleness,
             buffers=read_buffers(bytes(views.of(message.buffers)), self._buffers),
-            extras=extras,
         )
 
     def _decode_slots(self, message: pb.Round) -> tuple[int, ...] | None:
