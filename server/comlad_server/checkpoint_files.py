@@ -29,7 +29,7 @@ from comlad.files import replacing
 from comlad.process.memory import is_large, pooled, recycled
 from comlad.rounds import LastAccepted
 
-_FORMAT_VERSION = 6
+_FORMAT_VERSION = 7
 _HEADER_KEY = "header"
 _MODEL_KEY = "model"
 _DIGEST_BYTES = 32

@@ -222,10 +222,10 @@ class TestUnsuitableCheckpoint:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("comlad_server.checkpoint_files._FORMAT_VERSION", 7)
+            patch.setattr("comlad_server.checkpoint_files._FORMAT_VERSION", 99)
             save(tmp_path, 2)
 
-        assert "format 7" in error_of(tmp_path)
+        assert "format 99" in error_of(tmp_path)
 
     @pytest.mark.parametrize("content", [b"", b"PK\3\4", b"\x93NUMPY", b"{}", bytes(4096)])
     def test_that_is_another_file_is_rejected(self, tmp_path: Path, content: bytes) -> None:
