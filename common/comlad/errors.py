@@ -14,7 +14,7 @@ ErrorCode = Literal[
     "wrong-type",
     "missing",  # a required key, option or column is absent
     "unknown-name",
-    "renamed",  # an old name, or the name that another library uses
+    "renamed",  # another library's name, or a different spelling
     "conflict",  # two valid settings cannot be combined
     "unreadable",  # a file does not exist or cannot be parsed
     "unwritable",

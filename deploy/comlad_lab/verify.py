@@ -211,8 +211,7 @@ def _check_evidence(
     recorded = _recorded_digests(history, device, round)
     _require(digests == recorded, f"the evidence differs from the record: {sentence}")
 
-    # Older evidence does not state `max_staleness`, which is then read as 0.
-    has_staleness = case.assignment.max_staleness in (0, history[round].max_staleness)
+    has_staleness = case.assignment.max_staleness == history[round].max_staleness
     _require(has_staleness, f"the evidence has the wrong max_staleness: {sentence}")
 
     is_planned = _is_planned(case, prepared, earlier=history[:round])

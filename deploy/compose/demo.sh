@@ -43,7 +43,6 @@ fail() {
 
 # Paths in the environment start from the current directory, and those in .env from that file.
 read_settings() {
-  [[ -z ${PAGE_PORT+set} ]] || fail "the variable PAGE_PORT was renamed; set DASHBOARD_PORT instead"
   [[ -z ${OUT-} || $OUT = /* ]] || OUT=$PWD/$OUT
   [[ -z ${EXPERIMENT-} || $EXPERIMENT = /* || -n ${EXPERIMENT_ROOT-} ]] || EXPERIMENT=$PWD/$EXPERIMENT
   [[ -z ${EXPERIMENT_ROOT-} || $EXPERIMENT_ROOT = /* ]] || EXPERIMENT_ROOT=$PWD/$EXPERIMENT_ROOT

@@ -207,21 +207,6 @@ def test_refuses_an_invalid_number_of_devices(count: int) -> None:
         compose_file(count)
 
 
-def test_demo_names_the_replacement_of_the_variable_page_port(tmp_path: Path) -> None:
-    no_docker = {"DOCKER_HOST": f"unix://{tmp_path}/none.sock", "OUT": str(tmp_path)}
-
-    done = subprocess.run(
-        [COMPOSE / "demo.sh"],
-        env={**os.environ, **no_docker, "PAGE_PORT": "8081"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-
-    assert done.returncode == 1
-    assert "PAGE_PORT was renamed; set DASHBOARD_PORT instead" in done.stderr
-
-
 def test_demo_names_a_missing_experiment_file(tmp_path: Path) -> None:
     done = subprocess.run(
         [COMPOSE / "demo.sh"],

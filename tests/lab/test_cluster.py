@@ -146,7 +146,6 @@ class TestVariables:
             ({"DATA": "mine"}, "'mine'"),
             ({"DATA": "own"}, "DATA requires"),
             ({"EXPERIMENT": "../other.toml"}, "make cluster-demo accepts any path"),
-            ({"PAGE": "page:8080"}, "PAGE was renamed; set DASHBOARD instead"),
             ({"ATTACKER_IMAGE": "mine"}, "use make cluster-demo ATTACKER_IMAGE=mine"),
             (image(["comlad", "--help"], has_comlad=True), "no program of its own"),
             (image(["flip"], is_filter=True), "build it on the comlad image"),

@@ -47,7 +47,6 @@ from comlad.config import (
     can_use_shortcut,
     error_context,
     invalid_value_error,
-    overrides_without,
     require,
 )
 from comlad.errors import ConfigError
@@ -71,13 +70,11 @@ class Aggregation:
     def __post_init__(self) -> None:
         for component in (*self.before, self.rule):
             cls = type(component)
-            # Plug-ins for earlier versions define `check` instead of `shortfall`. If such a class
-            # inherits `shortfall`, its own `check` would be ignored silently, so reject it too.
-            if not hasattr(cls, "shortfall") or overrides_without(cls, "check", "shortfall"):
+            if not hasattr(cls, "shortfall"):
                 raise ConfigError(
                     f"{cls.__name__} must define shortfall(n, f), which returns the reason why n "
-                    "vectors are too few, or None; it replaces check(n, f)",
-                    code="renamed" if hasattr(cls, "check") else "missing",
+                    "vectors are too few, or None",
+                    code="missing",
                 )
 
     @classmethod

@@ -80,8 +80,6 @@ class Rollback(RoundHook):
         self.history = History(max_bytes, arrays.get("history"))
         # Maps a device id to the round of its last search.
         self._searched_in: dict[int, int] = dict(values.get("searched_in", ()))
-        for device in values.get("searched", ()):  # older checkpoints list only the devices
-            self._searched_in[device] = auditor.start_round
         # The devices with an accepted reply in a round that did not fit into the history.
         self._unchecked: set[int] = set(values["unchecked"])
 

@@ -28,7 +28,7 @@ from typing import (
 )
 
 from comlad.config._checks import error_context, invalid_value_error, require
-from comlad.config._names import check_renamed_value, unknown_name_error
+from comlad.config._names import unknown_name_error
 from comlad.errors import ConfigError
 
 T = TypeVar("T")
@@ -120,7 +120,6 @@ def _convert(key: str, value: object, hint: Any) -> Any:
     elif origin is Literal:
         if value in arguments:
             return value
-        check_renamed_value(key, value, choices=arguments)  # raises if it is an old name
     elif origin is tuple:
         if isinstance(value, list | tuple):
             item_hint = arguments[0]

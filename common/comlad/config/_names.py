@@ -1,7 +1,7 @@
 """Build errors for unknown keys, kinds and options that suggest the name that comlad uses.
 
-An *alias* is a former name, or another library's name for the same thing. Aliases are never
-accepted, but _aliases.toml lists them so that an error can name their replacement.
+An *alias* is another library's name for the same thing. Aliases are never accepted, but
+_aliases.toml lists them so that an error can name their replacement.
 """
 
 import re
@@ -70,15 +70,6 @@ def unknown_name_error(
     return ConfigError(f"{problem}; {hint}", key=key, code="unknown-name")
 
 
-def check_renamed_value(key: str, value: object, choices: Collection[object]) -> None:
-    """Raise ConfigError if the value of a key is the former name of one of its `choices`."""
-    for alias in _read_aliases()["value"]:
-        new = alias["new"][0]
-        if alias["key"] == key and value in alias["old"] and new in choices:
-            message = f'{key} = "{value}" was renamed; set {key} = "{new}"'
-            raise ConfigError(message, key=key, code="renamed")
-
-
 class OptionParser(ArgumentParser):
     """An ArgumentParser that suggests a replacement for an unknown option or command."""
 
@@ -138,10 +129,6 @@ def _advice_by_alias(
             settable_keys=settable_keys,
         )
     if category == "key":
-        for removed in aliases["removed"]:
-            if removed["table"] == table:
-                for old in removed["old"]:
-                    advice[_normalized(old)] = f"delete it, because {removed['reason']}"
         return advice
 
     for alias in aliases.get(category, ()):

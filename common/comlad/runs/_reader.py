@@ -12,7 +12,7 @@ from comlad.coordinator import Devices
 from comlad.errors import ConfigError, RoundError
 from comlad.process.locks import is_locked
 from comlad.runs._metrics import metrics_from_json, site_metrics
-from comlad.runs._records import RoundRecord, check_renamed_keys
+from comlad.runs._records import RoundRecord
 from comlad.runs._sites import SiteTable
 from comlad.runs._status import RunState, RunStatus
 from comlad.runs._totals import Totals
@@ -162,7 +162,7 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
     about to replace that summary, so it is returned only if the server is known to be killed.
 
     Raises:
-        ConfigError: The file is invalid, or has a key that has been renamed.
+        ConfigError: The file is invalid.
     """
     file = directory / "summary.json"
     summary = _parse_summary(file)
@@ -180,13 +180,9 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
 def _parse_summary(file: Path) -> dict[str, Any] | None:
     with translate_read_errors(file):
         try:
-            summary = dict(json.loads(file.read_text("utf-8")))
+            return dict(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
-
-    with error_context(f"{file}:"):
-        check_renamed_keys(summary)
-    return summary
 
 
 def skipped_too_many(summary: Mapping[str, Any]) -> bool:

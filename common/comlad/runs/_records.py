@@ -47,8 +47,6 @@ _DEVICE_FIELDS = (
 # The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
 _OPTIONAL_FIELDS = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
 
-# The current name of each former key of rounds.jsonl and summary.json.
-_RENAMED_KEYS = {"unlike": "mismatched_builds"}
 # The verb for each kind of finding that suspends a device.
 _SUSPENSION_VERBS = {"unanswered": "suspended", "overdue": "still suspended"}
 
@@ -386,9 +384,7 @@ class RoundRecord:
 
         Raises:
             KeyError: A required key is missing.
-            ConfigError: The line has a key that has been renamed.
         """
-        check_renamed_keys(line)
         verbatim_keys = (*_OPTIONAL_FIELDS, "skipped", "seconds", "simulated_seconds")
         verbatim = {key: line[key] for key in verbatim_keys if key in line}
         builds = line.get("mismatched_builds", {})
@@ -418,17 +414,6 @@ class RoundRecord:
             },
             **verbatim,
         )
-
-
-def check_renamed_keys(result: Mapping[str, Any]) -> None:
-    """Raise ConfigError if a round or a summary has an old key, which would be ignored."""
-    for old, new in _RENAMED_KEYS.items():
-        if old in result:
-            message = (
-                f'the result key "{old}" was renamed to "{new}"; replace "{old}" with "{new}" in '
-                "the run's rounds.jsonl and summary.json"
-            )
-            raise ConfigError(message, key=old, code="renamed")
 
 
 def _with_string_keys(by_device: Mapping[int, Any]) -> dict[str, Any]:

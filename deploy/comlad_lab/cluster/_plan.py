@@ -151,9 +151,6 @@ def read_plan(volumes: Volumes, variables: Variables) -> Plan:
     Raises:
         ConfigError: The file or a variable is invalid, or a cluster cannot run the experiment.
     """
-    if "PAGE" in variables:
-        raise ConfigError("the variable PAGE was renamed; set DASHBOARD instead", code="renamed")
-
     if table := variables.get("TABLE"):
         is_positive = re.fullmatch(r"\d*\.?\d+", table) is not None and float(table) > 0
         require(is_positive, "TABLE", table, "must be a number of seconds, such as 5")

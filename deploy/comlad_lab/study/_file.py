@@ -269,53 +269,19 @@ _FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
 _EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
 
 
-# Maps a directory of the repository to the formerly built-in studies that it now contains.
-_MOVED_STUDIES = {
-    "docs/results": "byzfl",
-    "docs/results/audits": "audits audits-adaptive audits-rare",
-    "docs/results/backdoors": "backdoors backdoors-audits",
-    "docs/results/bandwidth": "links",
-    "docs/results/hospitals": "hospitals specialised-hospitals unequal-hospitals unequal-sites",
-    "docs/results/networks": (
-        "networks networks-attacks networks-bytes networks-cnn networks-splits"
-    ),
-    "docs/results/privacy": "private-hospitals xiang",
-    "docs/results/robustness": "robustness",
-    "docs/results/stragglers": (
-        "stragglers-attacks stragglers-classes stragglers-iid stragglers-rates stragglers-sampling "
-        "stragglers-single stragglers-fashion-classes stragglers-fashion-iid "
-        "stragglers-fashion-single"
-    ),
-}
-
-
 def study_file(name: str) -> Path:
     """The path of a built-in study, such as "fig4"."""
     return Path(__file__).with_name("shipped") / f"{name}.toml"
 
 
 def find_study(path: Path) -> Path:
-    """The path itself or, if it does not exist, the built-in study with that name.
-
-    Raises:
-        ConfigError: The name belongs to a study that is no longer built in.
-    """
+    """The path itself or, if it does not exist, the built-in study with that name."""
     is_bare_name = path.name == str(path) and path.suffix in ("", ".toml")
     if not is_bare_name or path.exists():
         return path
 
     built_in = study_file(path.stem)
-    if built_in.exists():
-        return built_in
-
-    for directory, names in _MOVED_STUDIES.items():
-        if path.stem in names.split():
-            message = (
-                f"{path} does not exist, and that study is no longer built in; "
-                f"in a clone of the repository, run comlad study {directory}/{path.stem}.toml"
-            )
-            raise ConfigError(message, code="unreadable")
-    return path
+    return built_in if built_in.exists() else path
 
 
 def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:

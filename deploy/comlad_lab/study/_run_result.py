@@ -384,10 +384,6 @@ def result_key(
     content = {"version": _CACHE_VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
-        # Earlier versions started all devices at the same position in a trace. This entry
-        # invalidates the results that those versions cached.
-        if content["traces"]:
-            content["trace_positions"] = "per device"
     if on_sites:
         content["on_sites"] = True
     elif experiment.devices.command is not None:

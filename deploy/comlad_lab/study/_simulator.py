@@ -16,11 +16,6 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, PreparedRun, read_experiment
 from comlad_lab.study._run_result import RunResult
 
-_FEDBUFF_MOVED = (
-    "the key fedbuff has been replaced by simulator; copy docs/results/stragglers/fedbuff.py from "
-    'the repository, and write simulator = { kind = "fedbuff.py:FedBuff", buffer = 10 }'
-)
-
 
 @runtime_checkable
 class Simulator(Protocol):
@@ -47,9 +42,6 @@ def read_variant(
     Raises:
         ConfigError: The tables are invalid, or the simulator does not support the experiment.
     """
-    if "fedbuff" in tables:
-        raise ConfigError(_FEDBUFF_MOVED, key="fedbuff", code="unknown-name")
-
     experiment_tables = dict(tables)
     table = experiment_tables.pop("simulator", None)
     experiment = read_experiment(experiment_tables, directory)

@@ -152,11 +152,10 @@ def test_reports_a_trusted_device_whose_vector_is_not_finite() -> None:
     assert monna.matrix_shortfall(np.array([[0.0], [np.nan], [1]]), devices) is not None
 
 
-@pytest.mark.parametrize("base", [object, Median])
-def test_refuses_an_aggregator_that_defines_check_in_place_of_shortfall(base: type) -> None:
-    custom = type("Custom", (base,), {"check": lambda self, n, f: None})
+def test_refuses_an_aggregator_without_shortfall() -> None:
+    custom = type("Custom", (), {})
 
-    with raises("renamed"):
+    with raises("missing"):
         aggregate(np.ones((3, 2)), custom(), f=1)
 
 

@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from expected_errors import raises
 from samples import small
 from withholding import withhold
 
@@ -123,11 +122,3 @@ def test_an_unknown_commitment_is_not_a_fault(monkeypatch: pytest.MonkeyPatch) -
     cohort = Simulation(audited(*HONEST)).run_round().opened.cohort
 
     assert (cohort.missing, cohort.faulty) == ({0}, set())
-
-
-@pytest.mark.parametrize("key", ["unanswered", "forgive"])
-def test_explains_a_removed_key(key: str) -> None:
-    with raises("renamed") as caught:
-        audited(f"audit.{key}=3")
-
-    assert "delete it" in str(caught.value)

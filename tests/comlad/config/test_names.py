@@ -1,4 +1,4 @@
-"""Old and foreign names get an error with comlad's name, and following the suggestion works."""
+"""Other libraries' names get an error with comlad's name, and following the suggestion works."""
 
 from collections.abc import Iterator
 from dataclasses import fields
@@ -86,13 +86,9 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("optimizer.kind=sgd", "[local] optimizer", "local.optimizer.kind=sgd"),
         ("strategy=krum", "[aggregator] kind", "aggregator.kind=krum"),
         ("model=cnn", "[problem] model", 'problem={kind="torch",model="cnn"}'),
-        ("downlink.model=float16", "'dtype'", "downlink.dtype=float16"),
         ("local.batch=2", "[sampling] batch_size", "sampling.batch_size=2"),
         ("local.batch_size=2", "[sampling]", "sampling.batch_size=2"),
         ("sampling.batch=2", "'batch_size'", "sampling.batch_size=2"),
-        ("exchange.bits=1", "'preset'", "preset=sparseloco"),
-        ('preset={kind="sparseloco",values=4}', "'bits'", 'preset={kind="sparseloco",bits=4}'),
-        ('estimator={kind="ef14",error=1}', "'decay'", 'estimator={kind="ef14",decay=1}'),
         ('estimator={kind="byz-dm21",momentum=1}', "'eta'", 'estimator={kind="byz-dm21",eta=1}'),
         (
             'estimator={kind="momentum",beta=0.5}',
@@ -100,7 +96,6 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
             'estimator={kind="momentum",momentum=0.5}',
         ),
         ('attack={kind="lone",beta=0.5}', "'momentum'", 'attack={kind="lone",momentum=0.5}'),
-        ("compressor.values=float16", "'dtype'", "compressor.dtype=float16"),
         ("problem.standardise=true", "'standardize'", "problem.standardize=true"),
         ("step.warm_up=1", "'warmup'", "step.warmup=1"),
         ("step.Weight-Decay=0.1", "'weight_decay'", "step.weight_decay=0.1"),
@@ -159,7 +154,6 @@ def test_suggests_only_a_similar_name() -> None:
     ("command", "suggestion"),
     [
         ("comlad list rules", "'aggregators'"),
-        ("comlad run x.toml --attendance x", "'--replay'"),
         ("comlad run x.toml --lr 0.1", "--set step.learning_rate="),
         ("comlad run x.toml --num-clients=3", "--set devices.count="),
         ("comlad run x.toml --rounds 3", "--set rounds="),
@@ -171,17 +165,14 @@ def test_suggests_only_a_similar_name() -> None:
         ("comlad demo --lr 1", "choose from"),
         ("comlad reproduce fig6 --lr 1", "choose from"),
         ("comlad study x.toml --lr 1", "--set step.learning_rate="),
-        ("comlad --log-level info page", "'dashboard'"),
-        ("comlad demo --no-page", "'--no-dashboard'"),
+        ("comlad --log-level info dashbord", "'dashboard'"),
         ("comlad run x.toml --dashboard", "'--open'"),
-        ("comlad-server --page x:1", "'--dashboard'"),
-        ("comlad-server --page-public", "'--dashboard-public'"),
         ("comlad-server --config x.toml", "'--experiment'"),
         ("comlad-server --address x:1", "'--listen'"),
         ("comlad-device --address x:1", "'--server'"),
-        ("comlad-device --give-up 3", "'--connect-timeout'"),
+        ("comlad-device --timeout 3", "'--connect-timeout'"),
         ("comlad-device --batch-size 3", "[sampling] batch_size"),
-        ("comlad-byzantine --give-up 3", "'--connect-timeout'"),
+        ("comlad-byzantine --timeout 3", "'--connect-timeout'"),
     ],
 )
 def test_gives_our_option(
@@ -206,7 +197,7 @@ step.learning_rate = 0.1
 
 
 def renamed_error(directory: Path, key: str, value: str, source: str) -> str:
-    """The message for a former name that is set in the experiment file or with --set."""
+    """The message for an alias that is set in the experiment file or with --set."""
     file = directory / "experiment.toml"
     assignment = f"{key}={value}"
     if source == "file":
@@ -222,25 +213,12 @@ def renamed_error(directory: Path, key: str, value: str, source: str) -> str:
 
 
 @pytest.mark.parametrize("source", ["file", "--set"])
-def test_gives_the_new_name_of_step_decay(tmp_path: Path, source: str) -> None:
+def test_gives_our_name_for_the_decay_of_the_learning_rate(tmp_path: Path, source: str) -> None:
     message = renamed_error(tmp_path, "step.decay", "0.1", source)
 
     assert "use 'inverse_time'" in message
     assert "estimator" not in message
     read("step.inverse_time=0.1")
-
-
-@pytest.mark.parametrize("source", ["file", "--set"])
-def test_gives_the_new_name_of_a_value(tmp_path: Path, source: str) -> None:
-    message = renamed_error(tmp_path, "devices.missing", '"late"', source)
-
-    assert 'was renamed; set missing = "slow"' in message
-    read("devices.missing=slow")
-
-
-def test_applies_a_renamed_value_only_to_its_key() -> None:
-    with raises("wrong-type", "devices.too_few"):
-        read("devices.too_few=late")
 
 
 @pytest.mark.parametrize("source", ["file", "--set"])

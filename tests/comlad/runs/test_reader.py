@@ -12,7 +12,7 @@ from run_files import RunFiles
 from system_hosts import unshared
 
 from comlad.process.locks import lock
-from comlad.runs import RunReader, RunStatus, read_participation, read_summary
+from comlad.runs import RunReader, RunStatus
 
 # Prints the state of a run, and whether it has a final summary, for each line of input.
 READER = """
@@ -118,30 +118,3 @@ def test_rejects_invalid_files(tmp_path: Path, line: str) -> None:
         status_of(RunReader(tmp_path))
 
     assert "rounds.jsonl" in str(caught.value)
-
-
-def test_refuses_a_round_with_a_renamed_key(tmp_path: Path) -> None:
-    run = RunFiles(tmp_path)
-    run.add({})
-    old_line = json.dumps(run.lines[0] | {"round": 1, "unlike": {"1": "other build"}})
-    run.append(old_line + "\n")
-
-    with raises("renamed", "unlike") as caught:
-        status_of(RunReader(tmp_path))
-    with raises("renamed", "unlike"):
-        read_participation([old_line], devices=3, rounds=1)
-
-    assert str(tmp_path / "rounds.jsonl") in str(caught.value)
-    assert 'replace "unlike" with "mismatched_builds"' in str(caught.value)
-
-
-def test_refuses_a_summary_with_a_renamed_key(tmp_path: Path) -> None:
-    run = RunFiles(tmp_path)
-    run.add({})
-    run.finish(unlike={"1": "other build"})
-
-    with raises("renamed", "unlike") as caught:
-        read_summary(tmp_path)
-
-    assert str(tmp_path / "summary.json") in str(caught.value)
-    assert 'replace "unlike" with "mismatched_builds"' in str(caught.value)

@@ -40,11 +40,6 @@ def run(*assignments: str) -> tuple[PreparedRun, RunResult]:
     return prepared, fedbuff(prepared)
 
 
-def test_the_old_key_names_its_replacement() -> None:
-    with pytest.raises(ConfigError, match="replaced by simulator"):
-        run("fedbuff.buffer=2")
-
-
 @pytest.mark.parametrize("table", ["3", "{buffer=2}", '{kind="fedbuff"}'])
 def test_a_simulator_must_name_a_class(table: str) -> None:
     tables = with_assignments({**BASE, "simulator": {}}, [f"simulator={table}"])

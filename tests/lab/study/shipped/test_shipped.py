@@ -8,9 +8,8 @@ import pytest
 
 import comlad_lab.study.shipped
 from comlad.aggregation import PREAGGREGATORS
-from comlad.errors import ConfigError
 from comlad.experiment import describe_default_defense, read_experiment
-from comlad_lab.study import RunResult, Study, StudyResults, find_study, read_study
+from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
 from comlad_lab.study._simulator import read_variant
@@ -84,18 +83,6 @@ def test_tables_and_claims_find_their_labels(name: str) -> None:
     assert bool(verdicts) is (study.claims is not None)
     assert len({verdict.text for verdict in verdicts}) == len(verdicts)
     assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
-
-
-@pytest.mark.parametrize("name", ["robustness.toml", "byzfl.toml", "xiang", "stragglers-iid"])
-def test_says_where_a_formerly_built_in_study_is(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-
-    with pytest.raises(ConfigError) as error:
-        find_study(Path(name))
-
-    assert STUDIES[Path(name).stem].relative_to(ROOT).as_posix() in str(error.value)
 
 
 def test_robustness_covers_every_preaggregator() -> None:
