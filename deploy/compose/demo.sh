@@ -108,7 +108,7 @@ inspect_attacker_image() {
 run_check() {
   docker run --rm --init --network none --entrypoint cluster \
     --volume "$EXPERIMENT_ROOT:/experiment:ro" \
-    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,TABLE,PAGE} \
+    --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,TABLE} \
     --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} "$@"
 }
 

@@ -207,7 +207,7 @@ class DownlinkStage:
         model_id, *numbers = saved["numbers"].tolist()
         bases = numbers[::2]
         value_counts = numbers[1::2]
-        rounds = saved["rounds"].tolist() if "rounds" in saved else [(-1, False)] * len(bases)
+        rounds = saved["rounds"].tolist()
         newest_first = []
         for age, (base, value_count) in enumerate(zip(bases, value_counts, strict=True)):
             data = {field: saved[_array_name(field, age)].tobytes() for field in _BYTE_FIELDS}

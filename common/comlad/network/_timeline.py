@@ -205,7 +205,7 @@ class Timeline:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Continue from a result of `state`, in which JSON may have turned tuples into lists."""
         self.exchanges = {tuple(ids): Delivery(*values) for ids, values in state["exchanges"]}
-        self.replied_at = {tuple(ids): time for ids, time in state.get("replied_at", ())}
+        self.replied_at = {tuple(ids): time for ids, time in state["replied_at"]}
         self._events = [
             _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
         ]

@@ -96,7 +96,7 @@ class SimulatedClock(ArrivalSource):
     def restore(self, state: Mapping[str, Any]) -> None:
         self.now = state["now"]
         self._absent = {tuple(process) for process in state["absent"]}
-        self._rounds_ahead = {tuple(ids): round for ids, round in state.get("rounds_ahead", ())}
+        self._rounds_ahead = {tuple(ids): round for ids, round in state["rounds_ahead"]}
         self._timeline.restore(state)
 
     def _connect(self, coordinator: Coordinator) -> None:

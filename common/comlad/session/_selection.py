@@ -210,9 +210,9 @@ class Selection(NamedTuple):
         return self._replace(
             best=best,
             evaluations_since_best=saved.values["stale"],
-            scorers=frozenset(saved.values.get("scorers", best.by_device)),
-            ignored=saved.values.get("ignored", 0),
-            last_absent=frozenset(saved.values.get("last_absent", ())),
+            scorers=frozenset(saved.values["scorers"]),
+            ignored=saved.values["ignored"],
+            last_absent=frozenset(saved.values["last_absent"]),
         )
 
     @property
