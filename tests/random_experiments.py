@@ -295,7 +295,9 @@ def draw_options(dice: Dice, case: Table) -> None:
         case.setdefault("downlink", {})["permutation"] = "own"
     if dice.chance(0.4) and case["problem"].get("data") != "devices":
         case["audit"] = dice.some(0.7, per_round=[0.5, 2, 3]) | dice.some(0.4, keep_replies=[True])
-        case["audit"] |= dice.some(0.25, strikes=[2], closing=[0, 3], reassign=[False], alert=[3])
+        case["audit"] |= dice.some(
+            0.25, revoke=[False], closing=[0, 3], reassign=[False], alert=[3]
+        )
         case["audit"] |= dice.some(0.2, rollback=[False], history_mb=[0, 0.005])
     elif dice.chance(0.2):
         case["privacy"] = {"epsilon": dice.one(4.0, 10.0), **dice.some(0.4, clip=[0.5, 5.0])}

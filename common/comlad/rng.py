@@ -42,7 +42,6 @@ class RandomStream(IntEnum):
     ROUNDING_PROBES = 11  # the model perturbations with which an audit measures rounding errors
     ROUND_ROBIN = 12  # the first coordinates of a round-robin mask
     DOWNLINK = 13  # the stochastic rounding of the model update
-    SPEEDS = 14  # the devices' simulated speeds, for `network.compute_spread`
     JITTER = 15  # the variation of simulated compute times, for `network.compute_jitter`
     TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
 
@@ -53,7 +52,6 @@ class Purpose(IntEnum):
     COMPRESSION = 0
     ATTACK = 1
     SAMPLING = 2
-    GUESS = 3  # an attacker's guess of how the data subsets are assigned to the other devices
     HELD_OUT = 4  # the local samples that are held out for evaluation
     PRIVACY = 5  # the noise of [privacy], in simulated runs only
     SCHEDULE = 6  # whether a Byzantine device attacks in a round

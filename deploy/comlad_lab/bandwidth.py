@@ -8,7 +8,7 @@ from comlad.config import require_packages
 from comlad.errors import ConfigError
 from comlad_lab.commands import BANDWIDTH_OUT, STUDY_PACKAGES
 from comlad_lab.estimate import estimate_bandwidth, is_model_path
-from comlad_lab.links import links_of_options
+from comlad_lab.links import require_distinct_links
 
 # The options that only apply to training runs.
 _MEASUREMENT_OPTIONS = ("loopback", "accuracy", "target", "out", "rounds", "seed")
@@ -44,7 +44,8 @@ def bandwidth(
             message = f"--{name} does not apply to an estimate, which runs no training; remove it"
             raise ConfigError(message, key=f"--{name}", code="conflict")
 
-    links = links_of_options(options["links"], options["uplink"], options["downlink"])
+    links = options["links"]
+    require_distinct_links(links)
     return estimate_bandwidth(models[0], devices, links, as_json=as_json)
 
 

@@ -8,11 +8,9 @@ from comlad.config import error_context, read_toml, require, with_assignments
 from comlad.network import Network
 
 
-def links_of_options(links: Sequence[str], uplink: str | None, downlink: str | None) -> list[str]:
-    """Combine --link, --uplink and --downlink; raises ConfigError if a link is repeated."""
-    combined = [*links, *_links_of_rates(uplink, downlink)]
-    require(len(set(combined)) == len(combined), "--link", combined, "must not repeat a link")
-    return combined
+def require_distinct_links(links: Sequence[str]) -> None:
+    """Raise ConfigError if a value of --link is repeated."""
+    require(len(set(links)) == len(links), "--link", list(links), "must not repeat a link")
 
 
 def network_table(link: str) -> dict[str, Any]:
@@ -30,11 +28,3 @@ def network_table(link: str) -> dict[str, Any]:
             table = with_assignments({}, assignments)
             directory = Path()
         return Network.from_table(table or {}, directory).to_table()
-
-
-def _links_of_rates(uplink: str | None, downlink: str | None) -> list[str]:
-    """Translate --uplink and --downlink to values of --link."""
-    if uplink is None:
-        return [] if downlink is None else [f"downlink={downlink}"]
-    suffix = "" if downlink is None else f",downlink={downlink}"
-    return [f"uplink={rate}{suffix}" for rate in uplink.split(",")]

@@ -333,7 +333,7 @@ def _caught_devices(participation: History) -> set[int]:
         if not recorded.audit:
             continue
         for finding in recorded.audit.findings:
-            if finding.is_ban or finding.kind == "wrong":
+            if finding.is_ban:
                 caught.add(finding.device)
     return caught
 

@@ -112,7 +112,7 @@ def test_counts_states_in_several_chunks_as_in_one_process(tmp_path: Path) -> No
 
 @pytest.mark.long
 def test_the_seed_does_not_predict_the_draws(tmp_path: Path) -> None:
-    prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {"by_distance": 0.0}}))
+    prepared = prepare(read_experiment(HONEST | {"rounds": 25, "audit": {}}))
 
     for name in "ab":
         run_on_loopback(prepared, tmp_path / name, 5)

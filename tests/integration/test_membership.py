@@ -92,7 +92,7 @@ def test_the_schedule_continues_with_the_new_members() -> None:
     [
         {"weights": "samples", "estimator": {"kind": "byz-dm21"}, "compressor": TOP_K},
         {"devices": {"per_round": 4}, "downlink": {"bits": 8}},
-        {"devices": {"max_staleness": 3}, "network": {"compute_s": 1.0, "compute_spread": 1.0}},
+        {"devices": {"max_staleness": 3}, "network": {"compute_s": 1.0, "compute_jitter": 0.9}},
         {"devices": {"byzantine": [2]}, "attack": {"kind": "sign-flip"}},
     ],
     ids=["stateful", "sampled", "asynchronous", "attacked"],

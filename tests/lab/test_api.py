@@ -117,9 +117,9 @@ class TestRun:
             assert "audit" in comlad.run(experiment, {"audit": {}}).summary
 
     def test_an_empty_dict_keeps_an_existing_table(self) -> None:
-        result = comlad.run(tables(audit={"strikes": 2}), {"audit": {}})
+        result = comlad.run(tables(audit={"closing": 2}), {"audit": {}})
 
-        assert result.summary["experiment"]["audit"]["strikes"] == 2
+        assert result.summary["experiment"]["audit"]["closing"] == 2
 
     def test_refuses_a_parameter_that_is_not_a_field(self) -> None:
         class Scaled(Median):

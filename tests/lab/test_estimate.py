@@ -199,7 +199,7 @@ def test_refuses_a_bad_file(name: str, message: str) -> None:
         ("--parameters 1e6 --link 5g", "must be one of lan"),
         ("--parameters 1e6 --link lte,loss=0.01", "remove loss"),
         ("--parameters 1e6 --link lte --link lte", "must not repeat"),
-        ("--parameters 1e6 --uplink 0mbit", "must be a rate"),
+        ("--parameters 1e6 --link uplink=0mbit", "must be a rate"),
         *[
             (f"--parameters 1e6 {option}", "does not apply to an estimate")
             for option in ("--loopback", "--accuracy=1", "--target=0", "--rounds=0", "--seed=0")

@@ -35,14 +35,13 @@ def flip(file: Path, bit: int) -> None:
 @pytest.mark.parametrize("keeps", ["true", "false"])
 @pytest.mark.parametrize("kind", ["ef21", "byz-vr-marina", "byz-vr-dm21"])
 def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> None:
-    settings = "audit.strikes=2", f"audit.keep_replies={keeps}", "compressor.index=seeded"
+    settings = "attack.schedule.first=1", f"audit.keep_replies={keeps}", "compressor.index=seeded"
 
-    _, first, second, undone, rounds = verify(run(tmp_path, *settings, estimator={"kind": kind}), 6)
+    _, caught, undone, rounds = verify(run(tmp_path, *settings, estimator={"kind": kind}), 6)
 
-    assert first.startswith("confirmed: device 1 was warned in round 0")
-    assert second.startswith("confirmed: device 1 was caught in round 1")
-    assert undone.startswith("recorded: rolled back 3 rounds in round 2, to before round 0")
-    assert ("2 wrong" in rounds) == (keeps == "true")
+    assert caught.startswith("confirmed: device 1 was caught in round 1")
+    assert undone.startswith("recorded: rolled back 2 rounds in round 2, to before round 1")
+    assert ("1 wrong" in rounds) == (keeps == "true")
 
 
 @pytest.mark.sampled
@@ -198,7 +197,7 @@ def test_confirms_a_run_with_a_compressed_downlink(tmp_path: Path) -> None:
     compressor = [{"kind": "round-robin", "keep": 0.5}, {"kind": "chunk-quantization"}]
     parts = {"compressor": compressor, "estimator": {"kind": "ef14"}, "downlink": {"bits": 1}}
 
-    _, _, caught, _, _ = verify(run(tmp_path, "audit.strikes=2", **parts), 3)
+    _, caught, _, _ = verify(run(tmp_path, "attack.schedule.first=1", **parts), 3)
 
     assert caught.startswith("confirmed: device 1 was caught in round 1")
 

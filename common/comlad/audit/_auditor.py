@@ -3,9 +3,9 @@
 Round t is audited while the devices compute round t + 1. If a device fails that audit, its reply to
 round t + 1 is therefore the first one that is dropped. `Rollback` removes earlier wrong replies.
 
-Each failed or unfinished audit is recorded as a `Finding`. A wrong reply is a *strike*, and
-[audit] strikes of them ban the device. A state that does not arrive only suspends the device
-(see `_debts`). Every finding *evicts* the device's cached update from asynchronous rounds.
+Each failed or unfinished audit is recorded as a `Finding`. A wrong reply bans the device. A state
+that does not arrive only suspends the device (see `_debts`). Every finding *evicts* the device's
+cached update from asynchronous rounds.
 
 In asynchronous rounds, the replies to audit are sampled from all cached updates that have not been
 audited yet. Sampling only new replies would give a slow attacker its full weight, but few audits.
@@ -188,7 +188,6 @@ class Auditor(RoundHook):
         self.rounds = rounds
         self.planned_rounds = rounds
         self.coordinator = coordinator
-        self.start_round = start.round
         self.discarded_at_start = start.discarded  # the rounds that earlier rollbacks removed
         self.heterogeneous_ids = set(settings.heterogeneous or ())
         self.verifier = Verifier(method, self.heterogeneous_ids)
@@ -456,7 +455,7 @@ class Auditor(RoundHook):
         round = audit.plan.round
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
-                self._strike(device, round, verdict.reason)
+                self._ban(device, round, verdict.reason)
 
         for device, wrong_round in audit.first_wrong_round.items():
             if device not in self.coordinator.roster.banned:
@@ -465,20 +464,13 @@ class Auditor(RoundHook):
                 )
                 self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
 
-    def _strike(self, device: int, round: int, reason: str) -> None:
-        """Record a wrong reply, which bans the device if it reaches [audit] strikes."""
-        device_findings = [finding for finding in self.findings if finding.device == device]
-        strike_rounds = [finding.round for finding in device_findings if finding.kind == "wrong"]
-        is_repeated_round = round in strike_rounds  # after a restart of the server
-        if is_repeated_round:
-            return
-
-        count = len(strike_rounds) + 1
-        limit = self.settings.strikes
-        if limit > 1:
-            reason += f" ({count} of {limit} times)"
-        finding = Finding(device, round, kind="wrong", reason=reason, out=count >= limit)
-        self.apply_findings([finding])
+    def _ban(self, device: int, round: int, reason: str) -> None:
+        """Ban the device for its wrong reply in this round."""
+        # A round that is repeated after a restart must not get a second finding.
+        for finding in self.findings:
+            if (finding.device, finding.round, finding.kind) == (device, round, "wrong"):
+                return
+        self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
 
     def _add_debts(self, audit: RoundAudit) -> None:
         """Suspend the devices whose states are missing. After the last round, debts are overdue."""

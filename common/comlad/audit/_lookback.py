@@ -6,7 +6,7 @@ recomputes all of a suspicious device's replies from the rollback history. Unlik
 this does not require the device to upload its state.
 
 A device is suspicious if its reply is far from the aggregate. It is also suspicious if an audit
-suspended or warned it in the previous round; otherwise, it could escape by withholding its state.
+suspended it in the previous round; otherwise, it could escape by withholding its state.
 A device is banned only if a recomputed reply differs. A later lookback continues where the previous
 one ended.
 """

@@ -9,7 +9,7 @@ from typing import Any
 
 from numpy.random import Generator
 
-from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt, Validated, require
+from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.estimators import ByzVrMarina
 from comlad.method import StateLayout
@@ -23,6 +23,9 @@ _DEFAULT_PER_ROUND = 2
 # The defaults if each audit requires a device to upload its private state.
 _PER_ROUND_WITH_UPLOADS = 0.1
 _ALERT_WITH_UPLOADS = 20
+# The fraction of audits that select a reply with a probability proportional to its squared distance
+# from the aggregate. The others select uniformly, because an attack can be near the aggregate.
+_SHARE_BY_DISTANCE = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +37,6 @@ class Audit(Validated):
             private state, such as a momentum, that they must upload for each audit.
         alert: At least one reply per round is audited for this many rounds after the start and
             after each failed audit (default: 20 if `per_round` defaults to 0.1, otherwise 0).
-        by_distance: The fraction of audits that select a reply with a probability proportional to
-            its squared distance from the aggregate. The remaining audits select uniformly.
-        strikes: The number of wrong replies after which a device is banned.
         heterogeneous: The ids of the devices whose floating-point results may differ from the
             server's. Audits grant them a tolerance, which an attacker can exploit. If unset, any
             device can request a tolerance, but only in float64 runs where it is negligible.
@@ -49,7 +49,7 @@ class Audit(Validated):
             later models are not stored. With 0, a rollback returns to the initial model.
         lookback: If a reply's distance from the aggregate is at least this multiple of the median
             distance, the server recomputes all of that device's earlier replies. This check applies
-            only to devices with private state, and requires `rollback` and `strikes` = 1.
+            only to devices with private state, and requires `rollback`.
         reassign: With one subset per device, give the subsets of unresponsive and banned devices to
             the remaining devices. To make this possible, every device receives all data.
         revoke: Revoke the certificate of a banned device, so that later runs refuse it too.
@@ -58,8 +58,6 @@ class Audit(Validated):
 
     per_round: int | float | None = None
     alert: NonNegativeInt | None = None
-    by_distance: float = 0.5
-    strikes: PositiveInt = 1
     heterogeneous: tuple[int, ...] | None = None
     closing: NonNegativeInt = 10
     rollback: bool = True
@@ -73,13 +71,6 @@ class Audit(Validated):
         Validated.__post_init__(self)
         if self.per_round is not None:
             require(self.per_round > 0, "per_round", self.per_round, "must be above 0")
-        require(
-            0 <= self.by_distance < 1,
-            "by_distance",
-            self.by_distance,
-            "must be at least 0 and below 1",
-            hint="replies near the aggregate must be audited too",
-        )
 
     @property
     def added_rounds(self) -> int:
@@ -150,7 +141,7 @@ class Draw:
             count += 1
 
         # For each audit, whether its reply is drawn by distance rather than uniformly.
-        self._by_distance = [rng.random() < table.by_distance for _ in range(count)]
+        self._by_distance = [rng.random() < _SHARE_BY_DISTANCE for _ in range(count)]
         self.needs_distances = any(self._by_distance)
         self._rng = rng
 

@@ -205,7 +205,7 @@ class Experiment:
         steps_take_time = False
         if network is not None:
             warnings = network.simulation_warnings()
-            computers = network.computers(self.devices.count, self.seed)
+            computers = network.computers(self.devices.count)
             steps_take_time = any(computer.seconds for computer in computers)
 
         if self.local.budget_s and not steps_take_time:

@@ -28,7 +28,6 @@ T = TypeVar("T")
 _MIN_QUEUE_MS = 100.0
 _MIN_QUEUE_PACKETS = 20
 _Milliseconds = Annotated[float, lambda ms: 0 <= ms <= 60_000, "must be between 0 and 60,000"]
-_Spread = Annotated[float, lambda spread: 0 <= spread <= 5, "must be between 0 and 5"]
 
 
 class Profile(NamedTuple):
@@ -94,7 +93,6 @@ class _LinkKeys(Validated):
         queue_ms: The drop-tail queue's size in milliseconds (default: `rtt_ms`, but at least 100).
         outages: Periods in which the link drops all packets, while the device keeps computing.
         compute_s: Seconds per gradient of one subset; a list has one time per device (default: 0).
-        compute_spread: Scales each device's `compute_s` by exp(`compute_spread` · N(0, 1)).
         compute_jitter: Randomly varies each reply's computation time by up to this fraction.
         absences: Periods in which the device is switched off. In-process engine only.
     """
@@ -107,7 +105,6 @@ class _LinkKeys(Validated):
     queue_ms: _Milliseconds | None = None
     outages: tuple[Outage, ...] | None = None
     compute_s: float | tuple[float, ...] | None = None
-    compute_spread: _Spread | None = None
     compute_jitter: Probability | None = None
     absences: tuple[Outage, ...] | None = None
 
@@ -233,7 +230,7 @@ class Network(_LinkKeys):
     def check(self, count: int) -> None:
         """Raise ConfigError unless the groups and computation times fit `count` devices."""
         self.check_groups(count)
-        self.computers(count, seed=0)  # validates the computation times
+        self.computers(count)  # validates the computation times
 
         # A device is cut off by the outages of its own link and by those of the server's link, so
         # the two are checked together.
@@ -285,14 +282,12 @@ class Network(_LinkKeys):
     def _is_set(self, key: str) -> bool:
         return any(getattr(table, key) for table in self._tables())
 
-    def computers(self, count: int, seed: int) -> list[Computer]:
+    def computers(self, count: int) -> list[Computer]:
         """The speed and the absences of each of `count` devices.
 
         Raises:
             ConfigError: `compute_s` has the wrong length, or is missing but needed.
         """
-        normal_draws = server_generator(seed, RandomStream.SPEEDS).standard_normal(count).tolist()
-
         # Each entry has the prefix of a table's keys in error messages, the table, and its devices.
         # Groups come later, so that they override [network].
         tables: list[tuple[str, _LinkKeys, Sequence[int]]] = [("", self, range(count))]
@@ -311,17 +306,15 @@ class Network(_LinkKeys):
                 seconds.update(dict.fromkeys(ids, times))
 
             keys = self.explicit_keys() | table.explicit_keys()
-            spread = keys.get("compute_spread", 0)
             jitter = keys.get("compute_jitter", 0)
             groups_may_set_it = table is self and bool(self.groups)
-            if (spread or jitter) and "compute_s" not in keys and not groups_may_set_it:
-                message = "compute_spread and compute_jitter scale compute_s; set it as well"
+            if jitter and "compute_s" not in keys and not groups_may_set_it:
+                message = "compute_jitter scales compute_s; set it as well"
                 raise ConfigError(message, key=f"{prefix}compute_s", code="missing")
 
             absences = keys.get("absences", ())
             for device in ids:
-                factor = math.exp(spread * normal_draws[device])
-                computers[device] = Computer(seconds[device] * factor, jitter, absences)
+                computers[device] = Computer(seconds[device], jitter, absences)
         return list(computers.values())
 
     def links(self, count: int, seed: int = 0) -> list[Link]:

@@ -47,9 +47,6 @@ _DEVICE_FIELDS = (
 # The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
 _OPTIONAL_FIELDS = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
 
-# The verb for each kind of finding that suspends a device.
-_SUSPENSION_VERBS = {"unanswered": "suspended", "overdue": "still suspended"}
-
 
 class Finding(NamedTuple):
     """A failed audit of a device's reply in a round, or an audit that could not be completed."""
@@ -76,7 +73,7 @@ class Finding(NamedTuple):
         if self.is_ban:
             verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
         else:
-            verb = _SUSPENSION_VERBS.get(self.kind, "warned")
+            verb = "still suspended" if self.kind == "overdue" else "suspended"
         return f"{verb} in round {self.round}: {self.reason}"
 
     @property

@@ -61,7 +61,7 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
 
     try:
         with redirect_stdout(StringIO()):  # it names a path inside the container
-            report(volumes.results, volumes.out, wait=0, replay=replay, data=None, as_json=False)
+            report(volumes.results, volumes.out, replay=replay, data=None, as_json=False)
     finally:
         if (volumes.out / "report.txt").exists():
             print((volumes.out / "report.txt").read_text("utf-8"))

@@ -2,7 +2,6 @@
 
 import json
 import shutil
-import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
@@ -13,7 +12,6 @@ from typing import Any
 
 from rich.console import Console
 
-from comlad.config import require
 from comlad.errors import ComladError, ConfigError
 from comlad.files import write_file
 from comlad.runs import (
@@ -22,7 +20,6 @@ from comlad.runs import (
     RunStatus,
     device_table,
     printable,
-    read_summary,
     translate_read_errors,
 )
 from comlad_lab.replay import ReplayResult, replay_run
@@ -30,7 +27,6 @@ from comlad_lab.tables import Table
 from comlad_lab.text import describe_faults, describe_outcome, devices_in_a_round
 from comlad_server.dashboard import write_dashboard
 
-_POLL_S = 0.2
 _MAX_DEVICE_ROWS = 100
 _MIN_WIDTH = 80
 _MAX_WIDTH = 100
@@ -47,7 +43,6 @@ def report(
     directory: Path,
     out: Path | None,
     *,
-    wait: float,
     replay: bool | ReplayResult | str,
     data: str | None,
     as_json: bool,
@@ -57,7 +52,6 @@ def report(
     Args:
         directory: The run's output directory.
         out: The directory for the report; None for the run's directory.
-        wait: The seconds to wait for the run to end.
         replay: Also replay the run in this process, and compare the models. A caller that has
             already tried passes the result, or the reason why there is none.
         data: The devices' local data for the replay.
@@ -67,10 +61,9 @@ def report(
         ConfigError: The directory does not contain a finished run.
         ComladError: The replay produced a different model.
     """
-    require(wait >= 0, "--wait", wait, "must be at least 0")
     if data is not None and not replay:
         raise ConfigError("--data requires --replay", key="--data", code="conflict")
-    run = _wait_for_run(directory, wait)
+    run = _open_run(directory)
     out = out or directory
     reasons = _count_reasons(run.read())
     summary = run.final_summary()
@@ -102,10 +95,7 @@ def report(
         raise ComladError(message, code="mismatch")
 
 
-def _wait_for_run(directory: Path, seconds: float) -> RunReader:
-    deadline = time.monotonic() + seconds
-    while read_summary(directory) is None and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
+def _open_run(directory: Path) -> RunReader:
     if not (directory / "rounds.jsonl").exists():
         message = f"{directory} is not a run directory: it has no rounds.jsonl"
         raise ConfigError(message, code="unreadable")

@@ -162,7 +162,7 @@ def _unsupported_settings(experiment: Experiment) -> dict[str, bool]:
     assert experiment.network is not None
     devices = experiment.devices
     defaults = type(devices)(devices.count)
-    computers = experiment.network.computers(devices.count, 0)
+    computers = experiment.network.computers(devices.count)
     estimator = ESTIMATORS.kind_of(experiment.estimator)
 
     round_settings = {

@@ -112,10 +112,10 @@ def test_works_with_other_components(changes: dict[str, Any]) -> None:
     assert not simulation.session.totals.skipped
 
 
-def test_excludes_at_the_last_strike_from_the_next_round_on() -> None:
-    records = finish(Simulation(audited("audit.per_round=5", "audit.strikes=2")))
+def test_excludes_a_caught_device_from_the_next_round_on() -> None:
+    records = finish(Simulation(audited("audit.per_round=5")))
 
-    assert [sorted(each.participation.rejected) for each in records] == [[]] * 2 + [[1, 3]] * 7
+    assert [sorted(each.participation.rejected) for each in records] == [[]] + [[1, 3]] * 7
     assert not any(each.stray for each in records)
 
 
@@ -125,12 +125,6 @@ def test_audits_all_at_the_end_and_then_goes_on(closing: int, rounds: int, caugh
 
     assert len(findings(simulation)) == caught
     assert simulation.session.totals.evaluated == rounds
-
-
-def test_goes_on_after_a_warning_in_the_last_round() -> None:
-    simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": 1, "strikes": 2}))
-
-    assert [finding.is_ban for finding in findings(simulation)] == [False, False, True, True]
 
 
 def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
@@ -244,7 +238,6 @@ class TestTheTable:
             ),
             ({"audit": {"per_round": 6}}, "invalid-value", "audit.per_round"),
             ({"audit": {"per_round": 0}}, "invalid-value", "audit.per_round"),
-            ({"audit": {"by_distance": 1.0}}, "invalid-value", "audit.by_distance"),
         ],
     )
     def test_refuses(self, changes: dict[str, Any], code: ErrorCode, key: str) -> None:

@@ -23,22 +23,20 @@ def expected_rounds(devices: int, byzantine: int, share: float = 1, per_round: f
     return sum((devices - i) / (byzantine - i) for i in range(byzantine)) / (per_round * share)
 
 
-def rounds_to_exclude_all(
-    devices: int, byzantine: int, share: float, rng: Generator, distance: float | None = None
-) -> int:
+def rounds_to_exclude_all(devices: int, byzantine: int, share: float, rng: Generator) -> int:
     """Simulate the server's audit sampling, assuming that every audited attack is detected.
+
+    All updates are equally far from the aggregate, so the sampling is uniform.
 
     Args:
         share: The probability that a Byzantine device attacks in a round.
-        distance: An attack's distance from the aggregate, where honest updates have distance 1.
-            None samples uniformly.
     """
-    table = Audit(1, closing=0, by_distance=0.0 if distance is None else 0.5)
+    table = Audit(1, closing=0)
     rounds = 0
     while byzantine:
         rounds += 1
         if attacks := rng.binomial(byzantine, share):  # the attackers have the lowest IDs
-            distances = dict(enumerate([distance or 0.0] * attacks + [1.0] * (devices - attacks)))
+            distances = dict.fromkeys(range(devices), 1.0)
             if Draw(table, 1, rng).devices(distances, distances)[0] < attacks:
                 devices = devices - 1
                 byzantine = byzantine - 1

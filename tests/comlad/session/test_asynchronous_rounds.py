@@ -30,7 +30,7 @@ CASES = {name: FEATURES[name] for name in FEATURES.keys() - REFUSED - {"missing-
     "omniscient-on-state": [*FEATURES["dm21"], 'attack={kind="alie"}'],
     "omniscient-on-messages": [*FEATURES["rand-k"], 'attack={kind="ipm", replaces="message"}'],
     "oldest": [*FEATURES["momentum"], 'attack={kind="oldest"}'],
-    "audited-ef21": [*FEATURES["ef21"], "audit={per_round=1, strikes=2, closing=2}"],
+    "audited-ef21": [*FEATURES["ef21"], "audit={per_round=1, closing=2}"],
     "stateful-omniscient": ['attack={kind="mimic"}'],
 }
 # Device 0 needs three rounds, device 1 two, and device 2 is always too stale. Device 4 attacks.
@@ -268,13 +268,13 @@ def test_replays_a_run_whose_max_staleness_changed_at_a_resume(values: tuple[int
 
 @pytest.mark.long
 def test_audits_catch_a_slow_attacker_between_its_replies() -> None:
-    prepared = experiment("devices.max_staleness=20", "audit={per_round=1, strikes=2}", "rounds=60")
+    prepared = experiment("devices.max_staleness=20", "audit={per_round=1}", "rounds=60")
     source = Timetable([*[1.0] * 4, 12.0, *[1.0] * 4])
 
     found = records(Simulation(prepared, arrivals=source))
 
     findings = [one for each in found if (a := each.participation.audit) for one in a.findings]
-    assert [(one.device, one.out) for one in findings] == [(4, False), (4, True)]
+    assert [(one.device, one.out) for one in findings] == [(4, True)]
     assert any(4 not in found[one.round].participation.arrived for one in findings)
     for one in findings:
         assert 4 in found[one.round].staleness

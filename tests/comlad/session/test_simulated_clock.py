@@ -122,13 +122,9 @@ def test_follows_a_trace(tmp_path: Path) -> None:
     assert first.simulated_seconds == pytest.approx(expected_s, abs=0.002)
 
 
-def test_draws_the_speeds_once_and_the_jitter_in_every_round() -> None:
-    spread = ("network={compute_s=1, compute_spread=0.5}",)
-    first, second = (np.diff([0, *times(run(*spread, f"seed={i}"))]) for i in (0, 1))
+def test_draws_the_jitter_in_every_round() -> None:
     jittered = np.diff([0, *times(run("network={compute_s=1, compute_jitter=0.2}"))])
 
-    assert first == pytest.approx([first[0]] * 4)
-    assert first[0] != second[0]
     assert len({*jittered}) == 4
     assert all(0.8 < seconds < 1.2 for seconds in jittered)
 
@@ -232,7 +228,8 @@ def test_late_attackers_count_in_synchronous_rounds(deadline: list[str], expecte
 def test_replay_and_snapshots_reproduce_a_run(policy: list[str], attackers: str) -> None:
     prepared = experiment(
         *(*ATTACKED, "devices.count=9", "rounds=12", *policy),
-        'network={profile="3g", compute_s=1, compute_spread=1, compute_jitter=0.3}',
+        'network={profile="3g", compute_jitter=0.3}',
+        "network.compute_s=[0.4, 1, 2.7, 0.6, 1.5, 0.3, 5, 0.8, 1.2]",
         'network.server={egress="2mbit", ingress="1mbit", outages=[{from_s=3, for_s=1}]}',
         "network.groups.a={devices=[0, 1], absences=[{from_s=2, for_s=0.7, every_s=4}]}",
         f'network.attackers="{attackers}"',
@@ -272,7 +269,7 @@ def test_reports_no_total_time_if_the_clock_began_at_a_resume() -> None:
     [
         ("{compute_s=[1, 2]}", "network.compute_s"),
         ("{compute_s=-1}", "network.compute_s"),
-        ("{compute_spread=1}", "network.compute_s"),
+        ("{compute_jitter=0.1}", "network.compute_s"),
         ("{compute_s=1, compute_jitter=2}", "network.compute_jitter"),
         ("{groups={a={devices=0, compute_s=[1, 2]}}}", "network.groups.a.compute_s"),
     ],

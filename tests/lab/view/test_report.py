@@ -2,7 +2,6 @@ import json
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from threading import Timer
 from typing import Any
 
 import pytest
@@ -135,19 +134,6 @@ class TestReplay:
         (shorter / "experiment.toml").write_text((run / "experiment.toml").read_text())
 
         assert report(shorter, "--replay")["replay"]["equal"]
-
-
-def test_waits_for_the_end_of_the_run(run: Path, report: Report) -> None:
-    summary = run / "summary.json"
-    hidden = run / "later.json"
-    summary.rename(hidden)
-    ends = Timer(0.3, hidden.rename, [summary])
-    ends.start()
-
-    printed = report(run, "--wait", "60")
-
-    ends.join()
-    assert printed["rounds"] == 6
 
 
 @pytest.mark.parametrize(

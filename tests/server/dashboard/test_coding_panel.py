@@ -154,7 +154,7 @@ def test_draws_reassigned_subsets(computed: Computed, tmp_path: Path) -> None:
 
 
 def test_draws_the_rounds_around_a_rollback(computed: Computed, tmp_path: Path) -> None:
-    audit = {"per_round": 1, "by_distance": 0}
+    audit = {"per_round": 1}
     summary = run_simulated(small("rounds=10", "devices.count=7", audit=audit), tmp_path)
 
     assert summary["audit"]["rollbacks"][0]["discarded"] > 0
@@ -175,7 +175,7 @@ def test_names_a_round_that_was_rolled_back(tmp_path: Path) -> None:
 
 
 def asynchronous(*settings: str) -> PreparedRun:
-    network = {"compute_s": 1.0, "compute_spread": 4.0}
+    network = {"compute_s": [1.0, 0.1, 30.0, 0.3, 3.0, 0.5]}
     settings = ("rounds=12", "devices.max_staleness=6", "devices.quorum=3", *settings)
     return small(*settings, network=network, **HONEST)
 

@@ -133,7 +133,7 @@ class Audits(Feature):
         if self.settings.rollback:
             rollback = Rollback(auditor, saved.get(Rollback.name))
             yield rollback
-            if auditor.has_commitments and self.settings.strikes == 1:
+            if auditor.has_commitments:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
     def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:

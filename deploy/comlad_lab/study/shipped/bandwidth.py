@@ -21,7 +21,7 @@ from comlad.experiment import (
 )
 from comlad.runs import SITE_PREFIX
 from comlad_deploy.processes import check_can_run
-from comlad_lab.links import links_of_options, network_table
+from comlad_lab.links import network_table, require_distinct_links
 from comlad_lab.study import Changes, RunOptions, Study, StudyResults, complete_study, study_file
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._command import report_results
@@ -57,8 +57,6 @@ def bandwidth_study(
     files: Sequence[Path] = (),
     *,
     links: Sequence[str] = (),
-    uplink: str | None = None,
-    downlink: str | None = None,
     loopback: bool = False,
     accuracy: float | None = None,
     target: float | None = None,
@@ -71,8 +69,6 @@ def bandwidth_study(
         files: Experiment files that replace the built-in methods.
         links: The links to compare. Each is a profile name, a comma-separated list of [network]
             settings, or a TOML file with a [network] table.
-        uplink: Comma-separated rates, each of which adds a link.
-        downlink: The downlink rate of those links; without `uplink`, it adds one link.
         loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
@@ -83,7 +79,7 @@ def bandwidth_study(
     Raises:
         ConfigError: The options conflict, or the experiments differ in their seed or network.
     """
-    links = links_of_options(links, uplink, downlink)
+    require_distinct_links(links)
     metric, goal = _goal(accuracy, loss=target)
     has_goal = goal is not None
     if loopback and (links or has_goal):

@@ -60,8 +60,8 @@ def test_measures_the_time_on_slow_links(
     arguments = [
         "--link",
         "uplink=unlimited",
-        "--uplink",
-        "2mbit",
+        "--link",
+        "uplink=2mbit",
         "--out",
         str(tmp_path / "out"),
         "--json",
@@ -90,8 +90,9 @@ def links_of(**options: Any) -> dict[str, Any]:
 class TestStudy:
     def test_has_the_links_as_an_axis(self, tmp_path: Path) -> None:
         (file := tmp_path / "car.toml").write_text('network.uplink.trace = "up"')
+        rates = ["uplink=1mbit,downlink=9mbit", "uplink=5mbit,downlink=9mbit"]
 
-        links = links_of(links=["lte,loss=0.01", str(file)], uplink="1mbit,5mbit", downlink="9mbit")
+        links = links_of(links=["lte,loss=0.01", str(file), *rates])
 
         assert links == {
             "lte,loss=0.01": {"profile": "lte", "loss": 0.01},
@@ -140,9 +141,9 @@ class TestStudy:
         (["tiny.toml", "--link", "lte,dsl"], "--link.*lte,dsl"),
         (["tiny.toml", "--link", "tiny.toml"], r"--link.*\[network\]"),
         (["tiny.toml", "far.toml"], "--link"),
-        (["tiny.toml", "--uplink", "1mbit", "--target", "nan"], "--target.*nan"),
-        (["tiny.toml", "--uplink", "1mbit,1mbit"], "--link.*1mbit"),
-        (["tiny.toml", "--uplink", "10mbit,5"], "uplink.*unit.*5"),
+        (["tiny.toml", "--link", "uplink=1mbit", "--target", "nan"], "--target.*nan"),
+        (["tiny.toml", "--link", "uplink=1mbit", "--link", "uplink=1mbit"], "--link.*1mbit"),
+        (["tiny.toml", "--link", "uplink=5"], "uplink.*unit.*5"),
         (["tiny.toml"], "cannot emulate"),
     ],
 )
