@@ -28,7 +28,7 @@ def main() -> None:
     models.digits = _softmax_regression
     torch.set_num_threads(1)
 
-    study = read_study(Path(__file__).parents[1] / "docs/results/byzfl.toml")
+    study = read_study(Path(__file__).parents[1] / "lab/studies/byzfl/byzfl.toml")
     results = complete_study(study, Path("out", study.name), RunOptions(jobs=1))
     rows = []
     for variant in study.variants():

@@ -1,4 +1,4 @@
-"""Compare `comlad run` with scikit-learn on 15 tabular datasets, for `make tables`."""
+"""Compare `comlad run` with scikit-learn on 15 tabular datasets, for `make results-tables`."""
 
 import shutil
 import sys

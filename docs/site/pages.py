@@ -1,8 +1,9 @@
 """Collect the pages of the site in a directory, where Zensical builds them.
 
 The README is the start page, and the site contains every page in docs/ that is reachable from it.
-A linked file elsewhere in the repository gets a page that shows its contents. The command-line
-options and the API reference are generated from the code.
+A linked file elsewhere in the repository gets a page that shows its contents, except that pictures
+and CSV files are copied. The command-line options and the API reference are generated from the
+code.
 
 python docs/site/pages.py DIRECTORY
 """
@@ -32,6 +33,11 @@ PROGRAMS: dict[str, Callable[[list[str]], None]] = {
 }
 # The files that the page of a directory lists: no keys and no compiled code.
 SHOWN = (".env", ".json", ".proto", ".py", ".service", ".sh", ".toml", ".yaml", ".yml")
+# It also lists the committed results of a study, but no cached runs or other output.
+RESULTS = ("results.csv", "search.csv", "tuning.csv", "table.md", "tables.md")
+OUTPUT = {"out", "runs", "results.json"}
+# The files that are copied instead of shown in a page, because they are large or binary.
+COPIED = (".csv", ".png")
 
 _CODE_BLOCK = r"^ *(?P<fence>`{3,}).*?^ *(?P=fence)$"
 # The path after "](" in a link or an image, unless it is a URL or only an anchor.
@@ -56,7 +62,7 @@ def main(directory: Path) -> None:
         source = waiting.pop()
         target = pages / address(source)
         target.parent.mkdir(parents=True, exist_ok=True)
-        if source.suffix != ".md" and source.parts[0] == "docs":  # a picture, for instance
+        if is_copied(source):
             shutil.copy(ROOT / source, target)
             continue
 
@@ -70,12 +76,21 @@ def main(directory: Path) -> None:
     write_reference(pages / "reference")
 
 
+def is_copied(source: PurePosixPath) -> bool:
+    """Whether the site contains the file itself, rather than a page for it."""
+    if source.parts[0] == "docs":
+        return source.suffix != ".md"
+    return source.suffix in COPIED
+
+
 def address(source: PurePosixPath) -> PurePosixPath:
     """The path in the site for a file or directory of the repository."""
     if source == PurePosixPath("README.md"):
         return PurePosixPath("index.md")
     if source.parts[0] == "docs":
         return source.relative_to("docs")
+    if is_copied(source):
+        return "files" / source
     return PurePosixPath("files", f"{source}.md".replace("/.", "/"))  # Zensical skips .env
 
 
@@ -93,7 +108,8 @@ def page_of(source: PurePosixPath) -> str:
         return f"{head}````{language}\n{contents}\n````\n"
 
     inside = [file.relative_to(path) for file in sorted(path.rglob("*"))]
-    listed = [file for file in inside if file.name.endswith(SHOWN) and "out" not in file.parts]
+    sources = [file for file in inside if OUTPUT.isdisjoint(file.parts)]
+    listed = [file for file in sources if file.name.endswith(SHOWN) or file.name in RESULTS]
     return head + "".join(f"- [{file}]({source.name}/{file})\n" for file in listed)
 
 

@@ -12,7 +12,7 @@ from simulated_rounds import simulate
 from comlad.experiment import PreparedRun, prepare, read_experiment
 from comlad_lab.study import read_study
 
-STUDY_FILE = Path(__file__).parents[2] / "docs/results/robustness/robustness.toml"
+STUDY_FILE = Path(__file__).parents[2] / "lab/studies/robustness/robustness.toml"
 ROBUSTNESS = read_study(STUDY_FILE, ["rounds=2", "coding.load=3"])
 SPARSE = {"compressor": {"kind": "random-sparsification", "keep": 0.3}}
 STUDY = replace(

@@ -1,4 +1,4 @@
-"""The defenses of docs/results/backdoors, compared with plain implementations."""
+"""The defenses of lab/studies/backdoors, compared with plain implementations."""
 
 from pathlib import Path
 
@@ -11,11 +11,11 @@ from samples import fresh_rng
 from comlad.aggregation import Aggregation, Aggregator
 from comlad.config import load_references
 
-DOCS = Path(__file__).parents[2] / "docs/results"
+STUDIES = Path(__file__).parents[2] / "lab/studies"
 
 
 def defense(name: str, **keys: float) -> Aggregator:
-    table = load_references({"kind": f"defenses.py:{name}", **keys}, DOCS / "backdoors")
+    table = load_references({"kind": f"defenses.py:{name}", **keys}, STUDIES / "backdoors")
     return Aggregation.of(table).rule
 
 

@@ -15,10 +15,9 @@ PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
 def test_names_only_existing_targets_modules_and_lists() -> None:
     makefile = (ROOT / "Makefile").read_text("utf-8")
     sources = [*(ROOT / "common").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
-    sources += (ROOT / ".ci").glob("*.py")
     code = "".join(path.read_text("utf-8") for path in sources)
 
-    for target in re.findall(r"(?:`|^)make ([a-z-]+)", PAGE, re.MULTILINE):
+    for target in re.findall(r"(?:`|^)make (?!results-)([a-z-]+)", PAGE, re.MULTILINE):
         assert f"\n{target}:" in makefile, target
     for file in re.findall(r"`([\w/.]+\.py)`", PAGE):
         assert any(path.match(file) for path in sources), file

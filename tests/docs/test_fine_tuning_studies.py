@@ -8,7 +8,8 @@ import pytest
 from comlad.experiment import read_experiment
 from comlad_lab.study import Changes
 
-STUDIES = Path(__file__).parents[2] / "docs/results/fine-tuning"
+ROOT = Path(__file__).parents[2]
+STUDIES = ROOT / "lab/studies/fine-tuning"
 SHOWN = ["text", "images", "scratch"]
 LINKED = ["text-ten", "text-long", "text-rates", "images-rates", "scratch-rates"]
 
@@ -26,6 +27,6 @@ def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
 
 @pytest.mark.parametrize("name", SHOWN)
 def test_shows_the_first_table_of_a_study(name: str) -> None:
-    table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / name / f"{name}.md").read_text("utf-8"))
+    table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / name / "table.md").read_text("utf-8"))
 
-    assert table in STUDIES.with_suffix(".md").read_text("utf-8")
+    assert table in (ROOT / "docs/results/fine-tuning.md").read_text("utf-8")

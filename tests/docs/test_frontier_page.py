@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from document_text import read_page
 
-STUDY = Path(__file__).parents[2] / "docs/results/frontier"
+STUDY = Path(__file__).parents[2] / "lab/studies/frontier"
 
 
 def rows_of(section: str) -> list[list[str]]:

@@ -1,17 +1,17 @@
-"""docs/results/networks.md agrees with the reports of the studies that it summarizes."""
+"""docs/results/networks.md agrees with the tables of the studies that it summarizes."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-RESULTS = Path(__file__).parents[2] / "docs/results"
-PAGE = (RESULTS / "networks.md").read_text("utf-8")
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/results/networks.md").read_text("utf-8")
 
 
 def first_table(study: str) -> str:
-    report = (RESULTS / "networks" / study / f"{study}.md").read_text("utf-8")
-    return str(re.findall(r"(?:\|.*\n)+", report)[0])
+    tables = (ROOT / "lab/studies/networks" / study / "table.md").read_text("utf-8")
+    return str(re.findall(r"(?:\|.*\n)+", tables)[0])
 
 
 def cells(study: str, row: str) -> list[str]:

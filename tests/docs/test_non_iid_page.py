@@ -8,7 +8,7 @@ from statistics import mean
 import pytest
 from document_text import read_page
 
-RESULTS = Path(__file__).parents[2] / "docs/results/non-iid/results.csv"
+RESULTS = Path(__file__).parents[2] / "lab/studies/non-iid/results.csv"
 TASKS = ("mlp", "mlp-20", "linear", "cnn")
 LABELS = {
     "nnm": "NNM + trimmed mean",

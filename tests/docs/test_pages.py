@@ -37,6 +37,8 @@ def test_are_collected_with_all_files_to_which_they_link(tmp_path: Path) -> None
     assert "[Service]" in (collected / "files/deploy/systemd/comlad-server.service.md").read_text()
     assert "--replay" in (collected / "reference/commands.md").read_text("utf-8")
     assert (collected / "concepts/overview.svg").is_file()
+    assert (collected / "files/lab/studies/non-iid/results.csv").is_file()
+    assert not list(collected.rglob("*.csv.md"))
 
 
 def test_a_link_to_a_missing_file_is_refused() -> None:
@@ -59,7 +61,7 @@ def test_page_of_a_directory_lists_neither_keys_nor_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pages, "ROOT", tmp_path)
-    for name in (".env", "key.pem", "own/experiment.toml", "own/out/summary.json"):
+    for name in (".env", "key.pem", "own/experiment.toml", "own/out/summary.json", "runs/a.json"):
         (tmp_path / "cluster" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "cluster" / name).touch()
 

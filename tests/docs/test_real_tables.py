@@ -7,13 +7,13 @@ import pytest
 from bench.real_tables import MAX_GAP, RIDGE, SOFTMAX, TABLES, compare, page
 from sklearn.datasets import load_diabetes, load_wine
 
-DOCS = Path(__file__).parents[2] / "docs/results/tables"
+ROOT = Path(__file__).parents[2]
 
 
 def test_page_has_the_recorded_runs_of_all_tables() -> None:
-    runs = pd.read_csv(DOCS / "results.csv")
+    runs = pd.read_csv(ROOT / "lab/studies/tables/results.csv")
 
-    assert (DOCS / "tables.md").read_text("utf-8") == page(runs)
+    assert (ROOT / "docs/results/tables.md").read_text("utf-8") == page(runs)
     assert [*runs.table.unique()] == [*TABLES]
 
 

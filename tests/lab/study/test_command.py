@@ -28,7 +28,7 @@ def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "`comlad study rules.toml --set rounds=2 --seeds 1`:" in (out / "rules.md").read_text()
 
 
-FEDBUFF_FILE = Path(__file__).parents[3] / "docs/results/stragglers/fedbuff.py"
+FEDBUFF_FILE = Path(__file__).parents[3] / "lab/studies/stragglers/fedbuff.py"
 FEDBUFF = f"simulator = {{ kind = '{FEDBUFF_FILE}:FedBuff', buffer = 3 }}\nnetwork = {{}}"
 
 

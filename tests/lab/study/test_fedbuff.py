@@ -16,7 +16,7 @@ from comlad_lab.study._cells import Cells
 from comlad_lab.study._run_result import result_key
 from comlad_lab.study._simulator import read_variant
 
-FILE = Path(__file__).parents[3] / "docs/results/stragglers/fedbuff.py"
+FILE = Path(__file__).parents[3] / "lab/studies/stragglers/fedbuff.py"
 FEDBUFF = {"kind": f"{FILE}:FedBuff"}
 BASE = {
     "rounds": 3,

@@ -86,7 +86,7 @@ def test_refuses_an_axis_that_a_result_column_would_overwrite(axis: str) -> None
 
 
 def test_fedbuff_refuses_early_stopping() -> None:
-    directory = Path(__file__).parents[3] / "docs/results/stragglers"
+    directory = Path(__file__).parents[3] / "lab/studies/stragglers"
     fedbuff = {"kind": "fedbuff.py:FedBuff"}
     changes = {
         "simulator": fedbuff,

@@ -20,7 +20,7 @@ BUILT_IN = sorted(Path(comlad_lab.study.shipped.__file__).parent.glob("*.toml"))
 # The fine-tuning studies need downloads, and have their own tests.
 DOCUMENTED = [
     path
-    for path in sorted((ROOT / "docs/results").rglob("*.toml"))
+    for path in sorted((ROOT / "lab/studies").rglob("*.toml"))
     if path.parent.name != "fine-tuning" and "runs" not in path.parts
 ]
 

@@ -1,0 +1,10 @@
+# Run with `make results-audits`.
+# Duration: ten minutes
+# Environment: lab
+set -eu
+here=$(dirname "$0")
+
+comlad study --out "$here" \
+  "$here/audits.toml" \
+  "$here/audits-adaptive.toml" \
+  "$here/audits-rare.toml"

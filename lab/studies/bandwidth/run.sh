@@ -1,0 +1,11 @@
+# Run with `make results-bandwidth`.
+# Duration: half an hour
+# Environment: lab
+# Needs: Linux and an idle machine
+set -eu
+here=$(dirname "$0")
+
+# time-to-accuracy.toml and bandwidth.toml are built-in studies.
+comlad study "$here/links.toml" time-to-accuracy.toml --out "$here"
+comlad study bandwidth.toml --set 'network={}' --out "$here/bandwidth"
+cp "$here/links/time.png" docs/results/pictures/bandwidth.png

@@ -1,0 +1,8 @@
+# Run with `make results-broken-sites`.
+# Duration: ten minutes
+# Environment: lab
+# Needs: Linux
+set -eu
+
+# Updates the tables in docs/results/broken-sites.md.
+python -m bench.broken_sites

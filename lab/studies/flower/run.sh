@@ -1,0 +1,8 @@
+# Run with `make results-flower`.
+# Duration: ten minutes
+# Environment: flower
+# Needs: an idle machine
+set -eu
+
+# Measures the time and bytes of docs/results/flower.md.
+"$VENV-flower/bin/python" -m bench.flower

@@ -1,0 +1,14 @@
+# Run with `make results-networks`.
+# Duration: an hour
+# Environment: torch
+# Needs: the Debian package dataset-fashion-mnist
+set -eu
+here=$(dirname "$0")
+
+comlad study --out "$here" \
+  "$here/networks.toml" \
+  "$here/networks-attacks.toml" \
+  "$here/networks-splits.toml" \
+  "$here/networks-bytes.toml" \
+  "$here/networks-cnn.toml"
+cp "$here/networks-bytes/curves.png" docs/results/pictures/networks.png

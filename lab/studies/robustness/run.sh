@@ -1,0 +1,8 @@
+# Run with `make results-robustness`.
+# Duration: ten minutes
+# Environment: lab
+set -eu
+here=$(dirname "$0")
+
+comlad study "$here/robustness.toml" --out "$here"
+cp "$here/heatmap.png" docs/results/pictures/robustness.png

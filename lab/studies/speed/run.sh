@@ -1,0 +1,7 @@
+# Run with `make results-speed`.
+# Duration: ten minutes
+# Environment: bench
+# Needs: an idle machine
+set -eu
+
+python -m bench --out docs/results/speed.md

@@ -1,0 +1,17 @@
+# Run with `make results-stragglers`.
+# Duration: 20 minutes
+# Environment: torch
+# Needs: the Debian package dataset-fashion-mnist
+set -eu
+here=$(dirname "$0")
+
+comlad study --out "$here" \
+  "$here/stragglers-iid.toml" \
+  "$here/stragglers-classes.toml" \
+  "$here/stragglers-single.toml" \
+  "$here/stragglers-attacks.toml" \
+  "$here/stragglers-rates.toml" \
+  "$here/stragglers-sampling.toml" \
+  "$here/stragglers-fashion-iid.toml" \
+  "$here/stragglers-fashion-classes.toml" \
+  "$here/stragglers-fashion-single.toml"

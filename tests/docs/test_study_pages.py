@@ -1,0 +1,54 @@
+"""docs/results contains only pages, and their tables are those of the studies in lab/studies."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PAGES = ROOT / "docs/results"
+STUDIES = ROOT / "lab/studies"
+
+
+@pytest.mark.parametrize(
+    "study",
+    [
+        "audits/audits",
+        "audits/audits-adaptive",
+        "audits/audits-rare",
+        "bandwidth/bandwidth",
+        "bandwidth/links",
+        "bandwidth/time-to-accuracy",
+        "privacy/private-hospitals",
+        "privacy/xiang",
+        "robustness",
+    ],
+)
+def test_shows_the_first_table_of_a_study(study: str) -> None:
+    topic, _, _ = study.partition("/")
+
+    table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / study / "table.md").read_text("utf-8"))
+
+    assert table in (PAGES / f"{topic}.md").read_text("utf-8")
+
+
+def test_has_only_pages_and_their_pictures_apart_from_the_reproduction() -> None:
+    pages = set(PAGES.glob("*.md"))
+    text = "".join(page.read_text("utf-8") for page in pages)
+    pictures = {PAGES / name for name in re.findall(r"\]\((pictures/.+?)\)", text)}
+
+    files = {path for path in PAGES.rglob("*") if path.is_file()}
+
+    assert files - set(PAGES.glob("reproduction/**/*")) == pages | pictures
+
+
+def test_a_recipe_updates_each_picture() -> None:
+    for picture in PAGES.glob("pictures/*"):
+        recipe = (STUDIES / picture.stem / "run.sh").read_text("utf-8")
+        assert picture.relative_to(ROOT).as_posix() in recipe
+
+
+def test_the_overview_names_the_command_of_every_study() -> None:
+    named = re.findall(r"`make results-([a-z-]+)`", (PAGES / "index.md").read_text("utf-8"))
+
+    assert set(named) == {recipe.parent.name for recipe in STUDIES.glob("*/run.sh")}
