@@ -3,6 +3,7 @@
 import re
 from importlib.resources import files
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from grpc_tools import protoc
@@ -16,22 +17,41 @@ class ProtoBuildHook(BuildHookInterface):
     """Runs protoc with the plugins for messages, services and their type stubs."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        source, target = Path(self.root, "proto"), Path(self.root, "common")
-        arguments = [
-            "protoc",
-            f"--proto_path={source}",
-            f"--proto_path={files('grpc_tools') / '_proto'}",
-            f"--python_out={target}",
-            f"--grpc_python_out={target}",
-            f"--mypy_out=quiet:{target}",
-            f"--mypy_grpc_out=quiet:{target}",
-            *sorted(str(path) for path in source.rglob("*.proto")),
-        ]
-        if status := protoc.main(arguments):
-            raise RuntimeError(f"protoc failed with status {status}")
+        with TemporaryDirectory() as scratch:
+            generate(Path(self.root, "proto"), Path(scratch))
+            copy_changed(Path(scratch), Path(self.root, "common"))
 
-        for module in target.glob("comlad/v1/*_pb2.py"):
-            allow_oldest_protobuf(module)
+
+def generate(source: Path, target: Path) -> None:
+    """Write the Python code for the .proto files in `source` to `target`."""
+    arguments = [
+        "protoc",
+        f"--proto_path={source}",
+        f"--proto_path={files('grpc_tools') / '_proto'}",
+        f"--python_out={target}",
+        f"--grpc_python_out={target}",
+        f"--mypy_out=quiet:{target}",
+        f"--mypy_grpc_out=quiet:{target}",
+        *sorted(str(path) for path in source.rglob("*.proto")),
+    ]
+    if status := protoc.main(arguments):
+        raise RuntimeError(f"protoc failed with status {status}")
+
+    for module in target.glob("comlad/v1/*_pb2.py"):
+        allow_oldest_protobuf(module)
+
+
+def copy_changed(source: Path, target: Path) -> None:
+    """Copy the generated modules that differ from those in `target`.
+
+    All environments of a clone share these modules. Installing one environment must not rewrite a
+    module while a process of another environment imports it.
+    """
+    for module in source.glob("comlad/v1/*"):
+        code = module.read_bytes()
+        destination = target / module.relative_to(source)
+        if not destination.exists() or destination.read_bytes() != code:
+            destination.write_bytes(code)
 
 
 def allow_oldest_protobuf(module: Path) -> None:

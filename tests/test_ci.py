@@ -1,18 +1,17 @@
-""".ci/run with stub make targets, and the digests that let it skip stages."""
+""".ci/run with stub make targets."""
 
 import os
 import re
+import runpy
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import yaml
 
 ROOT = Path(__file__).parents[1]
-OPTIONAL = ["timm", "flower", "nvflare"]
-ALWAYS = [
+TARGETS = [
     "install-dev",
     "docs",
     "check",
@@ -22,10 +21,16 @@ ALWAYS = [
     "install-examples",
     "examples-test",
     "torch-test",
+    "timm-test",
+    "flower-test",
+    "nvflare-test",
     "long-test",
 ]
 STUBS = {
-    "make": 'case $* in *-digest) echo current ;; *) echo "ran $1"; [ "$1" != "$FAILING" ] ;; esac',
+    "make": (
+        'echo "start $1" >>"$EVENTS"; echo "ran $1"; echo "end $1" >>"$EVENTS"; '
+        '[ "$1" != "$FAILING" ]'
+    ),
     "id": "echo 1000",  # only root installs packages and starts services
     "docker": "true",
     "actionlint": "true",
@@ -37,88 +42,65 @@ class TestRun:
     @pytest.fixture(autouse=True)
     def clone(self, tmp_path: Path) -> None:
         self.ci = shutil.copytree(ROOT / ".ci", tmp_path / "clone" / ".ci")
-        for stage in OPTIONAL:
-            (self.ci / "passed" / stage).write_text("current\n")
+        self.events = tmp_path / "events"
 
         for name, script in STUBS.items():
             (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
             (tmp_path / name).chmod(0o755)
         self.path = f"{tmp_path}:{os.environ['PATH']}"
 
-    def run(self, *options: str, failing: str = "") -> tuple[int, list[str]]:
+    def run(self, failing: str = "") -> tuple[int, list[str]]:
         """Return the exit status, and the sorted targets whose output was printed."""
         done = subprocess.run(
-            ["bash", self.ci / "run", *options],
-            env=os.environ | {"PATH": self.path, "FAILING": failing},
+            ["bash", self.ci / "run"],
+            env=os.environ | {"PATH": self.path, "FAILING": failing, "EVENTS": str(self.events)},
             capture_output=True,
             text=True,
             check=False,
         )
         return done.returncode, sorted(re.findall(r"(?m)^ran (.*)", done.stdout))
 
-    def test_skips_stages_that_passed_with_the_same_inputs(self) -> None:
-        assert self.run() == (0, sorted(ALWAYS))
+    def test_runs_every_stage_and_nothing_next_to_the_long_tests(self) -> None:
+        assert self.run() == (0, sorted(TARGETS))
+
+        events = self.events.read_text().splitlines()
+        assert events[-2:] == ["start long-test", "end long-test"]
 
     @pytest.mark.long
-    def test_runs_stages_with_an_outdated_or_missing_digest(self) -> None:
-        (self.ci / "passed" / "timm").write_text("outdated\n")
-        (self.ci / "passed" / "flower").unlink()
-
-        assert self.run() == (0, sorted([*ALWAYS, "timm-test", "flower-test"]))
-
-    @pytest.mark.long
-    def test_all_runs_the_same_targets_as_the_workflow(self) -> None:
+    def test_runs_the_same_targets_as_the_workflow(self) -> None:
         workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text("utf-8"))
         jobs = workflow["jobs"]["linux"]["strategy"]["matrix"]["include"]
         hosted = {target for job in jobs for target in job["targets"].split()}
 
-        status, targets = self.run("--all")
+        status, targets = self.run()
 
         assert status == 0
         assert set(targets) - hosted == {"install-dev", "install-examples"}
         assert hosted - set(targets) == {"demo", "dist"}
 
     @pytest.mark.sampled
-    @pytest.mark.parametrize("target", ["check", "cluster-test", "examples-test", "long-test"])
+    @pytest.mark.parametrize(
+        "target", ["check", "cluster-test", "examples-test", "timm-test", "long-test"]
+    )
     def test_continues_after_a_failure_and_then_fails(self, target: str) -> None:
-        assert self.run(failing=target) == (1, sorted(ALWAYS))
+        assert self.run(failing=target) == (1, sorted(TARGETS))
 
     def test_stops_if_the_first_installation_fails(self) -> None:
         assert self.run(failing="install-dev") == (1, ["install-dev"])
 
 
-class TestDigest:
-    @pytest.fixture(autouse=True)
-    def clone(self, tmp_path: Path) -> None:
-        self.root = tmp_path
-        ignored = shutil.ignore_patterns("__pycache__")
-        for name in (".ci", "common", "docs/guides", "examples/nvflare", "tests/comlad"):
-            shutil.copytree(ROOT / name, tmp_path / name, ignore=ignored)
-        for name in ("pyproject.toml", "tests/rule_tables.py"):
-            shutil.copy(ROOT / name, tmp_path / name)
+def test_an_installation_rewrites_only_the_generated_modules_that_changed(tmp_path: Path) -> None:
+    """Some stages install comlad while other stages import it."""
+    copy_changed = runpy.run_path(str(ROOT / "proto/hatch_build.py"))["copy_changed"]
+    for name in ("old", "new"):
+        package = tmp_path / name / "comlad/v1"
+        package.mkdir(parents=True)
+        (package / "same_pb2.py").write_text("same")
+        (package / "changed_pb2.py").write_text(name)
+    installed = tmp_path / "old/comlad/v1"
+    os.utime(installed / "same_pb2.py", (0, 0))
 
-    def digests(self, version: str = "1") -> dict[str, bytes]:
-        script = [sys.executable, str(self.root / ".ci/digest.py")]
-        return {stage: subprocess.check_output([*script, stage, version]) for stage in OPTIONAL}
+    copy_changed(tmp_path / "new", tmp_path / "old")
 
-    @pytest.mark.long
-    @pytest.mark.parametrize(
-        ("file", "stages"),
-        [
-            ("common/comlad/aggregation/__init__.py", ["flower", "nvflare"]),
-            ("common/comlad/problems/_pytorch/images.py", ["timm"]),
-            ("common/comlad/wire/__init__.py", []),
-        ],
-    )
-    def test_changes_only_with_the_files_of_the_stage(self, file: str, stages: list[str]) -> None:
-        before = self.digests()
-
-        with (self.root / file).open("a") as source:
-            source.write("\n")
-
-        after = self.digests()
-        assert [stage for stage in OPTIONAL if before[stage] != after[stage]] == stages
-
-    @pytest.mark.long
-    def test_changes_with_the_pinned_versions(self) -> None:
-        assert set(self.digests("1").values()).isdisjoint(self.digests("2").values())
+    assert (installed / "same_pb2.py").stat().st_mtime == 0
+    assert (installed / "changed_pb2.py").read_text() == "new"
