@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 import tomli_w
+from numpy.typing import NDArray
 
-from comlad.estimators import Vector
 from comlad.files import replacing
 from comlad.problems import PROBLEMS, Objective, Problem
 from comlad.process.portability import if_supported
@@ -27,8 +27,8 @@ def write_model_directory(
     directory: Path,
     problem: Problem,
     objective: Objective,
-    model: Vector,
-    buffers: Vector,
+    model: NDArray[Any],
+    buffers: NDArray[Any],
     *,
     description: Mapping[str, Any] | None,
 ) -> None:
@@ -59,7 +59,7 @@ def write_model_directory(
         np.save(stream, model)
 
 
-def write_network(export: Path, objective: Objective, model: Vector, mode_of: Path) -> None:
+def write_network(export: Path, objective: Objective, model: NDArray[Any], mode_of: Path) -> None:
     """Export a neural network in its library's format, if it has one.
 
     Any other network is written to model.safetensors, next to the directory `export`. Nothing is

@@ -145,7 +145,7 @@ class Model:
         # Fold the standardization into the coefficients. With K outputs and P features, `weights`
         # has the shape (K, P) and `bias` has the shape (K,).
         coefficients = problem.coefficients(self.parameters, encoding.shape[0])
-        means, factors = _means_and_factors(encoding)
+        means, factors = means_and_factors(encoding)
         weights = coefficients[:-1].T * factors
         bias = coefficients[-1] - (weights * means).sum(axis=1)
 
@@ -195,7 +195,7 @@ class Model:
         if far := far_columns(self.encoding, features):
             yield f"{far}: the values are far outside the training range; check the units"
         if self.largest:
-            largest = _largest_magnitude(inputs)
+            largest = largest_magnitude(inputs)
             factor = largest / self.largest
             are_images = features.ndim > 2
             is_too_large = factor > _MAX_RANGE_RATIO
@@ -259,14 +259,14 @@ def describe_model(prepared: PreparedRun, parameters: NDArray[np.float64]) -> di
     if encoding is None or not isinstance(prepared.objective, PredictingObjective):
         return None
 
-    means, factors = _means_and_factors(encoding)
+    means, factors = means_and_factors(encoding)
     classes = encoding.class_values.tolist() if encoding.classes else None
     label_scale = np.concatenate(encoding.label_scale).tolist() if encoding.label_scale else None
     deviations = encoding.scales.deviations.tolist() if encoding.scales else None
     held_out = prepared.data.held_out
     largest = None
     if held_out and not encoding.scales:
-        largest = _largest_magnitude(held_out["features"])
+        largest = largest_magnitude(held_out["features"])
 
     description = {
         "kind": PROBLEMS.kind_of(problem),
@@ -293,13 +293,13 @@ def _softmax(logits: NDArray[Any]) -> NDArray[np.float64]:
     return np.asarray(odds / odds.sum(axis=1, keepdims=True))
 
 
-def _largest_magnitude(inputs: NDArray[Any]) -> float:
+def largest_magnitude(inputs: NDArray[Any]) -> float:
     """The largest absolute value, with uint8 pixels scaled to [0, 1]."""
     largest = max(float(inputs.max()), -float(inputs.min()))
     return largest / 255 if inputs.dtype == np.uint8 else largest
 
 
-def _means_and_factors(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
+def means_and_factors(encoding: Encoding) -> tuple[NDArray[Any], NDArray[Any]]:
     """The means and factors that encode a sample x as (x − means) × factors."""
     if encoding.scales is None:
         return np.array(0.0), np.array(1.0)

@@ -318,7 +318,7 @@ class Case:
             subsets=np.array([values["subsets"]]),
             common_mask_key=bytes.fromhex(values["mask_key"]),
             full_round=values["full_round"],
-            max_staleness=values.get("max_staleness", 0),
+            max_staleness=values["max_staleness"],
             last_accepted=last_accepted,
             steps=[range(values["steps"])] if values.get("steps") else None,
         )

@@ -173,6 +173,27 @@ class SentModel:
         arrays["rounds"] = np.array(rounds, np.int64)
         return arrays
 
+    @classmethod
+    def from_arrays(cls, saved: Mapping[str, NDArray[Any]]) -> "SentModel":
+        """Restore the state from the arrays of `to_arrays`."""
+        model_id, *numbers = saved["numbers"].tolist()
+        bases = numbers[::2]
+        value_counts = numbers[1::2]
+        rounds = saved["rounds"].tolist()
+        newest_first = []
+        for age, (base, value_count) in enumerate(zip(bases, value_counts, strict=True)):
+            data = {field: saved[_array_name(field, age)].tobytes() for field in _BYTE_FIELDS}
+            round, base_implies_key = rounds[age]
+            update = ModelUpdate(
+                base=base,
+                value_count=value_count,
+                round=None if round < 0 else round,
+                base_implies_key=bool(base_implies_key),
+                **data,
+            )
+            newest_first.append(update)
+        return cls(saved["model"], model_id, tuple(reversed(newest_first)))
+
 
 @dataclass(frozen=True, slots=True)
 class DownlinkStage:
@@ -204,23 +225,7 @@ class DownlinkStage:
             message = f"the saved copy of the devices' model is not {model.dtype} {model.shape}"
             raise ConfigError(message, code="mismatch")
 
-        model_id, *numbers = saved["numbers"].tolist()
-        bases = numbers[::2]
-        value_counts = numbers[1::2]
-        rounds = saved["rounds"].tolist()
-        newest_first = []
-        for age, (base, value_count) in enumerate(zip(bases, value_counts, strict=True)):
-            data = {field: saved[_array_name(field, age)].tobytes() for field in _BYTE_FIELDS}
-            round, base_implies_key = rounds[age]
-            update = ModelUpdate(
-                base=base,
-                value_count=value_count,
-                round=None if round < 0 else round,
-                base_implies_key=bool(base_implies_key),
-                **data,
-            )
-            newest_first.append(update)
-        return SentModel(saved_model, model_id, tuple(reversed(newest_first)))
+        return SentModel.from_arrays(saved)
 
     def broadcast(
         self, model: Vector, sent: SentModel | None, round: int

@@ -179,14 +179,11 @@ Plans = Mapping[int, RoundPlan]  # by round
 def plan_round(
     method: Method,
     state: ServerState,
-    participants: _Ids | None = None,
+    participants: tuple[int, ...] | None = None,
     max_staleness: int = 0,
 ) -> RoundPlan:
     """Plan round t = `state.round`. The random draws depend only on the seed and t."""
-    rng = server_generator(method.seed, RandomStream.PLAN, state.round)
-    # The order of the draws is part of the result. The functions below repeat the first ones.
-    tasks, drawn_permutation = _draw_tasks(method, method.seed, state.round, rng)
-    plan_id = _draw_plan_id(rng)
+    tasks, drawn_permutation, plan_id, rng = draw_plan(method, method.seed, state.round)
     common_mask_key, mask_keys = method.draw_mask_keys(rng, state.round)
     full_round = method.draw_full_round(rng, has_replies=bool(state.last_accepted))
 
@@ -223,31 +220,38 @@ def plan_round(
     )
 
 
-def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
-    """Draw a round's tasks and permutation exactly as `plan_round` does; both have shape (N,)."""
+class PlanDraws(NamedTuple):
+    """The first random draws of a round's plan."""
+
+    tasks: _Indices  # shape (N,)
+    permutation: _Indices  # shape (N,)
+    plan_id: int
+    rng: Generator  # continues with the mask keys
+
+
+def draw_plan(method: DeviceMethod, seed: int, round: int) -> PlanDraws:
+    """Make the first draws of a round. An attacker that knows the seed can repeat them."""
     rng = server_generator(seed, RandomStream.PLAN, round)
-    return _draw_tasks(method, seed, round, rng)
+    first_rng = partial(server_generator, seed, RandomStream.PLAN, 0)
+
+    # The order of the draws is part of the result.
+    tasks, permutation = draw_round(method.coding, method.device_count, round, rng, first_rng)
+    plan_id = int(rng.integers(2**32))
+    return PlanDraws(tasks, permutation, plan_id, rng)
+
+
+def draw_tasks(method: DeviceMethod, seed: int, round: int) -> tuple[_Indices, _Indices]:
+    """Draw a round's tasks and permutation exactly as the server does; both have shape (N,)."""
+    draws = draw_plan(method, seed, round)
+    return draws.tasks, draws.permutation
 
 
 def draw_device_mask_keys(method: DeviceMethod, seed: int, round: int) -> tuple[bytes, ...]:
-    """Draw the mask keys of all N devices exactly as `plan_round` does; empty if they have none."""
+    """Draw the mask keys of all N devices exactly as the server does; empty if they have none."""
     if mask_scope(method.compressor) != "device":
         return ()
-    rng = server_generator(seed, RandomStream.PLAN, round)
-    _draw_tasks(method, seed, round, rng)
-    _draw_plan_id(rng)
-    return method.draw_device_mask_keys(rng)
-
-
-def _draw_plan_id(rng: Generator) -> int:
-    return int(rng.integers(2**32))
-
-
-def _draw_tasks(
-    method: DeviceMethod, seed: int, round: int, rng: Generator
-) -> tuple[_Indices, _Indices]:
-    first_rng = partial(server_generator, seed, RandomStream.PLAN, 0)
-    return draw_round(method.coding, method.device_count, round, rng, first_rng)
+    draws = draw_plan(method, seed, round)
+    return method.draw_device_mask_keys(draws.rng)
 
 
 def _contains(ascending: _Ids, device: int) -> bool:
