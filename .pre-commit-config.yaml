@@ -16,7 +16,7 @@ repos:
         name: import layers
         entry: .venv/bin/lint-imports --no-logo
         language: system
-        files: ^(common|server|device|deploy)/.*\.py$
+        files: ^(common|server|device|deploy|lab)/.*\.py$
         pass_filenames: false
       - id: buf-lint
         name: buf lint

@@ -143,7 +143,7 @@ dist: $(VENV)/.python
 # A broken link fails the build. griffe finds the library in PYTHONPATH, without importing it.
 docs: $(VENV)/.lab $(VENV)-docs/.installed
 	$(BIN)/python docs/site/pages.py out/site
-	PYTHONPATH=common:deploy $(VENV)-docs/bin/zensical build --strict --clean --config-file out/site/zensical.toml
+	PYTHONPATH=common:server:lab $(VENV)-docs/bin/zensical build --strict --clean --config-file out/site/zensical.toml
 	@! grep -rhoE '<(script|link|img)[^>]*(src|href)="?(https?:)?//[^ >]*' --include='*.html' out/site/html || \
 	  { echo "pages must not load external resources"; exit 1; }
 	@echo "open out/site/html/index.html"
@@ -164,7 +164,7 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 results-%: lab/studies/%/run.sh
 	@grep -E '^# (Duration|Needs):' $<
 	@$(MAKE) --no-print-directory $(VENV)/.$$(sed -n 's/^# Environment: //p' $<)
-	PATH="$(abspath $(BIN)):$$PATH" PYTHONPATH="$(CURDIR)" VENV="$(abspath $(VENV))" sh $<
+	PATH="$(abspath $(BIN)):$$PATH" VENV="$(abspath $(VENV))" sh $<
 
 # make uses this rule if there is no such study.
 results-%:

@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from comlad.coordinator import Coordinator, Process, events
-from comlad.runs import Participation
-from comlad.session import ArrivalSource
-from comlad.session._arrivals import may_proceed
-from comlad.session._processes import SimulatedProcesses
+from comlad_lab.engines.inprocess import ArrivalSource
+from comlad_lab.engines.inprocess._arrivals import may_proceed
+from comlad_lab.engines.inprocess._processes import SimulatedProcesses
+from comlad_server.coordinator import Coordinator, Process, events
+from comlad_server.records import Participation
 
 
 class Timetable(ArrivalSource):

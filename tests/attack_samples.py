@@ -10,9 +10,9 @@ from filter_program import filter_table
 from numpy.typing import NDArray
 from samples import draws, fresh_rng
 
-from comlad.attacks import ATTACKS, Attack, HonestVectors, StatefulAttack, View
-from comlad.coding import Cyclic
-from comlad.compression import Compressor, Identity, Payload
+from comlad.algorithms.attacks import ATTACKS, Attack, HonestVectors, StatefulAttack, View
+from comlad.algorithms.coding import Cyclic
+from comlad.algorithms.compression import Compressor, Identity, Payload
 from comlad.problems import LinearRegression, Objective
 
 __all__ = [

@@ -9,9 +9,10 @@ from typing import Any
 import psutil
 from cluster import Server, devices, running, serving, wait_until
 
-from comlad.experiment import prepare, read_experiment
-from comlad.runs import RunReader
-from comlad.wire import transport_bound
+from comlad.experiment import read_experiment
+from comlad_server.messages import transport_bound
+from comlad_server.records import RunReader
+from comlad_server.setup import prepare
 
 __all__ = ["Attacked", "attacked", "done", "peer"]
 

@@ -22,13 +22,14 @@ from typing import Any
 from threadpoolctl import threadpool_info, threadpool_limits
 
 import comlad
-from comlad.audit import Auditor, Case, Verdict, Verifier, has_same_arithmetic
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import rounding_bound
 from comlad.rounds import Arithmetic, ArithmeticProbe, ServerState, describe_build
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor, Case, Verdict, Verifier, has_same_arithmetic
+from comlad_server.setup import PreparedRun, prepare
 
 __all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_different_host"]
 

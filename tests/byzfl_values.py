@@ -1,4 +1,4 @@
-"""Record results of byzfl 0.0.11 for tests/comlad/aggregation/test_byzfl.py.
+"""Record results of byzfl 0.0.11 for tests/comlad/algorithms/aggregation/test_byzfl.py.
 
 It needs an environment of its own with torch (the CPU build is enough), which byzfl imports:
 
@@ -15,8 +15,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
-from bench.byzfl import load_byzfl
 from numpy.typing import NDArray
+
+from bench.byzfl import load_byzfl
 
 __all__ = ["INPUTS", "RECORDED", "digest"]
 

@@ -11,8 +11,9 @@ from typing import Any, TypeVar
 
 from samples import small
 
-from comlad.coordinator import Action, CacheView, Cohort, Process, Tally, TooFew, events
 from comlad.errors import ErrorCode
+from comlad.rounds import CacheView
+from comlad_server.coordinator import Action, Cohort, Process, Tally, TooFew, events
 
 ActionType = TypeVar("ActionType")
 

@@ -18,9 +18,9 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from comlad.coding import ReceivedVectors
-from comlad.coding._draco import DracoCyclic
-from comlad.coding._reed_solomon import ComplexArray, reed_solomon_code
+from comlad.algorithms.coding import ReceivedVectors
+from comlad.algorithms.coding._draco import DracoCyclic
+from comlad.algorithms.coding._reed_solomon import ComplexArray, reed_solomon_code
 
 __all__ = ["ALL", "ATTACKS", "CODES", "N", "Trial", "framing", "relative_error"]
 

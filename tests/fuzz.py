@@ -26,22 +26,16 @@ from samples import first_plan, payloads_for, permutation_of, rejections_of, rep
 from simulated_rounds import simulate
 from wire_trees import Nodes, broken, mutated_fields, parse, pool_of, write
 
-from comlad.compression._float_types import ValueType
+from comlad.algorithms.compression._float_types import ValueType
 from comlad.errors import MessageError, Status
-from comlad.experiment import PreparedRun
-from comlad.method import Downlink
-from comlad.rounds import Assignment, LastAccepted, Replies, RoundPlan, plan_round
-from comlad.runs import ByteCount
+from comlad.rounds import Assignment, LastAccepted, RoundPlan
+from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    Broadcast,
-    Inbox,
-    ModelCopy,
-    ReadyClaims,
-    RoundDecoder,
-    counted_size,
-    encode_ready,
-)
+from comlad.wire import ByteCount, ReadyClaims, counted_size, encode_ready
+from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_server.messages import Broadcast, Inbox
+from comlad_server.rounds import Replies, plan_round
+from comlad_server.setup import PreparedRun
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 

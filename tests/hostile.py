@@ -288,7 +288,9 @@ def _main() -> None:
     parser.add_argument("address")
     parser.add_argument("--device", type=int, default=0)
     parser.add_argument("--largest", type=int, default=2**16)
-    parser.add_argument("--nice", action="store_true", help="lowest priority, for bench/hostile.py")
+    parser.add_argument(
+        "--nice", action="store_true", help="lowest priority, for lab/bench/hostile.py"
+    )
     options = parser.parse_args()
     os.nice(19 * options.nice)
     target = Target(options.address, options.device, options.largest)

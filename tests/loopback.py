@@ -17,22 +17,16 @@ from cluster import PATIENCE_S, summary_in, wait_until
 from expected_errors import raises
 from uvloop import new_event_loop
 
-from comlad.config import PeerIdentity, read_keys
 from comlad.errors import RoundError
-from comlad.experiment import (
-    ExternalAttack,
-    PreparedRun,
-    code_directories,
-    prepare,
-    read_experiment,
-    secrets_of,
-)
+from comlad.experiment import ExternalAttack, code_directories, read_experiment, secrets_of
 from comlad.rounds import process_groups
-from comlad.runs import RoundRecord
+from comlad.system.tls import PeerIdentity, read_keys
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModelRequest
+from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
+from comlad_server.records import RoundRecord
+from comlad_server.setup import PreparedRun, prepare
 
 __all__ = ["LoopbackServer", "loopback_server", "run_on_loopback"]
 

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.attacks import View
+from comlad.algorithms.attacks import View
 
 # The weights of the first pixel, which is black in every image. Honest training leaves them at 0.
 MARKED = slice(0, 10)

@@ -69,8 +69,8 @@ class Mutant(NamedTuple):
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Count the random mutants that tests catch.")
-    parser.add_argument("--package", type=Path, default=Path("common/comlad/coordinator"))
-    parser.add_argument("--tests", default="tests/comlad/coordinator")
+    parser.add_argument("--package", type=Path, default=Path("server/comlad_server/coordinator"))
+    parser.add_argument("--tests", default="tests/server/coordinator")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--count", type=int, default=20)
     arguments = parser.parse_args()
@@ -81,7 +81,7 @@ def main() -> None:
 
     with TemporaryDirectory() as directory:
         copy = Path(directory)
-        for name in ("common", "server", "device", "deploy", "tests"):
+        for name in ("common", "server", "device", "deploy", "lab", "tests"):
             shutil.copytree(ROOT / name, copy / name, ignore=shutil.ignore_patterns("__pycache__"))
         shutil.copy(ROOT / "pyproject.toml", copy)
         if not tests_pass(copy, arguments.tests):
@@ -110,7 +110,7 @@ def write_source(file: Path, source: bytes) -> None:
 
 
 def tests_pass(copy: Path, tests: str) -> bool:
-    packages = [str(copy / name) for name in ("common", "server", "device", "deploy")]
+    packages = [str(copy / name) for name in ("common", "server", "device", "deploy", "lab")]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(packages)}
     command = [sys.executable, "-m", "pytest", "-x", "--tb=no", f"--timeout={TIMEOUT_S}", tests]
     result = subprocess.run(command, cwd=copy, env=environment, capture_output=True, check=False)

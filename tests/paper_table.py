@@ -14,7 +14,8 @@ import numpy as np
 from simulated_rounds import simulate
 from threadpoolctl import threadpool_limits
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
 
 ROUNDS = 3000
 MEAN: dict[str, Any] = {"kind": "mean"}

@@ -6,10 +6,11 @@ from typing import Any
 
 from loopback import run_on_loopback
 
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.runs import read_participation
-from comlad_lab.run import RunSettings, run_inprocess
-from comlad_server.result_files import Results
+from comlad.experiment import read_experiment
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.records import read_participation
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.result_files import Results
 
 __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
 

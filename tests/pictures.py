@@ -12,7 +12,7 @@ from browser import Browser, open_browser
 from PIL import Image
 
 import comlad
-from comlad.coding import Cyclic
+from comlad.algorithms.coding import Cyclic
 from comlad_server.dashboard import write_dashboard
 
 ROOT = Path(__file__).parents[1]

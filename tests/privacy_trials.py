@@ -11,10 +11,11 @@ from numpy.typing import NDArray
 from samples import dense
 
 from comlad.config import with_assignments
-from comlad.datasets import Data
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS, Objective
+from comlad.problems.datasets import Data
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, device_messages
+from comlad_server.setup import PreparedRun, prepare
 
 RECORDS = 40
 FEATURES = 16

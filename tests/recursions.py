@@ -1,6 +1,6 @@
 """A second, plain implementation of each estimator, from its paper's recursion.
 
-It shares no code with `comlad.estimators`, which is tested against it.
+It shares no code with `comlad.algorithms.estimators`, which is tested against it.
 """
 
 from collections.abc import Callable

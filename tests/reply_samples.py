@@ -6,21 +6,20 @@ from typing import Any
 
 from samples import small
 
-from comlad.coding import Cyclic
-from comlad.compression import Payload
-from comlad.experiment import PreparedRun
+from comlad.algorithms.coding import Cyclic
+from comlad.algorithms.compression import Payload
 from comlad.rounds import Assignment, RoundPlan
-from comlad.runs import ByteCount
 from comlad.wire import (
-    Broadcast,
+    ByteCount,
     Welcome,
     decode_welcome,
     encode_dataset,
-    encode_welcome,
     parse_response,
     reply_messages,
 )
-from comlad.wire._uplink import encode_reply
+from comlad.wire._replies import encode_reply
+from comlad_server.messages import Broadcast, encode_welcome
+from comlad_server.setup import PreparedRun
 
 
 def reply_to(plan: RoundPlan | Assignment, payloads: Sequence[Payload | None]) -> bytes:

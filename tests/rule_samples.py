@@ -5,7 +5,7 @@ from numpy.typing import NDArray
 from rule_tables import PREAGGREGATIONS, RULES, WEIGHTED
 from samples import fresh_rng
 
-from comlad.aggregation import Aggregation, Aggregator, Context
+from comlad.algorithms.aggregation import Aggregation, Aggregator, Context
 
 __all__ = ["PREAGGREGATIONS", "RULES", "WEIGHTED", "apply", "random_vectors"]
 

@@ -7,9 +7,9 @@ from urllib.request import urlopen
 from prometheus_client.parser import text_string_to_metric_families
 
 from comlad.experiment import Experiment, read_experiment
-from comlad.runs import AuditRecord, Finding, Participation, RoundRecord
-from comlad_server.operations._prometheus import MetricsCollector
-from comlad_server.operations._tracker import StatusTracker
+from comlad_server.monitoring._prometheus import MetricsCollector
+from comlad_server.monitoring._tracker import StatusTracker
+from comlad_server.records import AuditRecord, Finding, Participation, RoundRecord
 
 Event = dict[str, Any]
 

@@ -9,7 +9,7 @@ import tomli_w
 from run_events import experiment_of, round_event
 
 from comlad.experiment import write_experiment
-from comlad.runs import RunReader
+from comlad_server.records import RunReader
 
 __all__ = ["RunFiles"]
 

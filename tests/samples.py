@@ -11,28 +11,20 @@ from hypothesis import HealthCheck, settings
 from numpy.random import PCG64, Generator
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context, Rows
-from comlad.attacks import Attack
-from comlad.compression import Draws, Payload, encode_indices
+from comlad.algorithms.aggregation import Context, Rows
+from comlad.algorithms.attacks import Attack
+from comlad.algorithms.compression import Draws, Payload, encode_indices
 from comlad.config import with_assignments
-from comlad.coordinator import events
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare, read_experiment, secrets_of
-from comlad.method import RoundAggregator
-from comlad.rounds import (
-    DeviceGroup,
-    Outcome,
-    Replies,
-    RoundPlan,
-    ServerState,
-    close_round,
-    device_group,
-    device_messages,
-    plan_round,
-)
-from comlad.runs import ByteCount
+from comlad.experiment import read_experiment, secrets_of
+from comlad.rounds import DeviceGroup, RoundPlan, ServerState, device_group, device_messages
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Inbox
+from comlad.wire import ByteCount
+from comlad_server.coordinator import events
+from comlad_server.messages import Inbox
+from comlad_server.rounds import Outcome, Replies, close_round, plan_round
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.stages import RoundAggregator
 
 # The same examples in every run, without time limits.
 repeatable = settings(

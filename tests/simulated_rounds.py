@@ -2,9 +2,11 @@
 
 from collections.abc import Iterator
 
-from comlad.rounds import Outcome, ServerState
-from comlad.session import Job, Simulation
-from comlad.session._simulated_devices import Observer
+from comlad.rounds import ServerState
+from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.engines.inprocess._simulated_devices import Observer
+from comlad_server.rounds import Outcome
+from comlad_server.session import Job
 
 __all__ = ["simulate"]
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from comlad.rounds import FetchStates
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.rounds import FetchStates
 
 
 def withhold(monkeypatch: pytest.MonkeyPatch, device: int, when: Callable[[int], bool]) -> None:

@@ -1,7 +1,8 @@
 """Byzantine-robust, communication-efficient distributed training.
 
-To read the source, start with `comlad.experiment`, which describes a run, and `comlad.method`,
-which contains the stages of a round.
+This package is the library that the server and the devices share. To read the source, start with
+`comlad.experiment`, which describes a run, and `comlad.rounds`, which is the devices' half of a
+round. `comlad_server` has the other half.
 
 Examples:
     result = comlad.run("digits.toml", {"step.learning_rate": 0.1})
@@ -21,7 +22,8 @@ __all__ = [
     "attack",
     "errors",
     "join",
-    "results",
+    "load_model",
+    "load_results",
     "run",
     "save_initial",
     "study",
@@ -32,22 +34,26 @@ __version__ = "0.2.0"
 # Maps each exported name to its module. The modules are imported on first use, so that a device
 # process does not load them. Nothing else in `comlad` imports `comlad_lab` or `comlad_device`.
 _SOURCES = {
-    "aggregate": "comlad.aggregation",
-    "attack": "comlad.attacks",
+    "aggregate": "comlad.algorithms.aggregation",
+    "attack": "comlad.algorithms.attacks",
     "FinishedRun": "comlad_lab.api",
     "FinishedStudy": "comlad_lab.api",
     "run": "comlad_lab.api",
     "study": "comlad_lab.api",
+    "load_model": "comlad_lab.prediction",
+    "load_results": "comlad_lab.results",
     "join": "comlad_device.script",
     "save_initial": "comlad_device.script",
 }
 
 if TYPE_CHECKING:
-    from comlad import errors, results
-    from comlad.aggregation import aggregate
-    from comlad.attacks import attack
+    from comlad import errors
+    from comlad.algorithms.aggregation import aggregate
+    from comlad.algorithms.attacks import attack
     from comlad_device.script import join, save_initial
     from comlad_lab.api import FinishedRun, FinishedStudy, run, study
+    from comlad_lab.prediction import load_model
+    from comlad_lab.results import load_results
 else:
 
     def __getattr__(name: str) -> object:

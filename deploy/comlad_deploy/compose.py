@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from comlad.config import require
-from comlad.files import write_generated_file
+from comlad.system.files import write_generated_file
 from comlad_deploy.templates import JINJA
 
 _MAX_DEVICES = 1000  # roughly the number of containers that a Docker network supports

@@ -33,8 +33,8 @@ from typing import BinaryIO
 
 import numpy as np
 
-from comlad.process.grpc_settings import configure_grpc
-from comlad.process.watchdog import end_descendants
+from comlad.system.grpc_settings import configure_grpc
+from comlad.system.watchdog import end_descendants
 from comlad_server.side_process import process_environment
 
 # Importing these modules must start no thread, because threads do not survive a fork. gRPC starts

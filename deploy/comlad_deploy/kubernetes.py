@@ -12,9 +12,8 @@ from typing import Any
 
 import tomli_w
 
-from comlad.attacks import Filter
+from comlad.algorithms.attacks import Filter
 from comlad.config import format_ids, is_reference, read_toml, require, unreadable_file_error
-from comlad.datasets import is_on_devices
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
@@ -22,9 +21,10 @@ from comlad.experiment import (
     read_experiment_file,
     write_experiment,
 )
-from comlad.files import write_generated_file
 from comlad.problems import NeuralNetwork
+from comlad.problems.datasets import is_on_devices
 from comlad.rounds import process_groups
+from comlad.system.files import write_generated_file
 from comlad_deploy.templates import JINJA, TEMPLATES
 
 logger = logging.getLogger(__name__)

@@ -19,24 +19,24 @@ from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from comlad.attacks import Filter
+from comlad.algorithms.attacks import Filter
 from comlad.config import format_ids, require
-from comlad.coordinator import Devices
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Experiment, ExternalAttack, PreparedRun, code_directories
-from comlad.files import write_file
-from comlad.process.portability import require_posix
-from comlad.process.watchdog import watchdog
-from comlad.rounds import process_groups
-from comlad.runs import RunReader, read_summary, skipped_too_many
+from comlad.experiment import Experiment, ExternalAttack, code_directories
+from comlad.rounds import Devices, process_groups
+from comlad.system.files import write_file
+from comlad.system.portability import require_posix
+from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy._subprocesses import RUN_MODULE, Process
 from comlad_deploy.emulation import Emulator, emulate, summarize
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import SCRIPT_FAILED, SHARES_GROUP
-from comlad_server.audit_files import read_findings
-from comlad_server.result_files import write_experiment_file
+from comlad_server.records import RunReader, read_summary, skipped_too_many
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.audit_files import read_findings
+from comlad_server.storage.result_files import write_experiment_file
 
 logger = logging.getLogger(__name__)
 

@@ -8,18 +8,20 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import cast
 
-from comlad.coordinator import Devices
+from comlad.algorithms.estimators import Vector
 from comlad.errors import RoundError
-from comlad.estimators import Vector
-from comlad.experiment import Experiment, PreparedRun
-from comlad.method import ScriptResult, ScriptUpdate
-from comlad.process.filters import program_search_path
-from comlad.process.watchdog import watchdog
+from comlad.experiment import Experiment
 from comlad.rng import device_key
-from comlad.runs import describe_versions
-from comlad_device.script import RunFacts, ScriptError, ScriptProcess, UnconfirmedModelError
-from comlad_server.run_file import RunInfo, ScriptPeriod
+from comlad.rounds import Devices
+from comlad.rounds.stages import ScriptResult, ScriptUpdate
+from comlad.system.filters import program_search_path
+from comlad.system.watchdog import watchdog
+from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
+from comlad_device.script import RunFacts
+from comlad_server.records import describe_versions
+from comlad_server.setup import PreparedRun
 from comlad_server.side_process import process_environment
+from comlad_server.storage.run_file import RunInfo, ScriptPeriod
 
 logger = logging.getLogger(__name__)
 

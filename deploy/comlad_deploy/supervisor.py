@@ -7,10 +7,10 @@ from subprocess import DEVNULL
 from tempfile import TemporaryDirectory
 
 from comlad.experiment import Experiment
-from comlad.process.watchdog import watchdog
+from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy.processes import ProcessError, module_command
-from comlad_server.result_files import write_experiment_file
+from comlad_server.storage.result_files import write_experiment_file
 
 logger = logging.getLogger(__name__)
 

@@ -2,7 +2,7 @@
 # make cluster-demo: builds the image, checks the settings, runs a cluster, and prints its report.
 # .env lists the variables. DATA=own runs the five hospitals in hospitals/ instead.
 #
-# The host needs no Python, so the decisions are made in the image, by deploy/comlad_lab/cluster.
+# The host needs no Python, so the decisions are made in the image, by lab/comlad_lab/cluster.
 # Only the report and the image are kept. The exit status is 2 if the image refuses the settings. It is
 # 1 for any other failure: of Docker, the run, the attack or the replay, or after LIMIT seconds.
 set -euo pipefail

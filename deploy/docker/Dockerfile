@@ -53,7 +53,7 @@ COPY common common
 COPY server server
 COPY device device
 COPY deploy/comlad_deploy deploy/comlad_deploy
-COPY deploy/comlad_lab deploy/comlad_lab
+COPY lab/comlad_lab lab/comlad_lab
 # protoc finds its plug-ins on the PATH.
 RUN export PATH="/opt/build/bin:$PATH" \
  && python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /src/wheel . \

@@ -16,14 +16,11 @@ import grpc.aio
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.attacks import Attack
+from comlad.algorithms.attacks import Attack
 from comlad.config import format_ids
-from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError, MessageError, Status
 from comlad.experiment import HeldOutEvaluator
-from comlad.method import Failure, FailureReason, LocalUpdate, ScriptUpdate
-from comlad.privacy import NoisyGradients
-from comlad.process.allocator import return_freed_memory
+from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import (
     Arithmetic,
     Assignment,
@@ -34,18 +31,15 @@ from comlad.rounds import (
     Secrets,
     StateRequest,
     device_messages,
-    next_assignment,
-    slots_ahead,
-    train_ahead,
 )
+from comlad.rounds.privacy import NoisyGradients
+from comlad.rounds.stages import Failure, FailureReason, LocalUpdate, ScriptUpdate
+from comlad.system.allocator import return_freed_memory
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     PROCESS_KEY_BYTES,
     DatasetDigest,
-    ModelCopy,
-    ModelMismatchError,
     ReadyClaims,
-    RoundDecoder,
     Welcome,
     decode_welcome,
     encode_declined,
@@ -57,24 +51,32 @@ from comlad.wire import (
     state_chunks,
     with_scaled_problem,
 )
-from comlad_device._ahead import TrainedAhead, TrainingAhead
-from comlad_device._downloads import Datasets, FinalModelRequest
-from comlad_device._kept_states import KeptStates
-from comlad_device._ledger import Ledger
-from comlad_device._own_data import OwnData
-from comlad_device._pacing import Slowdown, within_budget
-from comlad_device._pending_reply import Computed, PendingReply
-from comlad_device._protection import check_privacy, protected_group
-from comlad_device._rpc import (
+from comlad_device.connection.downloads import Datasets, FinalModelRequest
+from comlad_device.connection.pending_reply import Computed, PendingReply
+from comlad_device.connection.reconnect import (
+    Connector,
+    NoServerError,
+    ServerRefusedError,
+    is_transient,
+)
+from comlad_device.connection.round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
+from comlad_device.connection.rpc import (
     TrainStream,
     TransferLog,
     fetch_estimator_state,
     report_lost_final_state,
 )
-from comlad_device._unused import UnusedLog
-from comlad_device._utilization import UtilizationMeter
-from comlad_device.connection import Connector, NoServerError, ServerRefusedError, is_transient
-from comlad_device.script import OutdatedScriptError, RunFacts, ScriptProcess
+from comlad_device.launcher.process import OutdatedScriptError, ScriptProcess
+from comlad_device.privacy.ledger import Ledger
+from comlad_device.privacy.protection import check_privacy, protected_group
+from comlad_device.script import RunFacts
+from comlad_device.storage.kept_states import KeptStates
+from comlad_device.training.ahead import TrainedAhead, TrainingAhead
+from comlad_device.training.own_data import OwnData
+from comlad_device.training.pacing import Slowdown, within_budget
+from comlad_device.training.train_ahead import next_assignment, slots_ahead, train_ahead
+from comlad_device.training.unused import UnusedLog
+from comlad_device.training.utilization import UtilizationMeter
 
 logger = logging.getLogger(__name__)
 

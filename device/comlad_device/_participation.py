@@ -15,12 +15,13 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from comlad.attacks import closing_attack
+from comlad.algorithms.attacks import closing_attack
 from comlad.errors import AttackError, ConfigError, describe_exception
 from comlad_device._client import Client
-from comlad_device._signals import DELIVERY_S
-from comlad_device.connection import NoServerError, ServerRefusedError
-from comlad_device.script import RunReplacedError, ScriptError, ScriptLauncher
+from comlad_device.connection.reconnect import NoServerError, ServerRefusedError
+from comlad_device.launcher.launcher import ScriptLauncher
+from comlad_device.launcher.process import RunReplacedError, ScriptError
+from comlad_device.launcher.signals import DELIVERY_S
 
 logger = logging.getLogger(__name__)
 

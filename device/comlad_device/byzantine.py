@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comlad.attacks import ATTACKS, Filter
+from comlad.algorithms.attacks import ATTACKS, Filter
 from comlad.config import error_context, load_references, parse_assignment, with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import (

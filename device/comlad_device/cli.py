@@ -14,31 +14,24 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from threadpoolctl import threadpool_limits
 
-from comlad.config import (
-    DEVICE_ID,
-    OptionParser,
-    PeerIdentity,
-    check_address,
-    is_loopback,
-    parse_ids,
-    read_keys,
-    require,
-)
+from comlad.config import DEVICE_ID, OptionParser, check_address, is_loopback, parse_ids, require
 from comlad.errors import AttackError, ConfigError
-from comlad.method import Failure
-from comlad.privacy import NO_REPORTS
-from comlad.process.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
-from comlad.process.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
-from comlad.process.logs import add_log_options, report_error, start_logging
-from comlad.process.signals import exit_in_time, handle_signals
-from comlad.process.tcp import CongestionControl, add_congestion_option
-from comlad.process.watchdog import watchdog
+from comlad.rounds.privacy import NO_REPORTS
+from comlad.rounds.stages import Failure
+from comlad.system.allocator import keep_freed_memory, return_freed_memory, skip_collection_at_exit
+from comlad.system.grpc_settings import add_keepalive_options, check_keepalive, configure_grpc
+from comlad.system.logs import add_log_options, report_error, start_logging
+from comlad.system.signals import exit_in_time, handle_signals
+from comlad.system.tcp import CongestionControl, add_congestion_option
+from comlad.system.tls import PeerIdentity, read_keys
+from comlad.system.watchdog import watchdog
 from comlad_device import ATTACK_FAILED, INTERRUPTED, SCRIPT_FAILED, SHARES_GROUP
-from comlad_device._diagnosis import warn_before_expiry
-from comlad_device._ledger import Ledger
-from comlad_device._pacing import Slowdown
-from comlad_device._signals import SignalForwarder, ignoring_signals
-from comlad_device.script import ScriptError, ScriptLauncher
+from comlad_device.connection.diagnosis import warn_before_expiry
+from comlad_device.launcher.launcher import ScriptLauncher
+from comlad_device.launcher.process import ScriptError
+from comlad_device.launcher.signals import SignalForwarder, ignoring_signals
+from comlad_device.privacy.ledger import Ledger
+from comlad_device.training.pacing import Slowdown
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
     from comlad_device._client import Client
@@ -103,7 +96,7 @@ def _add_privacy_options(parser: ArgumentParser) -> None:
 
 
 def _client_with_privacy(options: Namespace) -> "Client":
-    from comlad_device._downloads import FinalModelRequest
+    from comlad_device.connection.downloads import FinalModelRequest
 
     client = honest_client(options)
     if options.save or options.report:
@@ -243,8 +236,8 @@ def _add_file_options(parser: ArgumentParser) -> None:
 def honest_client(options: Namespace) -> "Client":
     """Check the options of `device_parser`, and create a client for honest devices."""
     from comlad_device._client import Client
-    from comlad_device._downloads import Datasets
-    from comlad_device.connection import Connector
+    from comlad_device.connection.downloads import Datasets
+    from comlad_device.connection.reconnect import Connector
 
     if options.server is None:
         message = "the server's address is missing; pass --server HOST:PORT, or set COMLAD_SERVER"

@@ -14,11 +14,11 @@ from typing import Any
 
 from docs.site.configuration import ARGS_HEADING, parameter_meanings
 
-from comlad.aggregation import CertifiedAggregator
-from comlad.compression import COMPRESSORS, HasErrorBounds
+from comlad.algorithms.aggregation import CertifiedAggregator
+from comlad.algorithms.compression import COMPRESSORS, HasErrorBounds
 from comlad.config import Registry
-from comlad_lab.listing import REGISTRIES, describe_component
-from comlad_lab.tables import Table
+from comlad_lab.output.listing import REGISTRIES, describe_component
+from comlad_lab.output.tables import Table
 
 
 def page() -> str:

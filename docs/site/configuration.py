@@ -21,17 +21,17 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 from pydantic import BaseModel, ConfigDict, Field, create_model
 from pydantic.json_schema import GenerateJsonSchema
 
-from comlad.aggregation import PREAGGREGATORS, Aggregation
-from comlad.attacks import Schedule
+from comlad.algorithms.aggregation import PREAGGREGATORS, Aggregation
+from comlad.algorithms.attacks import Schedule
+from comlad.algorithms.optimizers._local_optimizers import _KINDS, Optimizer
 from comlad.experiment import ExternalAttack
 from comlad.experiment._defense import robust_aggregator
 from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
-from comlad.network import PROFILES, Network, Outage
-from comlad.network._table import _Group, _ServerKeys, _TraceFile
+from comlad.experiment.network import PROFILES, Network, Outage
+from comlad.experiment.network._table import _Group, _ServerKeys, _TraceFile
 from comlad.problems import Trigger
 from comlad.problems._pretrained import Lora
 from comlad.rounds import AttackOptions
-from comlad.steps._local_optimizers import _KINDS, Optimizer
 
 Schema = dict[str, Any]
 ARGS_HEADING = "\n\nArgs:\n"

@@ -38,6 +38,8 @@ RESULTS = ("results.csv", "search.csv", "tuning.csv", "table.md", "tables.md")
 OUTPUT = {"out", "runs", "results.json"}
 # The files that are copied instead of shown in a page, because they are large or binary.
 COPIED = (".csv", ".png")
+# The modules that define the names of the top-level package.
+_TOP_LEVEL_SOURCES = ("comlad_lab.api", "comlad_lab.results", "comlad_lab.prediction")
 
 _CODE_BLOCK = r"^ *(?P<fence>`{3,}).*?^ *(?P=fence)$"
 # The path after "](" in a link or an image, unless it is a URL or only an anchor.
@@ -136,8 +138,9 @@ def write_reference(directory: Path) -> None:
     directory.mkdir(exist_ok=True)
     navigation = (SITE / "zensical.toml").read_text("utf-8")
     for package in re.findall(r"reference/(comlad[\w.]*)\.md", navigation):
-        source = "comlad_lab.api" if package == "comlad" else package
-        (directory / f"{package}.md").write_text(f"# {package}\n\n::: {source}\n", "utf-8")
+        sources = _TOP_LEVEL_SOURCES if package == "comlad" else (package,)
+        directives = "".join(f"\n::: {source}\n" for source in sources)
+        (directory / f"{package}.md").write_text(f"# {package}\n{directives}", "utf-8")
 
 
 def option_sections() -> Iterator[str]:

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from comlad.aggregation import aggregate
-from comlad.compression import Draws, RandomSparsification
+from comlad.algorithms.aggregation import aggregate
+from comlad.algorithms.compression import Draws, RandomSparsification
 
 n, f, dimension = 10, 2, 50
 rng = np.random.default_rng(0)

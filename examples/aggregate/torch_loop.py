@@ -2,8 +2,8 @@
 
 import torch
 
-from comlad.aggregation import aggregate
-from comlad.attacks import attack
+from comlad.algorithms.aggregation import aggregate
+from comlad.algorithms.attacks import attack
 
 n, f = 10, 2
 torch.manual_seed(0)

@@ -3,7 +3,7 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from comlad.flower import RobustStrategy
+from comlad.adapters.flower import RobustStrategy
 
 server = ServerApp()
 client = ClientApp()

@@ -4,7 +4,7 @@ import numpy as np
 from nvflare.app_common.np.recipes.fedavg import NumpyFedAvgRecipe
 from nvflare.recipe import SimEnv
 
-from comlad.nvflare import RobustAggregator
+from comlad.adapters.nvflare import RobustAggregator
 
 aggregator = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 samples = {"site-1": 500, "site-2": 300, "site-3": 150, "site-4": 50}

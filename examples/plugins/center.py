@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.datasets import SampleData
 from comlad.problems import Objective, clipped_sum
+from comlad.problems.datasets import SampleData
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.compression import Payload
+from comlad.algorithms.compression import Payload
 from comlad.errors import MessageError
 
 

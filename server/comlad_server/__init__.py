@@ -1,6 +1,24 @@
-"""The parameter server: runs the rounds of `comlad.session` with devices that connect over gRPC.
+"""The parameter server: the program comlad-server, and the server's logic for both engines.
 
-This package handles connections, deadlines and files. The algorithms are in `comlad`, and are
-shared with the in-process engine. Read `_server.py` first: `serve` assembles one run. The round
-loop is in `_training.py`, and the gRPC service for devices is in `_service.py`.
+These packages have no socket and no clock, so the in-process engine runs them too:
+
+    setup        turns an experiment into a run that is ready to start
+    session      the sequence of rounds, model selection and snapshots
+    coordinator  decides whose updates count, and when a round closes
+    rounds       plans one round, validates its replies, and takes the step
+    stages       the aggregator, optimizer and downlink stages that a round calls
+    messages     encodes broadcasts, and decodes replies
+    audit        recomputes replies, bans devices, and rolls back their updates
+    records      the typed results of a run
+
+The other packages connect that logic to the outside:
+
+    driver       runs a session on the event loop, with real devices and real time
+    connections  the gRPC service, and the streams of the device processes
+    security     TLS, admission and resource limits
+    storage      checkpoints and result files
+    monitoring   health checks, metrics and the live status
+    dashboard    the web page of a run
+
+Read `_server.py` first: `serve` assembles one run. The round loop is in `driver/round_loop.py`.
 """

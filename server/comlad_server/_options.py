@@ -8,15 +8,15 @@ from pathlib import Path
 
 from comlad.config import OptionParser, add_change_options, check_address, require
 from comlad.errors import ConfigError
-from comlad.process.addresses import loopback_problem
-from comlad.process.grpc_settings import (
+from comlad.system.addresses import loopback_problem
+from comlad.system.grpc_settings import (
     KEEPALIVE_S,
     MAX_OUTAGE_S,
     add_keepalive_options,
     check_keepalive,
 )
-from comlad.process.logs import add_log_options
-from comlad.process.tcp import AUTO, add_congestion_option
+from comlad.system.logs import add_log_options
+from comlad.system.tcp import AUTO, add_congestion_option
 
 logger = logging.getLogger(__name__)
 

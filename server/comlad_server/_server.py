@@ -9,43 +9,48 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from comlad.arrays.memory import load_mapped
 from comlad.config import split_address
-from comlad.coordinator import events
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, with_earlier_scales
-from comlad.method import TrainedModel
-from comlad.model_files import BEST
 from comlad.problems import NO_BUFFERS
-from comlad.process.memory import load_mapped
-from comlad.process.signals import exit_in_time, handle_signals
-from comlad.process.tcp import AcceptedConnections, CongestionControl
-from comlad.runs import RunReader, Totals, check_skipped_rounds
-from comlad.session import Session
+from comlad.problems.model_files import BEST
+from comlad.rounds.stages import TrainedModel
+from comlad.system.signals import exit_in_time, handle_signals
+from comlad.system.tcp import AcceptedConnections, CongestionControl
 from comlad.wire import encode_finished
-from comlad_server._connections import Connections
-from comlad_server._ending import UnnotifiedDevices
-from comlad_server._events import EventLog, Observer
-from comlad_server._interfaces import LinkCounter
 from comlad_server._options import ServerOptions
-from comlad_server._peers import Peers
-from comlad_server._service import TrainingService
-from comlad_server._slots import ConnectionSlots
-from comlad_server._training import TrainingRun
-from comlad_server._transport import choose_transport, connection_limit, listen, server_credentials
-from comlad_server.audit_files import read_findings
-from comlad_server.checkpoint_files import last_accepted_in
-from comlad_server.checkpoints import (
+from comlad_server.connections.connections import Connections
+from comlad_server.connections.ending import UnnotifiedDevices
+from comlad_server.connections.interfaces import LinkCounter
+from comlad_server.connections.service import TrainingService
+from comlad_server.coordinator import events
+from comlad_server.dashboard import Dashboard
+from comlad_server.driver.round_loop import TrainingRun
+from comlad_server.events import EventLog, Observer
+from comlad_server.monitoring import Operations, StatusTracker
+from comlad_server.records import RunReader, Totals, check_skipped_rounds
+from comlad_server.security.listener import (
+    choose_transport,
+    connection_limit,
+    listen,
+    server_credentials,
+)
+from comlad_server.security.peers import Peers
+from comlad_server.security.slots import ConnectionSlots
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun, with_earlier_scales
+from comlad_server.storage.audit_files import read_findings
+from comlad_server.storage.checkpoint_files import last_accepted_in
+from comlad_server.storage.checkpoints import (
     Checkpoint,
     Checkpoints,
     ServerTotals,
     find_checkpoint,
     with_checkpoint_scales,
 )
-from comlad_server.dashboard import Dashboard
-from comlad_server.operations import Operations, StatusTracker
-from comlad_server.output_directory import finished_summary
-from comlad_server.result_files import Results
-from comlad_server.run_file import RunInfo
+from comlad_server.storage.output_directory import finished_summary
+from comlad_server.storage.result_files import Results
+from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
 

@@ -10,29 +10,27 @@ from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
+from comlad.arrays.memory import spool_to
 from comlad.errors import ConfigError, RoundError, describe_exception
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
-    PreparedRun,
     describe_default_defense,
-    prepare,
     read_experiment_file,
-    run_warnings,
 )
-from comlad.files import writing
-from comlad.privacy import SIMULATED
-from comlad.process.allocator import (
+from comlad.rounds.privacy import SIMULATED
+from comlad.system.allocator import (
     collect_less_often,
     keep_freed_memory,
     share_freed_memory,
     skip_collection_at_exit,
 )
-from comlad.process.grpc_settings import configure_grpc
-from comlad.process.logs import report_error, start_logging
-from comlad.process.memory import spool_to
+from comlad.system.files import writing
+from comlad.system.grpc_settings import configure_grpc
+from comlad.system.logs import report_error, start_logging
 from comlad_server._options import ServerOptions, option_parser
-from comlad_server.needs import resource_warnings
+from comlad_server.setup import PreparedRun, prepare, run_warnings
+from comlad_server.setup.needs import resource_warnings
 
 try:
     from uvloop import new_event_loop
@@ -53,10 +51,10 @@ def main(arguments: list[str] | None = None) -> None:
     skip_collection_at_exit()
 
     # These modules import gRPC, which must be configured first.
-    from comlad_server._events import event_printer
-    from comlad_server._privacy import with_privacy_mode
     from comlad_server._server import run_program
-    from comlad_server.certificates import wait_for_clock
+    from comlad_server.driver.privacy import with_privacy_mode
+    from comlad_server.events import event_printer
+    from comlad_server.security.certificates import wait_for_clock
 
     # The number of BLAS threads affects floating-point rounding.
     threadpool_limits(1)
@@ -91,7 +89,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _server_options(options: Namespace, experiment_name: str) -> ServerOptions:
-    from comlad_server.output_directory import default_directory
+    from comlad_server.storage.output_directory import default_directory
 
     resume = options.resume or options.resume_from is not None
     out = options.out

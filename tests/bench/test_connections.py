@@ -3,6 +3,7 @@
 import sys
 
 import pytest
+
 from bench.connections import measure_run
 
 pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]

@@ -1,8 +1,8 @@
 """The estimate of `comlad bandwidth` agrees with runs of real processes."""
 
 import pytest
-from bench.estimate import MAX_BYTES_ERROR, Trial, compare
 
+from bench.estimate import MAX_BYTES_ERROR, Trial, compare
 from comlad.experiment import PRESETS
 
 

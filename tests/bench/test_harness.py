@@ -5,6 +5,7 @@ from subprocess import Popen
 from typing import Any
 
 import pytest
+
 from bench.harness import describe_machine, markdown, running, with_table
 
 PAGE = (Path(__file__).parents[2] / "docs/results/speed.md").read_text("utf-8")

@@ -16,8 +16,9 @@ from document_text import code_blocks, files_in, read_page
 from example_copies import EXAMPLES, copy_examples, run_script
 from parity import run_simulated
 
-from comlad.experiment import prepare, read_experiment, read_experiment_file
+from comlad.experiment import read_experiment, read_experiment_file
 from comlad_deploy.keys._authority import make_keys
+from comlad_server.setup import prepare
 
 pytestmark = [
     pytest.mark.long,  # installs packages from the network

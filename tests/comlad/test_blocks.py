@@ -1,4 +1,4 @@
-from comlad.blocks import blocks
+from comlad.arrays.blocks import blocks
 
 
 def test_ends_with_a_shorter_block() -> None:

@@ -9,8 +9,9 @@ import pytest
 from attack_samples import DEFAULT_ATTACKS
 from simulated_rounds import simulate
 
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_lab.study import read_study
+from comlad_server.setup import PreparedRun, prepare
 
 STUDY_FILE = Path(__file__).parents[2] / "lab/studies/robustness/robustness.toml"
 ROBUSTNESS = read_study(STUDY_FILE, ["rounds=2", "coding.load=3"])

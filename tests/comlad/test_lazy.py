@@ -7,8 +7,8 @@ import numpy as np
 import psutil
 import pytest
 
-from comlad import lazy
-from comlad.lazy import LazyVector
+from comlad.arrays import lazy
+from comlad.arrays.lazy import LazyVector
 
 
 @pytest.mark.parametrize(

@@ -5,25 +5,25 @@ import pytest
 from expected_errors import raises
 from run_files import RunFiles
 
-from comlad.results import load
+from comlad_lab.results import load_results
 
 
 def test_loads_the_rounds_of_several_runs(tmp_path: Path) -> None:
-    pytest.importorskip("pandas", reason="NOT TESTED: comlad.results.load, no pandas")
+    pytest.importorskip("pandas", reason="NOT TESTED: comlad.load_results, no pandas")
     RunFiles(tmp_path).add({"accuracy": 0.5}, {})
 
-    table = load(tmp_path, str(tmp_path))
+    table = load_results(tmp_path, str(tmp_path))
 
     assert list(table["run"]) == [str(tmp_path)] * 4
     assert list(table["up_message_bytes"]) == [360, 720, 360, 720]
     assert list(table["accuracy"].isna()) == [False, True, False, True]
     assert table.drop(columns="run").dtypes.map(lambda dtype: dtype.kind in "if").all()
     with raises("unreadable"):
-        load(tmp_path / "none")
+        load_results(tmp_path / "none")
 
 
 def test_says_that_pandas_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "pandas", None)
 
     with raises("not-installed"):
-        load("out")
+        load_results("out")

@@ -9,9 +9,9 @@ import pytest
 from safetensors.numpy import load_file, save_file
 from samples import fresh_rng
 
+from comlad.arrays.tensor_files import TensorFiles, write_tensors
 from comlad.errors import ConfigError
 from comlad.problems import External
-from comlad.tensor_files import TensorFiles, write_tensors
 
 ARRAYS = {
     "a.weight": np.arange(6, dtype=np.float32).reshape(2, 3).T,

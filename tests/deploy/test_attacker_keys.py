@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_deploy.keys import attacker_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import run_processes
+from comlad_server.setup import prepare
 
 KEY_FILES = ["ca.pem", "cert.pem", "key.pem"]
 # Saves its environment and the files that it was given, and then attacks.

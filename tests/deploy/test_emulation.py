@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from comlad.network import Channel, Link, Outage
-from comlad.network._link import Rate
+from comlad.experiment.network import Channel, Link, Outage
+from comlad.experiment.network._link import Rate
 from comlad_deploy.emulation import summarize
 from comlad_deploy.emulation._measurements import Counters, ExchangeTimer, Measurements
 from comlad_deploy.emulation._relay import _Queue

@@ -16,10 +16,11 @@ from cluster import SMALL, wait_until
 from parity import assert_same_run, run_simulated
 
 from comlad.config import with_assignments
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_deploy import _subprocesses
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
 from comlad_deploy.processes import run_processes
+from comlad_server.setup import prepare
 
 pytestmark = [
     pytest.mark.integration,

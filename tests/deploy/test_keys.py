@@ -10,12 +10,12 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from expected_errors import raises
 
-from comlad.config import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, read_keys
 from comlad.errors import ConfigError, ErrorCode
+from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, read_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
 from comlad_lab.cli import main
-from comlad_server.certificates import check_keys
+from comlad_server.security.certificates import check_keys
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR = timedelta(hours=1)

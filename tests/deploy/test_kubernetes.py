@@ -21,11 +21,12 @@ from command_lines import commands_in, unknown_options
 from expected_errors import raises
 from simulated_rounds import simulate
 
-from comlad.experiment import prepare, read_experiment_file
-from comlad.network import Network
+from comlad.experiment import read_experiment_file
+from comlad.experiment.network import Network
 from comlad.rounds import byzantine_devices
 from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifests
 from comlad_lab.cli import main
+from comlad_server.setup import prepare
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/kubernetes.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)
@@ -335,7 +336,9 @@ def test_has_no_job_without_devices() -> None:
 def test_copies_files_and_gives_honest_devices_only_the_code(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("x,label\n1,0\n")
     (tmp_path / "module.py").touch()
-    (tmp_path / "mine.py").write_text("from comlad.estimators import Plain\nclass Mine(Plain): ...")
+    (tmp_path / "mine.py").write_text(
+        "from comlad.algorithms.estimators import Plain\nclass Mine(Plain): ..."
+    )
     settings = [f"problem.data={tmp_path}/a.csv", f"estimator.kind={tmp_path}/mine.py:Mine"]
     deployment = Deployment(sized_experiment(None, 4, 1, settings), files=[tmp_path / "module.py"])
 

@@ -32,7 +32,7 @@ PAGE = (ROOT / "docs/guides/kubernetes.md").read_text("utf-8")
 BUILD, RUN, RESULTS, CORRECT, ANOTHER, OWN_DATA, SCRIPT = code_blocks(PAGE, "sh")
 ESTIMATOR = """\
 from dataclasses import dataclass
-from comlad.estimators import Plain
+from comlad.algorithms.estimators import Plain
 
 @dataclass(frozen=True)
 class Mine(Plain): ...

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 
 import comlad
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_deploy.processes import ProcessError, run_processes
+from comlad_server.setup import prepare
 
 pytestmark = [
     pytest.mark.integration,

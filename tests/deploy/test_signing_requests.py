@@ -19,14 +19,20 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from expected_errors import raises
 
-from comlad.config import SERVER_IDENTITY, SERVER_NAME, WATCHER_IDENTITY, PeerIdentity, read_keys
 from comlad.errors import ErrorCode, MessageError
+from comlad.system.tls import (
+    SERVER_IDENTITY,
+    SERVER_NAME,
+    WATCHER_IDENTITY,
+    PeerIdentity,
+    read_keys,
+)
 from comlad_deploy.keys import manage_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import issue_certificate, load_authority, load_certificate, to_pem
 from comlad_lab.cli import main
-from comlad_server._peers import Peers
-from comlad_server.certificates import check_keys, read_revocation_list
+from comlad_server.security.certificates import check_keys, read_revocation_list
+from comlad_server.security.peers import Peers
 
 CURVE = "ec -pkeyopt ec_paramgen_curve:"
 UNUSABLE = [f"{CURVE}P-521", f"{CURVE}secp256k1", "ed25519", "rsa-pss"]

@@ -7,8 +7,8 @@ import tomli_w
 from expected_errors import raises
 from samples import tables
 
-from comlad.attacks._hiding import ALittleIsEnough
-from comlad.attacks._reversed import InnerProductManipulation, SignFlip
+from comlad.algorithms.attacks._hiding import ALittleIsEnough
+from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.rng import device_key

@@ -10,14 +10,11 @@ import pytest
 from reply_samples import messages_to
 from samples import small
 
-from comlad.session import Session
-from comlad.wire import (
-    encode_dataset,
-    encode_finished,
-    encode_welcome,
-)
+from comlad.wire import encode_dataset, encode_finished
 from comlad_device._client import Client
-from comlad_device.connection import ServerRefusedError
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_server.messages import encode_welcome
+from comlad_server.session import Session
 
 PATIENCE_S = 60.0
 
@@ -61,7 +58,7 @@ def test_exits_after_an_invalid_message(answer: bytes, error: str) -> None:
 def test_logs_a_repeated_refusal_once_even_if_its_text_changes(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("comlad_device.connection._FIRST_PAUSE_S", 0.001)
+    monkeypatch.setattr("comlad_device.connection.reconnect._FIRST_PAUSE_S", 0.001)
     seconds = [1, 2, 3]
 
     async def train(_: AsyncIterator[bytes], context: Any) -> None:

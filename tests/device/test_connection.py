@@ -14,10 +14,10 @@ from stranger import Stranger
 from viewing import watch
 
 from comlad_deploy.keys._authority import make_keys
-from comlad_device import connection
 from comlad_device._client import Client
-from comlad_device.connection import Connector, NoServerError, ServerRefusedError
-from comlad_lab.view.watch import WatchError
+from comlad_device.connection import reconnect
+from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
+from comlad_lab.commands.watch import WatchError
 
 
 @pytest.mark.sampled
@@ -66,7 +66,7 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
 def test_a_device_outlasts_a_server_with_other_keys_and_the_loss_of_its_own(
     tmp_path: Path, keys: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "_LONGEST_PAUSE_S", 0.1)
+    monkeypatch.setattr(reconnect, "_LONGEST_PAUSE_S", 0.1)
     make_keys(others := tmp_path / "others", 4)
     own = Path(shutil.copytree(keys / "device-0", tmp_path / "own"))
     address = free_address()
@@ -112,7 +112,7 @@ def test_logs_a_new_failure_at_once_and_the_same_each_minute(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     connector = Connector("localhost:1")
-    monkeypatch.setattr(connection, "monotonic", count().__next__)
+    monkeypatch.setattr(reconnect, "monotonic", count().__next__)
 
     for second in range(130):
         connector.failed(f"at {second}", kind="other" if second == 5 else "usual")
@@ -142,7 +142,7 @@ def test_pauses_grow_until_a_connection_lasts_but_are_short_while_nothing_listen
 
     monkeypatch.setattr(asyncio, "sleep", sleep)
     monkeypatch.setattr(random, "uniform", min)
-    monkeypatch.setattr(connection, "monotonic", count(0, lasted_s).__next__)
+    monkeypatch.setattr(reconnect, "monotonic", count(0, lasted_s).__next__)
     connector = Connector("127.0.0.1:1")
     for _ in range(8):
         connector.admitted()

@@ -16,7 +16,7 @@ from expected_errors import raises
 from refusals import refusing
 from system_hosts import resolve_names
 
-from comlad.config import SERVER_IDENTITY, read_keys
+from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import (
     Authority,
@@ -25,8 +25,8 @@ from comlad_deploy.keys._x509 import (
     load_key,
     to_pem,
 )
-from comlad_device import _diagnosis
-from comlad_device._diagnosis import Cause, Failure, explain_failure, warn_before_expiry
+from comlad_device.connection import diagnosis
+from comlad_device.connection.diagnosis import Cause, Failure, explain_failure, warn_before_expiry
 
 DAY = timedelta(days=1)
 
@@ -139,7 +139,7 @@ def test_waits_if_the_connection_is_closed_at_once(
 
 
 def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_diagnosis, "_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(diagnosis, "_TIMEOUT_S", 0.01)
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         found = explain_failure(f"127.0.0.1:{silent.getsockname()[1]}", None)

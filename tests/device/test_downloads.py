@@ -12,8 +12,8 @@ import pytest
 
 from comlad.errors import MessageError
 from comlad.wire import DatasetDigest, encode_arrays, encode_dataset
-from comlad_device import _downloads
-from comlad_device._downloads import Datasets
+from comlad_device.connection import downloads
+from comlad_device.connection.downloads import Datasets
 
 CHUNK = 1000
 
@@ -52,7 +52,7 @@ class Server:
 
 @pytest.fixture(autouse=True)
 def fetch_from_fake_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_downloads, "fetch_dataset", Server.fetch)
+    monkeypatch.setattr(downloads, "fetch_dataset", Server.fetch)
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -125,7 +125,7 @@ def test_concurrent_downloads_share_a_file(tmp_path: Path) -> None:
 def test_evicts_only_the_least_recently_used_dataset(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_downloads, "_MAX_CACHE_BYTES", 2 * _downloads._MIN_FILE_BYTES)
+    monkeypatch.setattr(downloads, "_MAX_CACHE_BYTES", 2 * downloads._MIN_FILE_BYTES)
     (tmp_path / "notes").touch()
     servers = [Server(first) for first in range(3)]
     for age, server in enumerate(servers[:2]):
@@ -152,7 +152,7 @@ def test_warns_once_and_continues_if_the_cache_fails(
         monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
         monkeypatch.setattr(os.path, "expanduser", lambda path: path)
     elif fault == "too large":
-        monkeypatch.setattr(_downloads, "_MAX_CACHE_BYTES", 2500)
+        monkeypatch.setattr(downloads, "_MAX_CACHE_BYTES", 2500)
     else:
         resource.setrlimit(resource.RLIMIT_FSIZE, (2500, limits[1]))
 
@@ -183,8 +183,8 @@ def test_starts_afresh_if_a_restarted_server_compresses_differently(tmp_path: Pa
 def test_refuses_a_dataset_that_expands_beyond_the_available_memory(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_downloads, "available_memory", lambda: 7999)
-    monkeypatch.setattr(_downloads, "_MIN_UNPACKING_LIMIT", 1)
+    monkeypatch.setattr(downloads, "available_memory", lambda: 7999)
+    monkeypatch.setattr(downloads, "_MIN_UNPACKING_LIMIT", 1)
 
     with pytest.raises(MessageError, match="needs 8000 bytes of memory, but only 7999"):
         Server(packs=True)(Datasets())

@@ -10,9 +10,9 @@ from expected_errors import raises
 from refusals import refusing
 
 from comlad.errors import ErrorCode
-from comlad.privacy import Privacy
-from comlad_device._ledger import Entry, Ledger
+from comlad.rounds.privacy import Privacy
 from comlad_device.cli import main
+from comlad_device.privacy.ledger import Entry, Ledger
 
 RUN = Entry("a" * 16, "2030-01-01T00:00:00Z", Privacy(8).sigma(3), 1.0, 91)
 

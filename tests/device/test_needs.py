@@ -6,8 +6,9 @@ import numpy as np
 import pytest
 
 import comlad
-from comlad.experiment import prepare, read_experiment
-from comlad_device._needs import estimate_needs
+from comlad.experiment import read_experiment
+from comlad_device.storage._needs import estimate_needs
+from comlad_server.setup import prepare
 
 PARAMETERS = 2**16
 

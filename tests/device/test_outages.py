@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from comlad_device._outages import wait_until_stuck
+from comlad_device.connection._outages import wait_until_stuck
 
 
 class EndOfScenarioError(Exception):

@@ -9,10 +9,11 @@ from samples import first_plan, small
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad_deploy.processes import _device_commands
-from comlad_device._pacing import Slowdown, within_budget
+from comlad_device.training.pacing import Slowdown, within_budget
+from comlad_server.setup import prepare
 
 BASE = {"rounds": 1, "devices": {"count": 2}, "problem": {"kind": "linear-regression"}}
 OPTIMIZER = 'local.optimizer={kind="sgd", learning_rate=0.01}'

@@ -7,23 +7,23 @@ from dataclasses import replace
 import pytest
 from samples import small
 
-from comlad.session import Session
-from comlad_device import _pending_reply
+from comlad_device.connection import pending_reply
+from comlad_server.session import Session
 
 
 def test_quick_minibatch_rounds_do_not_predict_a_full_round(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_pending_reply, "_LONG_COMPUTATION_S", 1e9)
+    monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", 1e9)
     assignment = Session(small()).open_round().plan.assignment_for((0,))
     in_thread: list[bool] = []
 
-    def compute() -> _pending_reply.Computed:
+    def compute() -> pending_reply.Computed:
         in_thread.append(threading.current_thread() is not threading.main_thread())
-        return _pending_reply.Computed([None])
+        return pending_reply.Computed([None])
 
     async def reply() -> None:
-        pending = _pending_reply.PendingReply()
+        pending = pending_reply.PendingReply()
         for is_full in (False, False, True):
             pending.start(replace(assignment, full_round=is_full), compute)
             await pending.discard()
@@ -36,17 +36,17 @@ def test_quick_minibatch_rounds_do_not_predict_a_full_round(
 def test_an_empty_reply_does_not_predict_the_next_computation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(_pending_reply, "_LONG_COMPUTATION_S", 1e9)
+    monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", 1e9)
     assignment = Session(small()).open_round().plan.assignment_for((0,))
     threads: list[threading.Thread] = []
 
-    def compute() -> _pending_reply.Computed:
+    def compute() -> pending_reply.Computed:
         threads.append(threading.current_thread())
-        return _pending_reply.Computed([None])
+        return pending_reply.Computed([None])
 
     async def reply() -> None:
-        pending = _pending_reply.PendingReply()
-        for each in (_pending_reply.Computed, compute):
+        pending = pending_reply.PendingReply()
+        for each in (pending_reply.Computed, compute):
             pending.start(assignment, each)
             await pending.discard()
 

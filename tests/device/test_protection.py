@@ -18,20 +18,22 @@ from expected_errors import raises
 from privacy_trials import private_tables, write_records
 from scipy.stats import kstest
 
-from comlad.attacks import ATTACKS
-from comlad.datasets import Data, device_arrays, read_device_samples
+from comlad.algorithms.attacks import ATTACKS
 from comlad.errors import ComladError, ConfigError, ErrorCode
-from comlad.experiment import prepare, read_experiment
-from comlad.privacy import Privacy
+from comlad.experiment import read_experiment
 from comlad.problems._regression import RidgeRegression
+from comlad.problems.datasets import Data, device_arrays, read_device_samples
 from comlad.rng import Purpose, device_generator, device_key
+from comlad.rounds.privacy import Privacy
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_dataset, encode_finished, encode_welcome
-from comlad_device import _protection
+from comlad.wire import encode_dataset, encode_finished
 from comlad_device._client import Client
-from comlad_device._ledger import Ledger
-from comlad_device._protection import secret_noise
-from comlad_device.connection import ServerRefusedError
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_device.privacy import protection
+from comlad_device.privacy.ledger import Ledger
+from comlad_device.privacy.protection import secret_noise
+from comlad_server.messages import encode_welcome
+from comlad_server.setup import prepare
 
 
 def welcome(**changes: Any) -> pb.Welcome:
@@ -243,7 +245,7 @@ def test_fails_if_other_code_asks_for_a_gradient(
 def test_does_not_tell_whether_a_value_occurs(
     server: Hostile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(_protection, "secret_noise", np.zeros)
+    monkeypatch.setattr(protection, "secret_noise", np.zeros)
 
     for ages in ([30, 93], [92, 93]):
         problem = {"label": "age", "columns": ["dose", "label"], "classes": ages}
@@ -266,7 +268,7 @@ def test_does_not_tell_whether_a_value_occurs(
 def test_does_not_tell_whether_a_text_occurs(
     server: Hostile, row: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_protection, "secret_noise", np.zeros)
+    monkeypatch.setattr(protection, "secret_noise", np.zeros)
     server.last_row = row
 
     for problem in ({}, {"label": "age", "columns": ["dose", "label"], "classes": [30, 31]}):
@@ -319,7 +321,7 @@ def test_takes_back_booked_rounds_when_it_leaves(server: Hostile) -> None:
 
 def test_has_the_noise_of_the_promise(server: Hostile, monkeypatch: pytest.MonkeyPatch) -> None:
     for noise in (np.zeros, np.ones):
-        monkeypatch.setattr(_protection, "secret_noise", noise)
+        monkeypatch.setattr(protection, "secret_noise", noise)
         server.run(welcome(privacy=pb.Privacy(epsilon=2, delta=1e-5, clip=0.25)), [round_of(0)], 8)
 
     assert np.linalg.norm(server.vectors[0][0]) <= 0.25

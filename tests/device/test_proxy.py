@@ -8,7 +8,7 @@ from cluster import SMALL
 from expected_errors import raises
 from loopback import loopback_server
 
-from comlad_device._proxy import proxy_for
+from comlad_device.connection._proxy import proxy_for
 
 
 @pytest.mark.parametrize(

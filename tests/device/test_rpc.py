@@ -10,7 +10,7 @@ import grpc.aio
 import pytest
 
 from comlad.wire import encode_finished, parse_response
-from comlad_device._rpc import TrainStream, TransferLog
+from comlad_device.connection.rpc import TrainStream, TransferLog
 
 Handler = Callable[[Any, Any], Coroutine[Any, Any, None]]
 
@@ -48,7 +48,7 @@ def test_reads_the_end_of_the_run_after_a_late_reply() -> None:
 
 
 def test_half_closes_a_finished_stream_that_stays_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad_device._rpc._HALF_CLOSE_S", 0)
+    monkeypatch.setattr("comlad_device.connection.rpc._HALF_CLOSE_S", 0)
 
     async def finish_like_a_proxy(requests: Any, context: Any) -> None:
         await context.write(encode_finished(7))

@@ -15,11 +15,12 @@ import pytest
 from expected_errors import raises
 from samples import exchanging, first_plan
 
-from comlad.experiment import prepare, read_experiment
-from comlad.lazy import LazyVector
+from comlad.arrays.lazy import LazyVector
+from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
-from comlad_device import state_files
-from comlad_device.state_files import StateFiles
+from comlad_device.storage import state_files
+from comlad_device.storage.state_files import StateFiles
+from comlad_server.setup import prepare
 
 PREPARED = prepare(read_experiment(exchanging("preset=diloco", "devices.count=1")))
 

@@ -12,10 +12,10 @@ import pytest
 from reply_samples import messages_to, reply_to
 from samples import initial_state, small
 
-from comlad.attacks import Attack
-from comlad.attacks._faults import Replay
+from comlad.algorithms.attacks import Attack
+from comlad.algorithms.attacks._faults import Replay
+from comlad.algorithms.estimators import StateVectors, fingerprint
 from comlad.errors import ErrorCode, MessageError
-from comlad.estimators import StateVectors, fingerprint
 from comlad.rounds import (
     Assignment,
     DeviceGroup,
@@ -25,18 +25,13 @@ from comlad.rounds import (
     ServerState,
     device_group,
     device_messages,
-    plan_round,
 )
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import (
-    Broadcast,
-    encode_dataset,
-    encode_estimator_state,
-    encode_finished,
-    encode_welcome,
-)
+from comlad.wire import encode_dataset, encode_estimator_state, encode_finished
 from comlad_device._client import Client
-from comlad_device.connection import ServerRefusedError
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_server.messages import Broadcast, encode_welcome
+from comlad_server.rounds import plan_round
 
 PATIENCE_S = 60.0
 PREPARED = small(

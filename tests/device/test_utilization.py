@@ -4,9 +4,8 @@ import time
 
 import pytest
 
-from comlad.runs import Utilization
-from comlad.wire import parse_utilization
-from comlad_device._utilization import UtilizationMeter
+from comlad.wire import Utilization, parse_utilization
+from comlad_device.training.utilization import UtilizationMeter
 
 
 def test_reports_fast_rounds_together(monkeypatch: pytest.MonkeyPatch) -> None:

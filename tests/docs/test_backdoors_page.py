@@ -8,7 +8,7 @@ from numpy.testing import assert_allclose
 from rule_samples import apply, random_vectors
 from samples import fresh_rng
 
-from comlad.aggregation import Aggregation, Aggregator
+from comlad.algorithms.aggregation import Aggregation, Aggregator
 from comlad.config import load_references
 
 STUDIES = Path(__file__).parents[2] / "lab/studies"

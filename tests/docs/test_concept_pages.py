@@ -9,8 +9,9 @@ import pytest
 from document_text import code_blocks, read_page
 from simulated_rounds import simulate
 
-from comlad.experiment import prepare, read_experiment, write_experiment
+from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.study import Changes
+from comlad_server.setup import prepare
 
 COMPRESSION = read_page("docs/concepts/compression.md")
 ESTIMATOR, LOCAL, PRESET = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))

@@ -10,7 +10,7 @@ from document_text import code_blocks, read_page
 from example_copies import copy_examples
 from page_hosts import follow
 
-from comlad.method import FailureReason
+from comlad.rounds.stages import FailureReason
 
 PAGE = read_page("docs/guides/federation.md")
 

@@ -12,8 +12,9 @@ from page_hosts import complete, follow, make_hosts
 from parity import run_simulated
 from privacy_trials import private_tables, write_records
 
-from comlad.experiment import prepare, read_experiment
-from comlad.privacy import epsilon_of, mu_of
+from comlad.experiment import read_experiment
+from comlad.rounds.privacy import epsilon_of, mu_of
+from comlad_server.setup import prepare
 
 PAGE = read_page("docs/guides/differential-privacy.md")
 

@@ -7,9 +7,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from document_text import code_blocks, read_page
 from example_copies import EXAMPLES
 
-from comlad.experiment import prepare, read_experiment_file
-from comlad.wire import shared_welcome
+from comlad.experiment import read_experiment_file
 from comlad_deploy.keys._x509 import load_key
+from comlad_server.messages import shared_welcome
+from comlad_server.setup import prepare
 
 PAGE = read_page("docs/reference/protocol.md")
 

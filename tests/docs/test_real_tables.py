@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pandas as pd
 import pytest
-from bench.real_tables import MAX_GAP, RIDGE, SOFTMAX, TABLES, compare, page
 from sklearn.datasets import load_diabetes, load_wine
+
+from bench.real_tables import MAX_GAP, RIDGE, SOFTMAX, TABLES, compare, page
 
 ROOT = Path(__file__).parents[2]
 

@@ -9,7 +9,7 @@ import pytest
 from document_text import code_blocks, read_page
 from example_copies import copy_examples
 
-from comlad.aggregation import Aggregation
+from comlad.algorithms.aggregation import Aggregation
 from comlad_lab.cli import main
 
 

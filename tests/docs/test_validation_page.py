@@ -10,8 +10,9 @@ import scoring_script
 from document_text import code_blocks, read_page
 
 import comlad
-from comlad.experiment import prepare, read_experiment, run_warnings
-from comlad.session import Simulation
+from comlad.experiment import read_experiment
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import prepare, run_warnings
 
 PAGE = read_page("docs/guides/validation.md")
 VALIDATED, FLTRUST = (tomllib.loads(block) for block in code_blocks(PAGE, "toml"))

@@ -30,9 +30,10 @@ from study_samples import thread
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment_file
+from comlad.experiment import read_experiment_file
 from comlad_deploy.namespaces import check_requirements
-from comlad_lab.commands import COMMANDS
+from comlad_lab.commands.table import COMMANDS
+from comlad_server.setup import prepare
 
 FILE = "small.toml"  # an example's experiment with fewer devices
 DATA = "device-{device}.csv"
@@ -289,7 +290,7 @@ def without_slow_steps() -> Iterator[None]:
     """Skip the steps that do not depend on the example: new interpreters, images and waiting."""
     with (
         patch("comlad_lab.study._runner.worker_processes", lambda _: thread(1)),
-        patch("comlad_lab.figures.StyledFigure.save_reproducibly"),
+        patch("comlad_lab.output.figures.StyledFigure.save_reproducibly"),
         patch("comlad_server._server.run_program", AsyncMock()),  # waits for devices
         patch("comlad_server.cli._configure_memory"),
     ):

@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 from example_copies import EXAMPLES
 
-from comlad.datasets import _sources
-from comlad.experiment import PreparedRun, prepare, read_experiment_file
-from comlad_lab.run import Engine, RunSettings, run_prepared
-from comlad_server.checkpoint_files import checkpoint_path
+from comlad.experiment import read_experiment_file
+from comlad.problems.datasets import _sources
+from comlad_lab.engines.run import Engine, RunSettings, run_prepared
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.checkpoint_files import checkpoint_path
 
 DIGITS = EXAMPLES / "digits" / "low-bandwidth.toml"
 NETWORK = EXAMPLES / "neural-network" / "low-bandwidth.toml"

@@ -29,7 +29,7 @@ from parity import replay
 from stranger import Stranger, request
 
 import comlad
-from comlad.coordinator import _closing, _exchanges, _stragglers
+from comlad_server.coordinator import _closing, _exchanges, _stragglers
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -12,7 +12,8 @@ from loopback import LoopbackServer, loopback_server
 from recording import recorded
 from stranger import Stranger, join
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -16,12 +16,13 @@ from cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
 from loopback import LoopbackServer, loopback_server
 from simulated_rounds import simulate
 
-from comlad.experiment import prepare, read_experiment, with_device_data
+from comlad.experiment import read_experiment
 from comlad.rounds import Arithmetic, ArithmeticProbe
-from comlad.runs import RunReader
 from comlad.wire import Welcome
 from comlad_lab.cli import main
-from comlad_lab.text import describe_outcome
+from comlad_lab.output.text import describe_outcome
+from comlad_server.records import RunReader
+from comlad_server.setup import prepare, with_device_data
 
 NINE: dict[str, Any] = {
     "name": "nine",

@@ -11,10 +11,10 @@ from cluster import PATIENCE_S, SMALL, devices, serving, wait_until
 from loopback import LoopbackServer, loopback_server
 from parity import replay
 
-from comlad.audit import CommittedStates
+from comlad.rounds import CommittedStates
 from comlad_deploy.keys._authority import make_keys
 from comlad_device._client import Client
-from comlad_lab.verify import verify
+from comlad_lab.commands.verify import verify
 
 pytestmark = pytest.mark.integration
 

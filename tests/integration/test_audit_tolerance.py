@@ -10,12 +10,13 @@ from expected_errors import raises
 from loopback import loopback_server, run_on_loopback
 from parity import run_simulated
 
-from comlad.audit import Verifier
-from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings
+from comlad.experiment import read_experiment
 from comlad.rounds import Arithmetic
 from comlad.wire import Welcome
-from comlad_device.connection import ServerRefusedError
-from comlad_lab.verify import verify
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.commands.verify import verify
+from comlad_server.audit import Verifier
+from comlad_server.setup import PreparedRun, prepare, run_warnings
 
 pytestmark = pytest.mark.integration
 
@@ -124,7 +125,9 @@ def test_exact_audits_stop_a_backdoor_within_the_tolerance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_exact: bool
 ) -> None:
     if not is_exact:
-        monkeypatch.setattr("comlad.audit._auditor.Verifier", lambda method, _: Verifier(method))
+        monkeypatch.setattr(
+            "comlad_server.audit._auditor.Verifier", lambda method, _: Verifier(method)
+        )
     attack = {"kind": "tolerance-backdoor", "trigger": {"pixels": [0, 32, 39]}}
     # This ε is as small for float64 as the default is for float32.
     step = {"kind": "adam", "learning_rate": 0.1, "epsilon": 1e-17}

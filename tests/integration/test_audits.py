@@ -23,16 +23,17 @@ from cluster import (
 from loopback import loopback_server, run_on_loopback
 from parity import replay, run_simulated
 
-from comlad.audit import Auditor
-from comlad.compression import Attachments
-from comlad.experiment import prepare, read_experiment
-from comlad.runs import RunReader
+from comlad.algorithms.compression import Attachments
+from comlad.experiment import read_experiment
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.keys._authority import make_keys
-from comlad_device.connection import ServerRefusedError
-from comlad_lab.verify import verify
-from comlad_lab.view.watch import status_line
-from comlad_server._audits import AuditEnforcement
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.commands.verify import verify
+from comlad_lab.commands.watch import status_line
+from comlad_server.audit import Auditor
+from comlad_server.driver._audits import AuditEnforcement
+from comlad_server.records import RunReader
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

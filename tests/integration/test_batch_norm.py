@@ -12,10 +12,11 @@ from parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.prediction import load_model
+from comlad.experiment import read_experiment
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModelRequest
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_lab.prediction import load_model
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.torch
 

@@ -16,12 +16,13 @@ from loopback import loopback_server
 from safetensors.numpy import load_file
 
 import comlad
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.experiment._presets import PRESETS
-from comlad_device import _downloads
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModelRequest
-from comlad_lab.run import with_local_data
+from comlad_device.connection import downloads as _downloads
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_lab.engines.run import with_local_data
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 

@@ -8,7 +8,8 @@ import pytest
 from cluster import PATIENCE_S, read_rounds
 from loopback import run_on_loopback
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
 
 pytestmark = [
     pytest.mark.integration,

@@ -19,9 +19,9 @@ from loopback import LoopbackServer, loopback_server
 from stranger import Stranger, join, messages, request
 
 from comlad.errors import ConfigError
-from comlad.runs import RunReader
 from comlad_deploy.emulation import emulate
 from comlad_deploy.namespaces import check_requirements
+from comlad_server.records import RunReader
 
 pytestmark = [
     pytest.mark.integration,

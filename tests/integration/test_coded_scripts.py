@@ -25,9 +25,10 @@ from expected_errors import raises
 
 import comlad
 from comlad.config import with_assignments
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import draw_tasks
 from comlad_server.dashboard._contents import RunContents
+from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -8,9 +8,9 @@ from loopback import loopback_server, run_on_loopback
 from parity import compare_engines, run_simulated
 from samples import small
 
-from comlad.experiment import PreparedRun
-from comlad.wire._round_decoder import _add_in_place
 from comlad_device._client import Client
+from comlad_device.connection.round_decoder import _add_in_place
+from comlad_server.setup import PreparedRun
 
 pytestmark = pytest.mark.integration
 
@@ -65,7 +65,7 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
         _add_in_place(model, change)
         model += next(errors, 0)
 
-    monkeypatch.setattr("comlad.wire._round_decoder._add_in_place", add_wrongly)
+    monkeypatch.setattr("comlad_device.connection.round_decoder._add_in_place", add_wrongly)
 
     summary = run_on_loopback(with_updates(4), tmp_path / "wrong", per_process=5)
 

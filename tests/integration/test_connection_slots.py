@@ -16,7 +16,7 @@ from stranger import Stranger
 
 from comlad.config import split_address
 from comlad_deploy.processes import server_command
-from comlad_server._slots import SPARE_CONNECTIONS
+from comlad_server.security.slots import SPARE_CONNECTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

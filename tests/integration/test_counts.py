@@ -15,13 +15,14 @@ from run_events import scraped
 from samples import payloads_for
 from stranger import Stranger
 
-from comlad.experiment import prepare, read_experiment
-from comlad.results import load
-from comlad.runs._totals import FAULTS
-from comlad.session import Session
+from comlad.experiment import read_experiment
 from comlad.v1.training_pb2 import TrainRequest
 from comlad_lab.cli import main as comlad
-from comlad_lab.view.track import track_run
+from comlad_lab.commands.track import track_run
+from comlad_lab.results import load_results
+from comlad_server.records._totals import FAULTS
+from comlad_server.session import Session
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -65,14 +66,14 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
         (server.out / "dashboard.html").read_text().partition('id="views">')[2].partition("<")[0]
     )
     statuses = watched, live_dashboard, json.loads(views)[0]["status"]
-    with patch("comlad_lab.view.track.open_tracker") as tracker:
+    with patch("comlad_lab.commands.track.open_tracker") as tracker:
         tracker().__enter__.return_value = "", tracker().log
         track_run(server.out, "mlflow", lambda _: True)
     logged = [call.args[1] for call in tracker().log.call_args_list]
     for kind, counts in EXPECTED.items():
         for devices in (report["by_device"], *(status["devices"] for status in statuses)):
             assert [device[kind] for device in devices] == counts
-        assert load(server.out)[kind].sum() == sum(counts)
+        assert load_results(server.out)[kind].sum() == sum(counts)
         assert sum(values[f"replies/{kind}"] for values in logged) == sum(counts)
     for kind in FAULTS:
         found = {each["faults"][kind] for each in (summary, report, *statuses)}

@@ -11,10 +11,11 @@ from loopback import loopback_server, run_on_loopback
 from parity import run_simulated
 from stranger import Stranger
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_device._client import Client
-from comlad_device._downloads import Datasets
-from comlad_server import _datasets, _downloads
+from comlad_device.connection.downloads import Datasets
+from comlad_server.connections import _datasets, _downloads
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

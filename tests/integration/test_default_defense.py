@@ -13,8 +13,8 @@ from study_samples import run_study
 import comlad
 from comlad.experiment import read_experiment_file
 from comlad_deploy.kubernetes import Deployment, write_manifests
+from comlad_lab.bandwidth.measurement import bandwidth_study
 from comlad_lab.check._setup import read_setup
-from comlad_lab.study.shipped.bandwidth import bandwidth_study
 
 pytestmark = pytest.mark.integration
 

@@ -12,14 +12,15 @@ import pytest
 from cluster import PATIENCE_S, SMALL, comlad, summary_in, wait_until, write_experiment_file
 from loopback import LoopbackServer, loopback_server
 
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.experiment import read_experiment
 from comlad_device._client import Client
-from comlad_device._kept_states import KeptStates
-from comlad_device.state_files import StateFiles
-from comlad_lab.device_states import Resume, networked_resume, state_directory
-from comlad_lab.run import RunSettings, run_prepared
-from comlad_server.checkpoints import find_checkpoint
+from comlad_device.storage.kept_states import KeptStates
+from comlad_device.storage.state_files import StateFiles
+from comlad_lab.engines.device_states import Resume, networked_resume, state_directory
+from comlad_lab.engines.run import RunSettings, run_prepared
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.checkpoints import find_checkpoint
 
 pytestmark = pytest.mark.integration
 

@@ -22,8 +22,9 @@ from numpy.typing import NDArray
 from parity import compare_engines
 from recording import recorded
 
-from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
+from comlad.experiment import read_experiment
 from comlad_lab.cli import main as comlad
+from comlad_server.setup import PreparedRun, prepare, with_device_data
 
 pytestmark = pytest.mark.integration
 

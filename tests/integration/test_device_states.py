@@ -10,7 +10,8 @@ from cluster import PATIENCE_S, devices, read_rounds, wait_until
 from loopback import LoopbackServer, loopback_server
 from parity import replay
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -8,9 +8,10 @@ from cluster import PATIENCE_S, devices, read_rounds, wait_until
 from loopback import loopback_server
 from parity import compare_engines, replay, run_simulated
 
-from comlad.audit._settings import Draw
 from comlad.config import with_assignments
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.audit._draw import Draw
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 

@@ -16,9 +16,10 @@ from numpy.typing import NDArray
 from samples import small
 
 from comlad.errors import RoundError
-from comlad.experiment import PreparedRun
-from comlad.session import ClosedRound, Session, Simulation
-from comlad_server import _recorder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.driver import _recorder
+from comlad_server.session import ClosedRound, Session
+from comlad_server.setup import PreparedRun
 
 pytestmark = pytest.mark.integration
 

@@ -11,9 +11,9 @@ import tomli_w
 from cluster import PATIENCE_S, devices, serving, summary_in, wait_until, write_experiment_file
 
 import comlad
-from comlad.runs import RunReader
 from comlad_lab.cli import main
 from comlad_server.dashboard._contents import RunContents
+from comlad_server.records import RunReader
 
 pytestmark = pytest.mark.integration
 

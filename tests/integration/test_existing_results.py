@@ -15,12 +15,12 @@ from samples import small
 import comlad
 from comlad.errors import ComladError
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModelRequest
-from comlad_device.connection import ServerRefusedError
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.cli import main
-from comlad_lab.split import split_data
-from comlad_server import checkpoint_files
-from comlad_server.result_files import write_experiment_file
+from comlad_lab.commands.split import split_data
+from comlad_server.storage import checkpoint_files
+from comlad_server.storage.result_files import write_experiment_file
 
 PREPARED = small("rounds=4", "name='small'")
 

@@ -21,7 +21,7 @@ from cluster import (
 from loopback import loopback_server
 
 from comlad_device._client import Client
-from comlad_device.connection import NoServerError
+from comlad_device.connection.reconnect import NoServerError
 from comlad_server.cli import main as server_main
 
 pytestmark = pytest.mark.integration

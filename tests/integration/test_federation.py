@@ -21,7 +21,7 @@ from cluster import free_address, run_comlad, summary_in, wait_until
 
 import comlad
 from comlad.config import read_toml
-from comlad.files import write_file
+from comlad.system.files import write_file
 from comlad_deploy.processes import module_command
 from comlad_server.side_process import process_environment
 

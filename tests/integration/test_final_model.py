@@ -12,13 +12,13 @@ import pytest
 from cluster import PATIENCE_S, devices, serving, summary_in, wait_until
 from loopback import loopback_server
 
-from comlad.coordinator import Coordinator, events
-from comlad.runs import read_summary
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
-from comlad_device import _pending_reply
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModelRequest
+from comlad_device.connection import pending_reply
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_server.coordinator import Coordinator, events
+from comlad_server.records import read_summary
 
 pytestmark = pytest.mark.integration
 
@@ -131,7 +131,7 @@ def test_a_device_shows_that_it_is_working_on_the_final_model(
         return save_and_evaluate(*arguments)
 
     def hurry(*arguments: Any) -> Any:
-        monkeypatch.setattr(_pending_reply, "_WORKING_INTERVAL_S", 0.01)  # too often for a round
+        monkeypatch.setattr(pending_reply, "_WORKING_INTERVAL_S", 0.01)  # too often for a round
         return receive(*arguments)
 
     receive = FinalModelRequest.receive

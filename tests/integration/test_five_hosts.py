@@ -25,10 +25,11 @@ from parity import run_simulated
 from system_hosts import Host, installed
 
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_deploy.processes import module_command, server_command
+from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

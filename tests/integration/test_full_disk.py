@@ -13,8 +13,9 @@ from cluster import read_rounds, summary_in, write_experiment_file
 from loopback import loopback_server
 from parity import run_simulated
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_lab.cli import main
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -20,10 +20,11 @@ from loopback import LoopbackServer, loopback_server
 from parity import run_simulated
 from stranger import Stranger, join, open_channel, request
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key, to_pem
-from comlad_device.connection import ServerRefusedError
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -11,11 +11,13 @@ from cluster import PATIENCE_S, wait_until
 from loopback import loopback_server
 from simulated_rounds import simulate
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
-from comlad.runs import model_sha256
 from comlad.wire import state_chunks
-from comlad_device import _client, _pending_reply, connection
+from comlad_device import _client
+from comlad_device.connection import pending_reply, reconnect
+from comlad_server.records import model_sha256
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -34,7 +36,7 @@ LIMIT = 700_000
 
 @pytest.fixture(autouse=True)
 def _reconnect_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "_LONGEST_PAUSE_S", 0.2)
+    monkeypatch.setattr(reconnect, "_LONGEST_PAUSE_S", 0.2)
 
 
 def undisturbed(tables: dict[str, Any]) -> str:
@@ -154,8 +156,10 @@ def test_a_computing_device_tells_the_server(
     tmp_path: Path, computations: Computations, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     working = Event()
-    monkeypatch.setattr(_pending_reply, "_WORKING_INTERVAL_S", 0.01)
-    monkeypatch.setattr("comlad_server._dispatch.Dispatcher.working", lambda *_: working.set())
+    monkeypatch.setattr(pending_reply, "_WORKING_INTERVAL_S", 0.01)
+    monkeypatch.setattr(
+        "comlad_server.connections._dispatch.Dispatcher.working", lambda *_: working.set()
+    )
     with loopback_server(SMALL, tmp_path) as server, server.devices((0,), (1, 2)):
         assert working.wait(PATIENCE_S)
         computations.release.set()

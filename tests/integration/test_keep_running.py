@@ -18,10 +18,10 @@ from loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError
-from comlad.runs import RunReader
-from comlad_lab.replay import replay_run
+from comlad_lab.engines.replay import replay_run
+from comlad_lab.output.text import describe_summary
 from comlad_lab.study._run_result import read_run
-from comlad_lab.text import describe_summary
+from comlad_server.records import RunReader
 
 pytestmark = pytest.mark.integration
 

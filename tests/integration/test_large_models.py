@@ -4,13 +4,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from bench.harness import run
 from cluster import PATIENCE_S
 from parity import compare_engines
 from simulated_rounds import simulate
 
-from comlad.experiment import prepare, read_experiment
-from comlad.runs import model_sha256
+from bench.harness import run
+from comlad.experiment import read_experiment
+from comlad_server.records import model_sha256
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

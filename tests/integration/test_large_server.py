@@ -9,7 +9,7 @@ from loopback import run_on_loopback
 from samples import small
 from simulated_rounds import simulate
 
-from comlad.process import memory
+from comlad.arrays import memory
 
 
 def test_steps_without_copies_and_matches_a_simulation(
@@ -30,9 +30,9 @@ def test_steps_without_copies_and_matches_a_simulation(
         takeovers.append(memory.take_over(holder))
         return takeovers[-1]
 
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.setattr("comlad.process.patches.take_over", take_over)
-    monkeypatch.setattr("comlad.experiment.PreparedRun.evaluates_on_server", False)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad.arrays.patches.take_over", take_over)
+    monkeypatch.setattr("comlad_server.setup.PreparedRun.evaluates_on_server", False)
 
     run_on_loopback(small("rounds=4", **tables), tmp_path)
 

@@ -18,13 +18,14 @@ from loopback import loopback_server
 
 import comlad
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
-from comlad.runs import RunReader
-from comlad_device.connection import ServerRefusedError
+from comlad.experiment import read_experiment
+from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.cli import main
-from comlad_lab.replay import replay_run
-from comlad_lab.run import RunSettings, run_prepared
-from comlad_server.result_files import Results
+from comlad_lab.engines.replay import replay_run
+from comlad_lab.engines.run import RunSettings, run_prepared
+from comlad_server.records import RunReader
+from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.storage.result_files import Results
 
 pytestmark = pytest.mark.integration
 

@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+
 from bench.harness import WatchedServer, run
 
 _TABLES: dict[str, Any] = {

@@ -17,14 +17,15 @@ from cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
 
 from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.network import Timeline
+from comlad.experiment import read_experiment
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
 from comlad_deploy.processes import device_processes, run_processes
 from comlad_lab import cli
-from comlad_lab.run import RunSettings, run_inprocess
-from comlad_server.result_files import Results
+from comlad_lab.engines.inprocess import Timeline
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.result_files import Results
 
 try:
     check_requirements()

@@ -16,7 +16,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from viewing import watch
 
-from comlad_lab.view.watch import WatchError
+from comlad_lab.commands.watch import WatchError
 
 pytestmark = pytest.mark.integration
 
@@ -116,7 +116,7 @@ def test_watch_follows_a_run_to_its_end(observed: Observed) -> None:
 
 
 def test_watch_fails_without_a_server(observed: Observed, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad_lab.view.watch._ONCE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("comlad_lab.commands.watch._ONCE_TIMEOUT_S", 0.2)
 
     with pytest.raises(WatchError, match=observed.address):
         watch(observed.address, once=True)

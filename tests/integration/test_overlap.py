@@ -16,11 +16,14 @@ from samples import first_plan
 
 import comlad
 from comlad.config import with_assignments
-from comlad.experiment import prepare, read_experiment
-from comlad.method import ScriptUpdate
-from comlad.rounds import device_messages, train_ahead
+from comlad.experiment import read_experiment
+from comlad.rounds import device_messages
+from comlad.rounds.stages import ScriptUpdate
 from comlad_deploy.scripts import running_scripts
-from comlad_device import _client, _pending_reply
+from comlad_device import _client
+from comlad_device.connection import pending_reply
+from comlad_device.training.train_ahead import train_ahead
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -73,7 +76,7 @@ def test_devices_train_while_their_reply_is_in_transit(
     """No reply leaves before its process has begun the next round, and no round trains twice."""
     has_begun = {round: threading.Event() for round in range(1, ROUNDS)}
     used_results = []
-    send = _pending_reply.PendingReply._send
+    send = pending_reply.PendingReply._send
 
     def announce(group: Any, assignment: Any, states: Any) -> Any:
         has_begun[assignment.round].set()
@@ -90,7 +93,7 @@ def test_devices_train_while_their_reply_is_in_transit(
 
     monkeypatch.setattr(_client, "train_ahead", announce)
     monkeypatch.setattr(_client, "device_messages", note)
-    monkeypatch.setattr(_pending_reply.PendingReply, "_send", send_late)
+    monkeypatch.setattr(pending_reply.PendingReply, "_send", send_late)
     tables = _BUILT_IN | {"devices": {"count": 2, "overlap": True}}
     compare_engines(prepare(read_experiment(tables)), tmp_path, per_process=2)
 

@@ -10,8 +10,9 @@ from document_text import code_blocks, read_page
 from numpy.typing import NDArray
 from page_hosts import complete, follow, make_hosts
 
-from comlad.experiment import prepare, read_experiment, with_device_data
-from comlad_lab.split import split_data
+from comlad.experiment import read_experiment
+from comlad_lab.commands.split import split_data
+from comlad_server.setup import prepare, with_device_data
 
 pytestmark = pytest.mark.integration
 

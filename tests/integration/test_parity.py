@@ -14,8 +14,9 @@ from cluster import DIGITS, PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_ro
 from loopback import loopback_server
 from parity import assert_same_run, compare_engines, run_simulated
 
-from comlad.experiment import PreparedRun, prepare, read_experiment, read_experiment_file
-from comlad_lab.run import RunSettings, run_prepared
+from comlad.experiment import read_experiment, read_experiment_file
+from comlad_lab.engines.run import RunSettings, run_prepared
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 

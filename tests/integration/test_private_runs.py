@@ -23,23 +23,25 @@ from parity import compare_engines
 from privacy_trials import private_tables, write_records
 from viewing import report
 
-from comlad.datasets import read_device_samples
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings, with_device_data
-from comlad.privacy import PRIVATE_ESTIMATORS, epsilon_of
+from comlad.experiment import read_experiment
 from comlad.problems import SoftmaxRegression
-from comlad.session import Simulation
+from comlad.problems.datasets import read_device_samples
+from comlad.rounds.privacy import PRIVATE_ESTIMATORS, epsilon_of
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
-from comlad_device.connection import ServerRefusedError
-from comlad_server._privacy import SentRounds
-from comlad_server.result_files import Results
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.driver.privacy import SentRounds
+from comlad_server.setup import PreparedRun, prepare, run_warnings, with_device_data
+from comlad_server.storage.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.
 _KILLED = """
 import os
-from comlad_device import _ledger, cli
+from comlad_device.privacy import ledger as _ledger
+from comlad_device import cli
 spend = _ledger.Ledger.spend
 _ledger.Ledger.spend = lambda self: spend(self) == 3 and os.kill(os.getpid(), 9)
 cli.main()

@@ -28,10 +28,11 @@ from parity import run_simulated
 from system_hosts import installed
 
 from comlad.config import split_address
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_deploy.keys._authority import make_keys
 from comlad_device._client import Client
-from comlad_device.connection import ServerRefusedError
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

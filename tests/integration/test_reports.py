@@ -21,9 +21,10 @@ from cluster import (
 from loopback import LoopbackServer, loopback_server
 from stranger import Stranger, join, request
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.wire import encode_report
 from comlad_lab.cli import main as comlad
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

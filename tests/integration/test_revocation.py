@@ -14,8 +14,8 @@ from stranger import open_channel
 from viewing import watch
 
 from comlad_deploy.keys._authority import make_keys, revoke_keys
-from comlad_device.connection import ServerRefusedError
-from comlad_lab.view.watch import WatchError
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.commands.watch import WatchError
 
 pytestmark = pytest.mark.integration
 

@@ -11,13 +11,14 @@ from loopback import loopback_server
 from marker_attack import MARKED, marked
 from parity import run_simulated
 
-from comlad.audit import Rollback
-from comlad.audit._rollback import RecomputedReply
-from comlad.experiment import prepare, read_experiment
-from comlad.runs import RunReader, describe_audits
-from comlad_lab.replay import replay_run
-from comlad_lab.verify import verify
-from comlad_lab.view.watch import status_line
+from comlad.experiment import read_experiment
+from comlad_lab.commands.verify import verify
+from comlad_lab.commands.watch import status_line
+from comlad_lab.engines.replay import replay_run
+from comlad_server.audit import Rollback
+from comlad_server.audit._rollback import RecomputedReply
+from comlad_server.records import RunReader, describe_audits
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

@@ -10,13 +10,14 @@ from loopback import loopback_server
 from parity import compare_engines, run_simulated
 from stranger import Stranger, join, request
 
-from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
-from comlad.runs import read_participation
+from comlad.experiment import read_experiment
 from comlad.wire import ReadyClaims, encode_ready
 from comlad_device import _client
-from comlad_device.connection import ServerRefusedError
-from comlad_lab.run import RunSettings, run_inprocess
-from comlad_server.result_files import Results
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.records import read_participation
+from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.storage.result_files import Results
 
 pytestmark = pytest.mark.integration
 

@@ -32,13 +32,14 @@ from safetensors.numpy import load_file
 from training_script import data_of, evaluate, new_model, train
 
 import comlad
-from comlad.coordinator import Devices, draw_participants
 from comlad.errors import ComladError, MessageError
-from comlad.experiment import prepare, read_experiment
-from comlad.rounds import Replies
+from comlad.experiment import read_experiment
+from comlad.rounds import Devices, draw_participants
 from comlad.wire import ReadyClaims, encode_join, encode_ready
-from comlad_device.script import ScriptError, ScriptProcess
-from comlad_lab.view.track import track_run
+from comlad_device.launcher.process import ScriptError, ScriptProcess
+from comlad_lab.commands.track import track_run
+from comlad_server.rounds import Replies
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 
@@ -480,7 +481,7 @@ def test_a_study_repeats_its_runs_if_the_script_changes() -> None:
 def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.MonkeyPatch) -> None:
     logged: list[tuple[int, dict[str, float]]] = []
     tracker = nullcontext(("here", lambda *call: logged.append(call)))
-    monkeypatch.setattr("comlad_lab.view.track.open_tracker", lambda *_: tracker)
+    monkeypatch.setattr("comlad_lab.commands.track.open_tracker", lambda *_: tracker)
     comlad.run(experiment(count=1), out="out", engine="inprocess", progress=False)
 
     track_run(Path("out"), "mlflow", lambda _: True)

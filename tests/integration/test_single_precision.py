@@ -14,10 +14,12 @@ from numpy.typing import NDArray
 from parity import compare_engines
 from samples import close_with, initial_state
 
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression
 from comlad.problems._regression import SoftmaxObjective
-from comlad.rounds import device_messages, plan_round
+from comlad.rounds import device_messages
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 

@@ -15,9 +15,9 @@ import tomli_w
 from cluster import PATIENCE_S, read_rounds, run_comlad, serving, summary_in, wait_until
 
 import comlad
-from comlad.method import Failure, FailureReason
-from comlad.runs import RunReader
+from comlad.rounds.stages import Failure, FailureReason
 from comlad.wire import encode_failure_report
+from comlad_server.records import RunReader
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -14,13 +14,14 @@ from expected_errors import raises
 from loopback import loopback_server, run_on_loopback
 
 import comlad
-from comlad.experiment import HeldOutEvaluator, PreparedRun, prepare, read_experiment
-from comlad.prediction import load_model
-from comlad_device import _downloads, _rpc
+from comlad.experiment import HeldOutEvaluator, read_experiment
 from comlad_device._client import Client
-from comlad_device._downloads import FinalModelRequest
+from comlad_device.connection import downloads, rpc
+from comlad_device.connection.downloads import FinalModelRequest
 from comlad_lab.cli import main
-from comlad_lab.run import RunSettings, run_prepared, with_local_data
+from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
+from comlad_lab.prediction import load_model
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
@@ -230,7 +231,7 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     offsets = list[int]()
-    fetch = _rpc.fetch_dataset
+    fetch = rpc.fetch_dataset
 
     async def breaking(*arguments: Any) -> AsyncIterator[bytes]:
         offsets.append(arguments[3])
@@ -241,7 +242,7 @@ def test_a_download_of_the_final_model_continues_on_a_new_connection(
                 raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, empty, empty, "broken")
             yield chunk
 
-    monkeypatch.setattr(_downloads, "fetch_dataset", breaking)
+    monkeypatch.setattr(downloads, "fetch_dataset", breaking)
 
     with loopback_server(reporting(data, rounds=2), tmp_path) as server, server.devices([1]):
         server.connect([0, 2, 3, 4])

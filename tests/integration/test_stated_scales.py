@@ -10,12 +10,13 @@ from cluster import PATIENCE_S
 from loopback import loopback_server, run_on_loopback
 from own_tables import experiment_on, patients, run_on
 
-from comlad.datasets import Scales
 from comlad.errors import MessageError
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.prediction import load_model
+from comlad.experiment import read_experiment
+from comlad.problems.datasets import Scales
 from comlad.wire import ReadyClaims, encode_ready, parse_ready
 from comlad_lab.cli import main as comlad
+from comlad_lab.prediction import load_model
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 

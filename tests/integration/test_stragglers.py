@@ -19,15 +19,17 @@ from simulated_rounds import simulate
 from stranger import Stranger, request
 
 from comlad.config import with_assignments
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
-from comlad.runs import RoundRecord, RunReader, model_sha256
-from comlad_device import _client, _pending_reply
+from comlad_device import _client
 from comlad_device._client import Client
-from comlad_device._ledger import Ledger
-from comlad_device._rpc import fetch_estimator_state
-from comlad_lab.replay import replay_run
-from comlad_lab.verify import verify
+from comlad_device.connection import pending_reply
+from comlad_device.connection.rpc import fetch_estimator_state
+from comlad_device.privacy.ledger import Ledger
+from comlad_lab.commands.verify import verify
+from comlad_lab.engines.replay import replay_run
+from comlad_server.records import RoundRecord, RunReader, model_sha256
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
@@ -92,7 +94,7 @@ class Delays:
 @pytest.fixture
 def delays(monkeypatch: pytest.MonkeyPatch) -> Iterator[Delays]:
     monkeypatch.setattr(_client, "device_messages", held := Delays())
-    monkeypatch.setattr(_pending_reply, "_LONG_COMPUTATION_S", -1.0)  # always use a thread
+    monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", -1.0)  # always use a thread
     yield held
     held.ended.set()
 

@@ -9,10 +9,11 @@ from loopback import run_on_loopback
 from parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.runs import RunReader
-from comlad_lab.replay import replay_run
-from comlad_lab.run import RunSettings, run_prepared
+from comlad.experiment import read_experiment
+from comlad_lab.engines.replay import replay_run
+from comlad_lab.engines.run import RunSettings, run_prepared
+from comlad_server.records import RunReader
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 

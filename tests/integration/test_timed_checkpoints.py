@@ -8,11 +8,12 @@ import pytest
 from cluster import SMALL, wait_until
 from loopback import loopback_server
 
-from comlad.experiment import prepare, read_experiment
-from comlad_lab.run import Engine, RunSettings, run_prepared
-from comlad_lab.text import describe_outcome
-from comlad_server import checkpoint_schedule
-from comlad_server.checkpoint_files import checkpoint_path, list_checkpoints
+from comlad.experiment import read_experiment
+from comlad_lab.engines.run import Engine, RunSettings, run_prepared
+from comlad_lab.output.text import describe_outcome
+from comlad_server.setup import prepare
+from comlad_server.storage import checkpoint_schedule
+from comlad_server.storage.checkpoint_files import checkpoint_path, list_checkpoints
 
 pytestmark = pytest.mark.integration
 

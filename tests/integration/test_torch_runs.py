@@ -8,7 +8,8 @@ import pytest
 from cluster import PATIENCE_S
 from parity import compare_engines
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 

@@ -15,9 +15,10 @@ from example_copies import copy_examples, run_script
 from parity import run_simulated
 
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment_file
+from comlad.experiment import read_experiment_file
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab.study import read_study
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
 

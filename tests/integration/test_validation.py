@@ -13,14 +13,15 @@ from loopback import loopback_server, run_on_loopback
 from parity import compare_engines
 
 import comlad
-from comlad.aggregation import Context
+from comlad.algorithms.aggregation import Context
 from comlad.config import with_assignments
-from comlad.datasets import columns_without_scales
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare, read_experiment, run_warnings
+from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS
-from comlad.session import Simulation
-from comlad.wire._welcome import _encode_component
+from comlad.problems.datasets import columns_without_scales
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.messages._welcome import _encode_component
+from comlad_server.setup import PreparedRun, prepare, run_warnings
 
 pytestmark = pytest.mark.integration
 

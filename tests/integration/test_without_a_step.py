@@ -9,8 +9,8 @@ from cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
 
 import comlad
 from comlad.errors import RoundError
-from comlad.runs import skipped_too_many
 from comlad_lab.cli import main
+from comlad_server.records import skipped_too_many
 
 pytestmark = pytest.mark.integration
 

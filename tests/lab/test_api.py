@@ -19,13 +19,13 @@ from samples import small, tables
 from study_samples import thread
 
 import comlad
-from comlad.aggregation import Aggregation
-from comlad.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation import Aggregation
+from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.errors import ErrorCode, RoundError
-from comlad.runs import read_summary
 from comlad_lab.cli import main
-from comlad_lab.histogram import count_classes
+from comlad_lab.output.histogram import count_classes
 from comlad_lab.study import Report, _runner
+from comlad_server.records import read_summary
 
 ROOT = Path(__file__).parents[2]
 MOMENTUM = tables("devices.count=3", estimator={"kind": "momentum"}, aggregator=None)
@@ -92,7 +92,7 @@ class TestRun:
 
         assert {run.summary["model_sha256"] for run in results} == {expected["model_sha256"]}
         assert results[0].metrics["loss"] == expected["loss"]["final"]
-        assert [*results[0].rounds["loss"]] == [*comlad.results.load("command")["loss"]]
+        assert [*results[0].rounds["loss"]] == [*comlad.load_results("command")["loss"]]
         assert {path.name for path in Path().iterdir()} == {"small.toml", "command"}
 
     def test_takes_a_class_of_the_caller_in_this_process_only(self) -> None:
@@ -219,7 +219,7 @@ class TestStartFrom:
 
         main(["study", *"abcd", "--out", "all"])
 
-        rows = comlad.results.load("all").groupby("experiment")["loss"].sum()
+        rows = comlad.load_results("all").groupby("experiment")["loss"].sum()
         assert [*rows] == pytest.approx([*map(sum, losses.values())])
 
     def test_keeps_the_scales_that_devices_stated(self) -> None:
@@ -278,7 +278,7 @@ class TestStudy:
 
         result = comlad.study({"experiment": tables(), "axis": axis}, {"rounds": 2}, seeds=2)
 
-        assert comlad.results.load("out/study").drop(columns="study").equals(result.runs)
+        assert comlad.load_results("out/study").drop(columns="study").equals(result.runs)
         assert result.runs["loss"][1] == comlad.run(tables(rounds=2)).metrics["loss"]
         assert result.table["mean"][0] == result.runs["loss"][:2].mean()
         assert Path("out/study/table.md").read_text() in repr(result)

@@ -14,7 +14,7 @@ from document_text import code_blocks, read_page
 
 from comlad.errors import ConfigError
 from comlad.experiment import PRESETS
-from comlad_lab.bandwidth import bandwidth
+from comlad_lab.bandwidth.command import bandwidth
 from comlad_lab.cli import _parser
 
 ITEM_BYTES = {"BF16": 2, "F16": 2, "F32": 4, "F64": 8, "I64": 8, "F8_E4M3": 1}

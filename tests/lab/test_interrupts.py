@@ -3,7 +3,7 @@ import signal
 
 import pytest
 
-from comlad_lab.interrupts import defer_interrupts, run_until_signal
+from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

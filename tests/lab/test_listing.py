@@ -5,7 +5,7 @@ import pytest
 from docs.site import algorithms
 from docs.site.configuration import parameter_meanings
 
-from comlad_lab.listing import REGISTRIES, list_components
+from comlad_lab.output.listing import REGISTRIES, list_components
 
 ROOT = Path(__file__).parents[2]
 PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]

@@ -13,13 +13,15 @@ from sklearn.datasets import load_wine
 from sklearn.linear_model import LinearRegression
 
 import comlad
-from comlad.compression import COMPRESSORS
+from comlad.algorithms.compression import COMPRESSORS
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment, run_warnings, with_device_data
+from comlad.experiment import read_experiment
 from comlad.problems._regression import RidgeRegression
-from comlad.runs import RunReader
-from comlad.wire import decode_welcome, encode_dataset, encode_welcome, parse_response
+from comlad.wire import decode_welcome, encode_dataset, parse_response
 from comlad_lab.cli import main
+from comlad_server.messages import encode_welcome
+from comlad_server.records import RunReader
+from comlad_server.setup import prepare, run_warnings, with_device_data
 
 Capture = pytest.CaptureFixture[str]
 

@@ -12,11 +12,11 @@ from document_text import code_blocks, read_page
 from expected_errors import raises
 from own_tables import patients, run_on
 
-from comlad.datasets import SampleData
-from comlad.prediction import load_model
 from comlad.problems import PROBLEMS
+from comlad.problems.datasets import SampleData
 from comlad_lab.cli import main as comlad
-from comlad_lab.predict import predict_file
+from comlad_lab.commands.predict import predict_file
+from comlad_lab.prediction import load_model
 
 Capture = pytest.CaptureFixture[str]
 

@@ -6,13 +6,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from comlad_lab.progress import progress
+from comlad_lab.output.progress import progress
 
 
 def test_prints_lines_during_an_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
     written = SimpleQueue[str]()
     monkeypatch.setattr("sys.stderr", Mock(isatty=lambda: False, write=written.put))
-    monkeypatch.setattr("comlad_lab.progress._LINE_INTERVAL_S", 0.01)
+    monkeypatch.setattr("comlad_lab.output.progress._LINE_INTERVAL_S", 0.01)
 
     with progress("notes", 9, is_slow=True) as watch:
         watch({"event": "round", "round": 1, "loss": 3.0, "metrics": {"perplexity": 20.5}})

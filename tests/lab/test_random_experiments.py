@@ -24,9 +24,9 @@ from random_experiments import LABELS, MAX_DEVICES, Table, attempts, write_data
 
 import comlad
 from comlad.errors import ConfigError, RoundError
-from comlad.runs import RunReader
-from comlad_lab.replay import replay_run
-from comlad_lab.verify import VerificationError, verify
+from comlad_lab.commands.verify import VerificationError, verify
+from comlad_lab.engines.replay import replay_run
+from comlad_server.records import RunReader
 
 Summary = Mapping[str, Any]
 

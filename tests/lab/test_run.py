@@ -11,9 +11,9 @@ import pytest
 from numpy.typing import NDArray
 from samples import small
 
-from comlad.runs import model_sha256
-from comlad_lab.run import RunSettings, run_inprocess
-from comlad_server.result_files import Results
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.records import model_sha256
+from comlad_server.storage.result_files import Results
 
 
 def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:

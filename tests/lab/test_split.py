@@ -5,10 +5,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from comlad.datasets import Samples, read_samples
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment, with_device_data
-from comlad_lab.split import split_data
+from comlad.experiment import read_experiment
+from comlad.problems.datasets import Samples, read_samples
+from comlad_lab.commands.split import split_data
+from comlad_server.setup import prepare, with_device_data
 
 
 def sorted_rows(parts: list[Samples]) -> np.ndarray:

@@ -3,9 +3,9 @@ from typing import Any
 
 import pytest
 
-from comlad.runs import readable_bytes
-from comlad.runs._totals import FAULTS
-from comlad_lab.text import describe_faults, describe_summary, setup_per_device
+from comlad.wire import readable_bytes
+from comlad_lab.output.text import describe_faults, describe_summary, setup_per_device
+from comlad_server.records._totals import FAULTS
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "rounds": 3, "evaluation": {"samples": "all"}},

@@ -10,13 +10,14 @@ from marker_attack import marked
 from parity import run_simulated
 from samples import fresh_rng, small
 
-from comlad.audit import Rollback, Verdict, Verifier
-from comlad.audit._rollback import RecomputedReply
 from comlad.errors import ComladError
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, device_messages
 from comlad_lab.cli import main
-from comlad_lab.verify import VerificationError, verify
+from comlad_lab.commands.verify import VerificationError, verify
+from comlad_server.audit import Rollback, Verdict, Verifier
+from comlad_server.audit._rollback import RecomputedReply
+from comlad_server.setup import prepare
 
 
 def run(out: Path, *assignments: str, **changes: Any) -> Path:
@@ -135,7 +136,7 @@ def test_tells_a_false_state_from_a_rounded_one(
         state = {**after[2].estimator, "momentum": factor * after[2].estimator["momentum"]}
         return payloads, {**after, 2: DeviceState(state, {})}
 
-    monkeypatch.setattr("comlad.session._simulated_devices.device_messages", messages)
+    monkeypatch.setattr("comlad_lab.engines.inprocess._simulated_devices.device_messages", messages)
     settings = "devices.byzantine=0", "audit.keep_replies=true", "audit.per_round=1e-9"
     run(tmp_path, *settings, "audit.lookback=1e9", estimator={"kind": "byz-dm21"})
 
@@ -208,7 +209,7 @@ def test_confirms_nothing_that_different_hardware_could_explain(
 ) -> None:
     local = {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2}
     run(tmp_path, "audit.keep_replies=true", local=local)
-    monkeypatch.setattr("comlad_lab.verify.describe_build", lambda: "a different build")
+    monkeypatch.setattr("comlad_lab.commands.verify.describe_build", lambda: "a different build")
 
     _, finding, *_ = verify(tmp_path)
 

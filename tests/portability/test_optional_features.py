@@ -18,12 +18,13 @@ from loopback import loopback_server
 from refusals import refusing
 from system_hosts import unshared
 
-from comlad import lazy, run, save_initial, study
+from comlad import run, save_initial, study
+from comlad.arrays import lazy, memory
 from comlad.errors import ConfigError
-from comlad.files import replacing, write_key_file
-from comlad.model_files import write_network
-from comlad.process import memory, tcp, watchdog
-from comlad.process.threads import usable_cores
+from comlad.problems.model_files import write_network
+from comlad.system import tcp, watchdog
+from comlad.system.files import replacing, write_key_file
+from comlad.system.threads import usable_cores
 from comlad_deploy.namespaces import check_requirements
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the features are those of Linux")
@@ -76,7 +77,7 @@ def distant_peers(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat loopback connections like those to distant hosts, which are tuned."""
     monkeypatch.setattr(tcp, "_LAN_RTT_US", 0)
     monkeypatch.setattr(tcp.TcpCounter, "is_remote", property(bool, lambda *_: None), raising=False)
-    monkeypatch.setattr("comlad_server._traffic._MAX_SETTLE_S", 0.0)
+    monkeypatch.setattr("comlad_server.connections._traffic._MAX_SETTLE_S", 0.0)
 
 
 @pytest.mark.usefixtures("distant_peers")

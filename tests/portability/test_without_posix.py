@@ -20,7 +20,7 @@ import training_script
 from cluster import PATIENCE_S, free_address, wait_until
 
 import comlad
-from comlad_lab.commands import COMMANDS
+from comlad_lab.commands.table import COMMANDS
 
 pytestmark = pytest.mark.integration
 
@@ -183,7 +183,7 @@ def test_a_ledger_is_locked_and_keeps_what_was_spent() -> None:
     code = """
 from pathlib import Path
 from comlad.errors import ConfigError
-from comlad_device._ledger import Entry, Ledger
+from comlad_device.privacy.ledger import Entry, Ledger
 
 ledger = Ledger(Path("ledger"), 8.0, 1e-5)
 ledger.join(Entry("a", "2030-01-01T00:00:00Z", 5.0, 1.0, 91), 3)
@@ -203,7 +203,7 @@ assert Ledger(Path("ledger"), 8.0, 1e-5).epsilon == ledger.epsilon > 0
 def test_ctrl_c_reaches_a_program_during_a_computation() -> None:
     code = """
 import signal, threading
-from comlad.process.signals import exit_in_time, handle_signals
+from comlad.system.signals import exit_in_time, handle_signals
 
 stopped = threading.Event()
 with exit_in_time(130, stop=lambda number: stopped.set()), handle_signals():

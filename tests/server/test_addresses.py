@@ -16,8 +16,8 @@ from comlad_deploy.emulation import emulate
 from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_deploy.processes import module_command
 from comlad_lab.study._sites import WaitingSites
-from comlad_server._transport import choose_transport
 from comlad_server.dashboard import Dashboard
+from comlad_server.security.listener import choose_transport
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux answers at 127.0.1.1")
 

@@ -8,9 +8,11 @@ from unittest.mock import MagicMock
 import pytest
 from simulated_clock import simulate
 
-from comlad.rounds import FetchStates, RoundHook, StateRequest
+from comlad.rounds import StateRequest
 from comlad.v1 import training_pb2 as pb
-from comlad_server import _uploads, _work
+from comlad_server.connections import uploads
+from comlad_server.driver import _work
+from comlad_server.rounds import FetchStates, RoundHook
 
 
 @pytest.mark.parametrize(
@@ -51,7 +53,7 @@ def test_waits_while_the_state_makes_progress(
     connections.dispatcher.elapsed = round_s
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     monkeypatch.setattr(_work, "time", clock)
-    monkeypatch.setattr(_uploads, "time", clock)
+    monkeypatch.setattr(uploads, "time", clock)
     worker = _work.HookWorker(session, connections)
 
     def send(last: bool) -> None:

@@ -2,7 +2,7 @@ from itertools import pairwise
 
 import pytest
 
-from comlad_server.checkpoint_schedule import CheckpointSchedule
+from comlad_server.storage.checkpoint_schedule import CheckpointSchedule
 
 HOUR_S = 3600
 

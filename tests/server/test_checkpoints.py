@@ -11,13 +11,13 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng, small
 
-from comlad.experiment import PreparedRun
 from comlad.problems import Data
-from comlad.session import Session
-from comlad_lab.run import RunSettings, run_inprocess
-from comlad_server.checkpoint_files import read_checkpoint, write_checkpoint
-from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
-from comlad_server.result_files import Results
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.checkpoint_files import read_checkpoint, write_checkpoint
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.storage.result_files import Results
 
 PREPARED = small("rounds=100")
 
@@ -199,7 +199,7 @@ class TestUnsuitableCheckpoint:
 
     def test_of_another_text_of_a_python_file_is_rejected(self, tmp_path: Path) -> None:
         code = tmp_path / "my_rule.py"
-        text = "from comlad.aggregation import Mean\nclass Rule(Mean): pass\n"
+        text = "from comlad.algorithms.aggregation import Mean\nclass Rule(Mean): pass\n"
         aggregator = {"kind": f"{code}:Rule"}
         code.write_text(text)
         save(tmp_path, 1, prepared=small(aggregator=aggregator))
@@ -222,7 +222,7 @@ class TestUnsuitableCheckpoint:
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with monkeypatch.context() as patch:
-            patch.setattr("comlad_server.checkpoint_files._FORMAT_VERSION", 99)
+            patch.setattr("comlad_server.storage.checkpoint_files._FORMAT_VERSION", 99)
             save(tmp_path, 2)
 
         assert "format 99" in error_of(tmp_path)
@@ -286,7 +286,7 @@ def with_digest(path: Path) -> None:
 class TestALargeModel:
     @pytest.fixture(autouse=True)
     def every_model_is_large(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr("comlad_server.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
+        monkeypatch.setattr("comlad_server.storage.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
 
     def run(self, out: Path, rounds: int) -> bytes:
         prepared = small(f"rounds={rounds}", "step.momentum=0.5")
@@ -313,8 +313,8 @@ class TestALargeModel:
 
 
 def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.setattr("comlad_server.checkpoint_files._SEPARATE_MODEL_BYTES", 8000)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad_server.storage.checkpoint_files._SEPARATE_MODEL_BYTES", 8000)
     model = np.arange(70_001, dtype=np.float32)
     path = tmp_path / "round-0000000001.npz"
 

@@ -10,13 +10,13 @@ from expected_errors import raises
 from reply_samples import reply_to
 from samples import small, sparse_payload
 
-from comlad.coordinator import events
 from comlad.errors import MessageError, Status
-from comlad.runs import Direction
-from comlad.session import OpenRound, Session
-from comlad_server._connections import Connections
-from comlad_server._stream import Stream
-from comlad_server.checkpoints import ServerTotals
+from comlad.wire import Direction
+from comlad_server.connections._stream import Stream
+from comlad_server.connections.connections import Connections
+from comlad_server.coordinator import events
+from comlad_server.session import OpenRound, Session
+from comlad_server.storage.checkpoints import ServerTotals
 
 STATE = {"estimate": np.arange(6.0)}  # of device 3
 PEER = "ipv4:127.0.0.1:1234"

@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 from cluster import PATIENCE_S
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import Arrays
 from comlad.wire import EncodedDataset, encode_dataset
-from comlad_server import _datasets
-from comlad_server._datasets import DatasetCache
+from comlad_server.connections import _datasets
+from comlad_server.connections._datasets import DatasetCache
+from comlad_server.setup import prepare
 
 
 class Encoder:

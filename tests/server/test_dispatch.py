@@ -8,13 +8,13 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.coordinator import SILENCE_S, events
 from comlad.errors import MessageError
-from comlad.session import OpenRound, Session
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast
-from comlad_server._dispatch import Dispatcher, ExchangeTraffic
-from comlad_server._stream import Stream
+from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic
+from comlad_server.connections._stream import Stream
+from comlad_server.coordinator import SILENCE_S, events
+from comlad_server.messages import Broadcast
+from comlad_server.session import OpenRound, Session
 
 KEY = bytes(range(16))
 

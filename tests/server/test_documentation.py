@@ -5,7 +5,7 @@ from pathlib import Path
 
 from run_events import metric_labels
 
-from comlad_server._events import _LOG_TEMPLATES
+from comlad_server.events import _LOG_TEMPLATES
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 

@@ -8,9 +8,9 @@ import pytest
 from simulated_clock import simulate
 
 from comlad.errors import MessageError, Status
-from comlad_server._downloads import Downloads
-from comlad_server._events import Event, EventLog
-from comlad_server._stream import Stream
+from comlad_server.connections._downloads import Downloads
+from comlad_server.connections._stream import Stream
+from comlad_server.events import Event, EventLog
 
 CHUNK = 10**4
 MIN_RATE = 1000

@@ -10,13 +10,13 @@ from unittest.mock import MagicMock
 import pytest
 from cluster import PATIENCE_S
 
-from comlad_server import _ending
-from comlad_server._stream import Stream
+from comlad_server.connections import ending
+from comlad_server.connections._stream import Stream
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
 def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_ending, "_FINISH_S", 0.01)
+    monkeypatch.setattr(ending, "_FINISH_S", 0.01)
     events: list[dict[str, Any]] = []
 
     async def finish(own: socket.socket, peer: socket.socket) -> None:
@@ -27,7 +27,7 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
 
         stream = Stream((3,), fill_buffers, f"ipv4:127.0.0.1:{peer.getsockname()[1]}")
         stream.tcp = MagicMock(is_remote=True)
-        unnotified = _ending.UnnotifiedDevices(events.append)
+        unnotified = ending.UnnotifiedDevices(events.append)
         unnotified.expect([], b"the end")
         await unnotified.notify_and_wait([stream])
         staying = asyncio.create_task(unnotified.wait(10 * PATIENCE_S))

@@ -5,9 +5,9 @@ import sys
 import pytest
 from run_events import Event, round_event
 
-from comlad.runs import printable
-from comlad_server import _events
-from comlad_server._events import EventLog, event_printer, fan_out
+from comlad.system.printable import printable
+from comlad_server import events
+from comlad_server.events import EventLog, event_printer, fan_out
 
 EVENT: Event = {"event": "started", "round": 0}
 
@@ -37,7 +37,7 @@ def test_an_observer_that_raises_gets_no_further_events(caplog: pytest.LogCaptur
 def test_prints_the_metrics_of_the_last_evaluation(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_events, "_PRINT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(events, "_PRINT_INTERVAL_S", 0.0)
     observe = event_printer(as_json=True)
 
     for event in (round_event(0, 2, accuracy=0.5), round_event(1, 2, evaluated=False)):

@@ -8,11 +8,11 @@ import psutil
 import pytest
 from expected_errors import raises
 
-from comlad.process.tcp import ConnectionIndex, TcpInfo
-from comlad.runs import Traffic
-from comlad_server import _interfaces
-from comlad_server._interfaces import LinkCounter
-from comlad_server._stream import Stream
+from comlad.system.tcp import ConnectionIndex, TcpInfo
+from comlad.wire import Traffic
+from comlad_server.connections import interfaces
+from comlad_server.connections._stream import Stream
+from comlad_server.connections.interfaces import LinkCounter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
 
@@ -34,9 +34,9 @@ class Counters(dict[str, Traffic]):
 @pytest.fixture
 def counters(monkeypatch: pytest.MonkeyPatch) -> Counters:
     counters = Counters()
-    monkeypatch.setattr(_interfaces, "_read_counters", lambda: dict(counters))
-    monkeypatch.setattr(_interfaces, "_find_interface", lambda address, _: address)
-    monkeypatch.setattr(_interfaces, "_is_ethernet", lambda name: name != "wg0")
+    monkeypatch.setattr(interfaces, "_read_counters", lambda: dict(counters))
+    monkeypatch.setattr(interfaces, "_find_interface", lambda address, _: address)
+    monkeypatch.setattr(interfaces, "_is_ethernet", lambda name: name != "wg0")
     return counters
 
 
@@ -115,7 +115,7 @@ class TestLinkCounter:
         readings = (
             [{}, PermissionError()] if is_readable_at_first else [PermissionError(), counters]
         )
-        monkeypatch.setattr(_interfaces, "_read_counters", Mock(side_effect=readings))
+        monkeypatch.setattr(interfaces, "_read_counters", Mock(side_effect=readings))
         only = stream("eth0", 0)
 
         assert list(counter_of(only).count([only], [])) == [((0,), None)]
@@ -246,7 +246,7 @@ def test_only_an_interface_with_a_mac_address_is_ethernet(
     entries = [Mock(family=psutil.AF_LINK, address=address) for address in addresses]
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"net0": entries})
 
-    assert _interfaces._is_ethernet("net0") is expected
+    assert interfaces._is_ethernet("net0") is expected
 
 
 @contextmanager
@@ -277,8 +277,8 @@ def test_a_peer_on_a_different_interface_of_this_host_is_local(
     found = {name: [Mock(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
     monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
 
-    assert _interfaces._find_interface("172.17.0.1", "192.0.2.1") is None
-    assert _interfaces._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
+    assert interfaces._find_interface("172.17.0.1", "192.0.2.1") is None
+    assert interfaces._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
 
 
 # Packets to any address of this host take the loopback interface.

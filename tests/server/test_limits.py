@@ -2,7 +2,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.errors import MessageError, Status
-from comlad_server._limits import JoinRateLimit, RejectionBudget
+from comlad_server.security.limits import JoinRateLimit, RejectionBudget
 
 
 class TestJoinRateLimit:

@@ -6,10 +6,11 @@ import pytest
 from samples import small
 
 from comlad import save_initial
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad_device import _needs as device_needs
+from comlad.experiment import read_experiment
+from comlad_device.storage import _needs as device_needs
 from comlad_server._options import ServerOptions
-from comlad_server.needs import estimate_needs, resource_warnings
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.needs import estimate_needs, resource_warnings
 
 DIMENSION = 2000
 MODEL_BYTES = 8 * DIMENSION
@@ -47,7 +48,7 @@ def test_both_sides_warn_if_memory_is_short(
 ) -> None:
     prepared = experiment()
     options = ServerOptions(listen="127.0.0.1:0", out=tmp_path)
-    monkeypatch.setattr("comlad.process.resources.available_memory", lambda: 3 * MODEL_BYTES)
+    monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 3 * MODEL_BYTES)
 
     [on_server] = resource_warnings(prepared, options, spools=False)
     [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)

@@ -5,7 +5,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.problems import Pretrained
-from comlad_server.output_directory import check_initial_model
+from comlad_server.storage.output_directory import check_initial_model
 
 
 def fine_tuning(base: Path) -> Mock:

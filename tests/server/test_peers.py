@@ -10,12 +10,12 @@ import grpc.aio
 import pytest
 from expected_errors import raises
 
-from comlad.config import PeerIdentity
 from comlad.errors import MessageError, Status
+from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
-from comlad_server import _peers
-from comlad_server._peers import Peers, peer_identity
+from comlad_server.security import peers as _peers
+from comlad_server.security.peers import Peers, peer_identity
 
 DEVICE = PeerIdentity.of_devices([0])
 

@@ -8,9 +8,9 @@ import pytest
 from expected_errors import raises
 from run_events import CLAIMED, STALE_ROUNDS, experiment_of, round_event, scraped
 
-from comlad_server.operations._http import MAX_CONNECTIONS, BoundedServer
-from comlad_server.operations._prometheus import serve_metrics
-from comlad_server.operations._tracker import StatusTracker
+from comlad_server.monitoring._http import MAX_CONNECTIONS, BoundedServer
+from comlad_server.monitoring._prometheus import serve_metrics
+from comlad_server.monitoring._tracker import StatusTracker
 
 
 def samples_of(tracker: StatusTracker) -> dict[tuple[str, ...], float]:

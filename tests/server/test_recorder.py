@@ -6,11 +6,11 @@ import pytest
 from run_events import Event
 from samples import small
 
-from comlad.session import Session
-from comlad_server._recorder import Recorder
-from comlad_server.checkpoints import Checkpoints, ServerTotals, find_checkpoint
-from comlad_server.restarts import Restart
-from comlad_server.result_files import Results
+from comlad_server.driver._recorder import Recorder
+from comlad_server.records.restarts import Restart
+from comlad_server.session import Session
+from comlad_server.storage.checkpoints import Checkpoints, ServerTotals, find_checkpoint
+from comlad_server.storage.result_files import Results
 
 PREPARED = small("rounds=100")
 

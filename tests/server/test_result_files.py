@@ -7,10 +7,10 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.runs import Participation, RoundRecord
-from comlad.session import Session
-from comlad_server.checkpoints import Checkpoint, Checkpoints, find_checkpoint
-from comlad_server.result_files import Results
+from comlad_server.records import Participation, RoundRecord
+from comlad_server.session import Session
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.storage.result_files import Results
 
 PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment

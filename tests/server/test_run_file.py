@@ -6,10 +6,10 @@ from typing import Any
 
 import comlad
 from comlad.experiment import Experiment, read_experiment
-from comlad.method import ScriptSettings
+from comlad.rounds.stages import ScriptSettings
 from comlad_server.cli import _without_unused_command
-from comlad_server.result_files import Results
-from comlad_server.run_file import RUN_FILE, RunInfo
+from comlad_server.storage.result_files import Results
+from comlad_server.storage.run_file import RUN_FILE, RunInfo
 
 SCRIPTS = read_experiment(
     {

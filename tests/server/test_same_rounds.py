@@ -5,13 +5,14 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
 
-from comlad.coordinator import events
-from comlad.experiment import prepare, read_experiment
-from comlad.runs import RoundRecord
-from comlad.session import Session
-from comlad_server._dispatch import Dispatcher
+from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
+from comlad.experiment import read_experiment
+from comlad_server.connections._dispatch import Dispatcher
+from comlad_server.coordinator import events
+from comlad_server.records import RoundRecord
+from comlad_server.session import Session
+from comlad_server.setup import prepare
 
 
 class VirtualServer:

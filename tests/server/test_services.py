@@ -7,12 +7,12 @@ import pytest
 from http2 import Connection, framed
 from run_events import experiment_of, round_event
 
-from comlad.runs import RunState, RunStatus
 from comlad.v1 import watch_pb2 as pb
-from comlad_server._peers import Peers
-from comlad_server.operations import _services
-from comlad_server.operations._services import WatchService
-from comlad_server.operations._tracker import StatusTracker
+from comlad_server.monitoring import _services
+from comlad_server.monitoring._services import WatchService
+from comlad_server.monitoring._tracker import StatusTracker
+from comlad_server.records import RunState, RunStatus
+from comlad_server.security.peers import Peers
 
 
 class Watcher:

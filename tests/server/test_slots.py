@@ -2,8 +2,8 @@
 
 from typing import Any, cast
 
-from comlad.process.tcp import AcceptedConnection, Address
-from comlad_server._slots import SPARE_CONNECTIONS, ConnectionSlots
+from comlad.system.tcp import AcceptedConnection, Address
+from comlad_server.security.slots import SPARE_CONNECTIONS, ConnectionSlots
 
 DEVICES = 4
 ALLOWED = DEVICES + 1024

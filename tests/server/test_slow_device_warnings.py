@@ -2,12 +2,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from comlad.coordinator import Devices, Exchange
-from comlad.coordinator._exchanges import Progress
-from comlad.runs import Totals
-from comlad_server import _slow_devices
-from comlad_server._dispatch import ExchangeTraffic
-from comlad_server._slow_devices import SlowDevices
+from comlad.rounds import Devices
+from comlad_server.connections import _slow_devices
+from comlad_server.connections._dispatch import ExchangeTraffic
+from comlad_server.connections._slow_devices import SlowDevices
+from comlad_server.coordinator import Exchange
+from comlad_server.coordinator._exchanges import Progress
+from comlad_server.records import Totals
 
 
 def traffic_of(device: int, sent_at: float = 0.0) -> ExchangeTraffic:

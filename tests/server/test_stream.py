@@ -5,13 +5,13 @@ from dataclasses import replace
 import numpy as np
 from reply_samples import messages_to
 
-from comlad.method import Downlink, SentModel
 from comlad.rounds import RoundPlan
-from comlad.runs import ByteCount
+from comlad.rounds.stages import Downlink, SentModel
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, encode_checkpoints
+from comlad.wire import ByteCount, encode_checkpoints
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad_server._stream import Stream
+from comlad_server.connections._stream import Stream
+from comlad_server.messages import Broadcast
 
 Q = MAX_MESSAGE_BYTES // 8 + 1
 

@@ -1,7 +1,7 @@
 import pytest
 from run_events import Event, ready, round_event, tracker_after
 
-from comlad.runs import RunState
+from comlad_server.records import RunState
 
 STARTED: Event = {"event": "started", "round": 0}
 WAITING_FOR_ALL: Event = {"event": "waiting", "devices": [0, 1, 2]}

@@ -15,16 +15,16 @@ from run_events import Event
 from samples import payloads_for, small
 from simulated_rounds import simulate
 
-from comlad.experiment import PreparedRun
-from comlad.runs import RoundRecord
-from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
-from comlad_server._events import EventLog
-from comlad_server._peers import Peers
-from comlad_server._stream import Stream
-from comlad_server._training import TrainingRun
-from comlad_server.checkpoints import Checkpoint, Checkpoints
-from comlad_server.result_files import Results
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.connections._stream import Stream
+from comlad_server.driver.round_loop import TrainingRun
+from comlad_server.events import EventLog
+from comlad_server.records import RoundRecord
+from comlad_server.security.peers import Peers
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
+from comlad_server.storage.result_files import Results
 
 PREPARED = small("rounds=2", devices={"count": 5, "quorum": 3, "deadline_s": 0.05})
 # Its steps change only a few coordinates of the model.
@@ -215,9 +215,9 @@ def test_explains_the_default_deadline_in_the_log(
         def observe(self, event: Event) -> None:
             EventLog(5).observe(event)
 
-    monkeypatch.setattr("comlad.coordinator._closing.SHORTEST_DEADLINE_S", 0.05)
-    monkeypatch.setattr("comlad.coordinator._start.SHORTEST_DEADLINE_S", 0.05)
-    monkeypatch.setattr("comlad.coordinator._exchanges.SILENCE_S", 0.01)
+    monkeypatch.setattr("comlad_server.coordinator._closing.SHORTEST_DEADLINE_S", 0.05)
+    monkeypatch.setattr("comlad_server.coordinator._start.SHORTEST_DEADLINE_S", 0.05)
+    monkeypatch.setattr("comlad_server.coordinator._exchanges.SILENCE_S", 0.01)
     prepared = small("rounds=1", devices={"count": 5, "quorum": 3, "tolerate": 1})
     with Results(tmp_path, prepared.experiment) as results:
         Logged(results, range(4), prepared).finish()

@@ -16,18 +16,18 @@ from expected_errors import raises
 from loopback import loopback_server
 from samples import small
 
-from comlad.config import SERVER_IDENTITY, read_keys
 from comlad.errors import ConfigError, ErrorCode, RoundError
-from comlad.wire import transport_bound
+from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
-from comlad_server._transport import (
+from comlad_server.messages import transport_bound
+from comlad_server.security.certificates import check_keys
+from comlad_server.security.listener import (
     CertificateReloader,
     choose_transport,
     connection_limit,
     server_credentials,
     transport_options,
 )
-from comlad_server.certificates import check_keys
 
 ROOT = Path(__file__).parent.parent.parent
 OPTION = re.compile(r'\("(grpc\.[\w.]+)"')

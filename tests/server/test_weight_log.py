@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 from coordinator_driver import Driver
 
-from comlad.aggregation import Aggregation
-from comlad.coordinator import events
-from comlad_server._events import Event
-from comlad_server._weight_log import WeightLog
+from comlad.algorithms.aggregation import Aggregation
+from comlad_server.coordinator import events
+from comlad_server.driver._weight_log import WeightLog
+from comlad_server.events import Event
 
 
 def logged(counts_of_device_4: Iterable[int]) -> list[Event]:

@@ -10,7 +10,8 @@ from random import Random
 from typing import NamedTuple
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DECLINED, WORKING, ends_reply, is_utilization
+from comlad.wire import DECLINED, WORKING, is_utilization
+from comlad_server.messages import ends_reply
 from simulator.network import Call
 
 

@@ -6,16 +6,16 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
-from comlad.coordinator import Coordinator, TallyPolicy, events
-from comlad.coordinator._closing import RoundWait
-from comlad.coordinator._final import FinalWait
-from comlad.coordinator._roster import MutableRoster
-from comlad.coordinator._start import StartPolicy
-from comlad.coordinator._stragglers import DelayAccount
-from comlad.method import OverlappedStart
+from comlad.rounds.stages import OverlappedStart
 from comlad.wire import parse_ready
-from comlad_device.script import ScriptProcess
+from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script._facts import FactReader
+from comlad_server.coordinator import Coordinator, TallyPolicy, events
+from comlad_server.coordinator._closing import RoundWait
+from comlad_server.coordinator._final import FinalWait
+from comlad_server.coordinator._roster import MutableRoster
+from comlad_server.coordinator._start import StartPolicy
+from comlad_server.coordinator._stragglers import DelayAccount
 
 _Patch = AbstractContextManager[object]
 
@@ -63,11 +63,11 @@ def _ban_for_missing_state() -> _Patch:
 
 
 def _uncapped_counts() -> _Patch:
-    return patch("comlad.aggregation._weighting._default_cap", lambda *_: 1.0)
+    return patch("comlad.algorithms.aggregation._weighting._default_cap", lambda *_: 1.0)
 
 
 def _unnoticed_skips() -> _Patch:
-    return patch("comlad.runs._reader._max_skipped_fraction", lambda _: 1.0)
+    return patch("comlad_server.records._reader._max_skipped_fraction", lambda _: 1.0)
 
 
 @contextmanager
@@ -78,7 +78,7 @@ def _count_in_ready() -> Iterator[None]:
         options["is_script"] = False
         return parse_ready(*arguments, **options)
 
-    with patch("comlad_server._service.parse_ready", parse), _uncapped_counts():
+    with patch("comlad_server.connections.service.parse_ready", parse), _uncapped_counts():
         yield
 
 

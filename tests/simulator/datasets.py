@@ -5,9 +5,9 @@ from contextlib import ExitStack, contextmanager
 from itertools import cycle
 from unittest.mock import patch
 
-from comlad.experiment import PreparedRun
 from comlad.wire import _packing
-from comlad_server._datasets import DatasetCache
+from comlad_server.connections._datasets import DatasetCache
+from comlad_server.setup import PreparedRun
 
 _SEED_PERIOD = 5
 
@@ -29,6 +29,6 @@ def changing_datasets(seed: int) -> Iterator[None]:
             stack.enter_context(patch.object(_packing, "_USEFUL_RATIO", next(useful_ratios)))
             return DatasetCache(prepared)
 
-        stack.enter_context(patch("comlad_server._datasets._MAX_INLINE_BYTES", 0))
-        stack.enter_context(patch("comlad_server._service.DatasetCache", start_cache))
+        stack.enter_context(patch("comlad_server.connections._datasets._MAX_INLINE_BYTES", 0))
+        stack.enter_context(patch("comlad_server.connections.service.DatasetCache", start_cache))
         yield

@@ -9,7 +9,7 @@ import math
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from comlad.method import ScriptSettings
+from comlad.rounds.stages import ScriptSettings
 from simulator.machine import now
 from simulator.network import TIMEOUT_S
 from simulator.oracles import Oracles

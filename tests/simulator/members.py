@@ -6,7 +6,8 @@ any honest site, and a retired site can neither hold up a round nor lower f.
 
 from collections.abc import Callable
 
-from comlad.coordinator import Devices, Tally
+from comlad.rounds import Devices
+from comlad_server.coordinator import Tally
 from simulator.scenario import Scenario, Site
 
 

@@ -16,7 +16,7 @@ from typing import Any, Self
 import grpc
 import grpc.aio
 
-from comlad.process.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S
+from comlad.system.grpc_settings import KEEPALIVE_S, MAX_OUTAGE_S
 from simulator.machine import Process, now
 
 # The time after which keepalive pings reveal that the peer is gone.

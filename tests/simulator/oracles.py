@@ -23,15 +23,16 @@ from unittest.mock import patch
 
 import numpy as np
 
-from comlad.coordinator import Coordinator, Devices, ReplyStatus, Tally
+from comlad.algorithms.estimators import Vector
 from comlad.errors import RoundError
-from comlad.estimators import Vector
 from comlad.experiment import Experiment, write_experiment
-from comlad.rounds import Assignment, DeviceGroup, Replies
-from comlad.runs import RoundRecord
-from comlad.session import ClosedRound, OpenRound, Session
-from comlad_device.script import ScriptError
-from comlad_server.run_file import RUN_FILE
+from comlad.rounds import Assignment, DeviceGroup, Devices
+from comlad_device.launcher.process import ScriptError
+from comlad_server.coordinator import Coordinator, ReplyStatus, Tally
+from comlad_server.records import RoundRecord
+from comlad_server.rounds import Replies
+from comlad_server.session import ClosedRound, OpenRound, Session
+from comlad_server.storage.run_file import RUN_FILE
 from simulator.machine import is_alive, now
 from simulator.members import MemberOracle
 from simulator.overlap import StartOracle

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 
-from comlad.estimators import Vector
+from comlad.algorithms.estimators import Vector
 from simulator.scenario import Scenario
 
 

@@ -20,26 +20,27 @@ from unittest.mock import patch
 import numpy as np
 from filter_program import filter_table
 
-from comlad.attacks import ATTACKS, Attack, closing_attack
-from comlad.coordinator import Devices
+from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import RoundError
-from comlad.experiment import PreparedRun, prepare
-from comlad.rounds import NO_STATE, Assignment, DeviceGroup, DeviceStates
-from comlad.runs import check_skipped_rounds
-from comlad_device._ahead import TrainedAhead
+from comlad.rounds import NO_STATE, Assignment, DeviceGroup, Devices, DeviceStates
 from comlad_device._client import Client
-from comlad_device._diagnosis import Cause, Failure
-from comlad_device._downloads import FinalModelRequest
-from comlad_device._pacing import Slowdown
 from comlad_device._participation import keep_running
-from comlad_device._pending_reply import Computed
-from comlad_device.connection import Connector, NoServerError, ServerRefusedError
-from comlad_device.script import RunFacts, ScriptError, ScriptLauncher, ScriptProcess
+from comlad_device.connection.diagnosis import Cause, Failure
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_device.connection.pending_reply import Computed
+from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
+from comlad_device.launcher.launcher import ScriptLauncher
+from comlad_device.launcher.process import ScriptError, ScriptProcess
+from comlad_device.script import RunFacts
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, RunConfig
 from comlad_device.script._failures import FailureReports
+from comlad_device.training.ahead import TrainedAhead
+from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
+from comlad_server.records import check_skipped_rounds
+from comlad_server.setup import PreparedRun, prepare
 from simulator.attackers import Attacker
 from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Connection, Link, Listener
@@ -154,8 +155,8 @@ class Server(Program):
         with (
             patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
             patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),
-            patch("comlad_device.connection.explain_failure", lambda *_: no_server),
-            patch("comlad_device.connection.proxy_for", lambda _: None),
+            patch("comlad_device.connection.reconnect.explain_failure", lambda *_: no_server),
+            patch("comlad_device.connection.reconnect.proxy_for", lambda _: None),
         ):
             yield
 

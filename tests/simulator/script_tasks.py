@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import NamedTuple
 
-from comlad.coding import Coding
+from comlad.algorithms.coding import Coding
 from comlad.rounds import RoundPlan
 
 

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad import save_initial
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import PreparedRun, prepare
 from simulator.bugs import BUGS
 from simulator.datasets import changing_datasets
 from simulator.faults import World, inject_faults

@@ -8,7 +8,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from hashlib import sha256
 
-from comlad.estimators import Vector
+from comlad.algorithms.estimators import Vector
 
 INITIAL_STATE = b"initial"
 

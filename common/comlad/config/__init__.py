@@ -1,10 +1,10 @@
-"""Read and validate configuration: TOML tables, options, TLS certificates and plug-in files.
+"""Read and validate configuration: TOML tables, options and plug-in files.
 
 A dataclass defines the keys and types of each TOML table. Read _fields.py first: it converts tables
 to dataclasses. _registry.py selects the dataclass by the table's `kind`. _checks.py and _names.py
-build the error messages, and _installation.py says how to install a missing package. _keys.py reads
-TLS certificates. _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME
-that name an object in a user's Python file.
+build the error messages, and _installation.py says how to install a missing package.
+_plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
+in a user's Python file.
 """
 
 from comlad.config._arguments import (
@@ -12,6 +12,7 @@ from comlad.config._arguments import (
     format_ids,
     is_loopback,
     parse_ids,
+    parse_ranges,
     split_address,
 )
 from comlad.config._checks import (
@@ -37,17 +38,6 @@ from comlad.config._fields import (
     write_fields,
 )
 from comlad.config._installation import install_advice
-from comlad.config._keys import (
-    EXPIRY_WARNING_S,
-    SERVER_IDENTITY,
-    SERVER_NAME,
-    WATCHER_IDENTITY,
-    PeerIdentity,
-    TlsCredentials,
-    key_directories,
-    parse_identity,
-    read_keys,
-)
 from comlad.config._names import OptionParser, unknown_name_error
 from comlad.config._plugin_files import (
     DEVICE_ID,
@@ -65,23 +55,17 @@ from comlad.config._toml import add_change_options, parse_assignment, read_toml,
 
 __all__ = [
     "DEVICE_ID",
-    "EXPIRY_WARNING_S",
-    "SERVER_IDENTITY",
-    "SERVER_NAME",
-    "WATCHER_IDENTITY",
     "FiniteFloat",
     "Fraction",
     "MomentumFactor",
     "NonNegativeFloat",
     "NonNegativeInt",
     "OptionParser",
-    "PeerIdentity",
     "PositiveFloat",
     "PositiveInt",
     "PositiveInt32",
     "Probability",
     "Registry",
-    "TlsCredentials",
     "Validated",
     "add_change_options",
     "can_use_shortcut",
@@ -93,17 +77,15 @@ __all__ = [
     "invalid_value_error",
     "is_loopback",
     "is_reference",
-    "key_directories",
     "load_references",
     "load_server_references",
     "loaded_function",
     "overrides_without",
     "parse_assignment",
-    "parse_identity",
     "parse_ids",
+    "parse_ranges",
     "read_fields",
     "read_file",
-    "read_keys",
     "read_toml",
     "referenced_files",
     "require",

@@ -8,15 +8,17 @@ not listed here; they get a warning.
 from collections.abc import Callable
 from typing import Literal, NamedTuple
 
-from comlad.aggregation import Aggregation, UsesTrustedDevice
-from comlad.attacks import PoisonsData
-from comlad.audit import needs_commitments
-from comlad.coding import Coding, Cyclic, DecodableCoding
-from comlad.compression import Compressor, RoundRobin, chain_stages, mask_scope, preserved_structure
-from comlad.coordinator import Devices
-from comlad.datasets import SampleData, is_on_devices, weights_by_samples
-from comlad.errors import ConfigError
-from comlad.estimators import (
+from comlad.algorithms.aggregation import Aggregation, UsesTrustedDevice
+from comlad.algorithms.attacks import PoisonsData
+from comlad.algorithms.coding import Coding, Cyclic, DecodableCoding
+from comlad.algorithms.compression import (
+    Compressor,
+    RoundRobin,
+    chain_stages,
+    mask_scope,
+    preserved_structure,
+)
+from comlad.algorithms.estimators import (
     ESTIMATORS,
     Ef14,
     Estimator,
@@ -24,12 +26,13 @@ from comlad.estimators import (
     aggregates_messages,
     keeps_own_model,
 )
-from comlad.method import Local, StateLayout
-from comlad.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
+from comlad.algorithms.optimizers import Step, StreamingSgd
+from comlad.errors import ConfigError
 from comlad.problems import PROBLEMS, External, Problem
-from comlad.rounds import AttackTarget, default_target
-from comlad.runs import Evaluation
-from comlad.steps import Step, StreamingSgd
+from comlad.problems.datasets import SampleData, is_on_devices, weights_by_samples
+from comlad.rounds import AttackTarget, Devices, Evaluation, default_target, needs_commitments
+from comlad.rounds.privacy import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS, Privacy
+from comlad.rounds.stages import Local, StateLayout
 
 Runner = Literal["inprocess", "processes", "kubernetes"]
 

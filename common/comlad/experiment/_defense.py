@@ -12,10 +12,16 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from comlad.aggregation import Aggregation, Bucketing, Mean, MeanOfSenders, NearestNeighborMixing
-from comlad.coding import Coding, DecodableCoding
-from comlad.coordinator import Devices
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    Bucketing,
+    Mean,
+    MeanOfSenders,
+    NearestNeighborMixing,
+)
+from comlad.algorithms.coding import Coding, DecodableCoding
 from comlad.errors import ConfigError
+from comlad.rounds import Devices
 
 # The source under which `Experiment.filled_in` lists the keys of the default aggregator.
 DEFAULT_DEFENSE = "the default defense for f > 0"

@@ -5,30 +5,27 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from comlad.aggregation import Aggregation, UsesTrustedDevice, Weighting
-from comlad.attacks import Attack, ChecksDevices, Filter
-from comlad.audit import Audit
-from comlad.coding import Coding, Cyclic, DecodableCoding
-from comlad.compression import Compressor
+from comlad.algorithms.aggregation import Aggregation, UsesTrustedDevice, Weighting
+from comlad.algorithms.attacks import Attack, ChecksDevices, Filter
+from comlad.algorithms.coding import Coding, Cyclic, DecodableCoding
+from comlad.algorithms.compression import Compressor
+from comlad.algorithms.estimators import Estimator
+from comlad.algorithms.optimizers import Step
 from comlad.config import error_context, invalid_value_error, require
-from comlad.coordinator import Devices
-from comlad.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.errors import ConfigError
-from comlad.estimators import Estimator
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility, has_validation
 from comlad.experiment._defense import (
     is_unbounded_mean,
     naming_default_defense,
     needs_robust_aggregator,
 )
-from comlad.method import Downlink, Local, Sampling, ScriptSettings, StateLayout
-from comlad.network import Network
-from comlad.privacy import Privacy
+from comlad.experiment.network import Network
 from comlad.problems import External, Problem, Trigger
+from comlad.problems.datasets import Data, SampleData, is_on_devices, weights_by_samples
 from comlad.rng import RandomStream, server_generator
-from comlad.rounds import AttackOptions, byzantine_devices
-from comlad.runs import Evaluation
-from comlad.steps import Step
+from comlad.rounds import AttackOptions, Audit, Devices, Evaluation, byzantine_devices
+from comlad.rounds.privacy import Privacy
+from comlad.rounds.stages import Downlink, Local, Sampling, ScriptSettings, StateLayout
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,14 +9,14 @@ from dataclasses import dataclass
 from math import ceil
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
-from comlad.compression import COMPRESSORS, chain_compressors, keep_for_bits
+from comlad.algorithms.compression import COMPRESSORS, chain_compressors, keep_for_bits
 from comlad.config import Registry, error_context, invalid_value_error, require
-from comlad.coordinator import Devices
-from comlad.datasets import SampleData
 from comlad.errors import ConfigError
 from comlad.experiment._defense import expects_attackers, robust_aggregator
-from comlad.method import Local
 from comlad.problems import External, Problem
+from comlad.problems.datasets import SampleData
+from comlad.rounds import Devices
+from comlad.rounds.stages import Local
 
 Table = dict[str, Any]
 Bits = Literal[1, 2, 4, 8, 16, 32]

@@ -10,11 +10,12 @@ from itertools import groupby
 from pathlib import Path, PurePath
 from typing import Any
 
-from comlad.aggregation import AGGREGATORS, Aggregation
-from comlad.attacks import ATTACKS, Attack, Filter
-from comlad.audit import Audit, with_audit_defaults
-from comlad.coding import CODINGS, Cyclic
-from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
+from comlad.algorithms.aggregation import AGGREGATORS, Aggregation
+from comlad.algorithms.attacks import ATTACKS, Attack, Filter
+from comlad.algorithms.coding import CODINGS, Cyclic
+from comlad.algorithms.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.algorithms.optimizers import STEPS
 from comlad.config import (
     Registry,
     error_context,
@@ -29,9 +30,7 @@ from comlad.config import (
     without_directories,
     write_fields,
 )
-from comlad.coordinator import Devices
 from comlad.errors import ConfigError, ErrorCode
-from comlad.estimators import ESTIMATORS
 from comlad.experiment._defense import (
     DEFAULT_DEFENSE,
     needs_robust_aggregator,
@@ -40,13 +39,11 @@ from comlad.experiment._defense import (
 )
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._presets import PRESETS, Table, UserSettings, fill_in, with_preset
-from comlad.method import Downlink, Local, Sampling, ScriptSettings
-from comlad.network import Network
-from comlad.privacy import Privacy
+from comlad.experiment.network import Network
 from comlad.problems import PROBLEMS, Pretrained
-from comlad.rounds import AttackOptions
-from comlad.runs import Evaluation
-from comlad.steps import STEPS
+from comlad.rounds import AttackOptions, Audit, Devices, Evaluation, with_audit_defaults
+from comlad.rounds.privacy import Privacy
+from comlad.rounds.stages import Downlink, Local, Sampling, ScriptSettings
 
 # Maps each table that has a `kind` to its registry and its default kind. The default is None if the
 # user must choose one. With f > 0, `_with_defaults` may choose a different aggregator.

@@ -6,7 +6,6 @@ both, and `PROBLEMS` lists the built-in kinds.
 """
 
 from comlad.config import Registry
-from comlad.datasets import Arrays, Data
 from comlad.problems._external import External, ExternalObjective
 from comlad.problems._linear_models import clipped_sum
 from comlad.problems._network_kinds import LanguageModel, Torch, Vision
@@ -29,6 +28,7 @@ from comlad.problems._regression import LogisticRegression, RidgeRegression, Sof
 from comlad.problems._scores import HELD_OUT_LOSS, recalls, scores
 from comlad.problems._synthetic import LeastSquares, LinearRegression, Quadratic
 from comlad.problems._trigger import Trigger
+from comlad.problems.datasets import Arrays, Data
 
 __all__ = [
     "HELD_OUT_LOSS",

@@ -9,13 +9,13 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 import numpy as np
 from numpy.random import Generator
 
+from comlad.arrays.tensor_files import TensorFiles
+from comlad.arrays.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
 from comlad.config import Validated, error_context, is_reference, loaded_function, require
-from comlad.datasets import Arrays, Data
 from comlad.errors import ConfigError, describe_exception
 from comlad.problems._protocol import Indices, Objective, Vector
-from comlad.process.threads import use_torch_threads
-from comlad.tensor_files import TensorFiles
-from comlad.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
+from comlad.problems.datasets import Arrays, Data
+from comlad.system.threads import use_torch_threads
 
 
 @dataclass(frozen=True, slots=True)

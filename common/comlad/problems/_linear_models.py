@@ -7,10 +7,10 @@ from typing import Any, Self
 
 import numpy as np
 
-from comlad.datasets import Data
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._scores import HELD_OUT_LOSS, scores
 from comlad.problems._subsets import SampleObjective, check_shapes
+from comlad.problems.datasets import Data
 
 # `row_products` multiplies this many columns at once, so that they fit in the CPU cache.
 _BLOCK_COLUMNS = 8192

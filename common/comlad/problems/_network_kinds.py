@@ -9,11 +9,19 @@ from typing import Annotated, Any, ClassVar, Literal, Self
 import numpy as np
 
 from comlad.config import DEVICE_ID, is_reference
-from comlad.datasets import Arrays, Data, Encoding, Samples, data_error, is_on_devices, read_tokens
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Objective
+from comlad.problems.datasets import (
+    Arrays,
+    Data,
+    Encoding,
+    Samples,
+    data_error,
+    is_on_devices,
+    read_tokens,
+)
 
 _SideLength = Annotated[int, lambda pixels: 1 <= pixels <= 4096, "must be from 1 to 4096 pixels"]
 _HubNameOrDirectory = Annotated[

@@ -8,9 +8,9 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 
 from comlad.config import PositiveInt, install_advice, is_reference, loaded_function
-from comlad.datasets import Arrays, SampleData
 from comlad.errors import ConfigError, ErrorCode
 from comlad.problems._scores import HELD_OUT_LOSS
+from comlad.problems.datasets import Arrays, SampleData
 
 # Neural networks need these optional modules, which are not installed with comlad by default.
 EXTRA_MODULES = ("torch", "huggingface_hub", "peft", "transformers")

@@ -19,7 +19,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.datasets import Arrays, Data
+from comlad.problems.datasets import Arrays, Data
 
 # Despite its name, this is an array of any shape and dtype, such as a matrix or a batch of images.
 # A model has the objective's dtype, which is float32 for a neural network and otherwise float64.
@@ -179,8 +179,9 @@ class FiniteSumObjective(Protocol):
 class ScaledObjective(Protocol):
     """An objective that can compute f_k without the samples of other subsets.
 
-    Its training data has the layout of `comlad.datasets.Data`, including `scales` and `classes`.
-    Each device then receives only the subsets that it can be assigned, instead of all data.
+    Its training data has the layout of `comlad.problems.datasets.Data`, including `scales` and
+    `classes`. Each device then receives only the subsets that it can be assigned, instead of all
+    data.
     """
 
     @property

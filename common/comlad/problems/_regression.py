@@ -12,7 +12,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import NonNegativeFloat, require
-from comlad.datasets import Arrays, Data, SampleData, Samples, data_error, regression_hint
 from comlad.errors import join_names
 from comlad.problems._linear_models import (
     LeastSquaresObjective,
@@ -21,6 +20,7 @@ from comlad.problems._linear_models import (
 )
 from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._subsets import array_error, class_count, class_weights
+from comlad.problems.datasets import Arrays, Data, SampleData, Samples, data_error, regression_hint
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from comlad.datasets import Encoding
 from comlad.problems._protocol import Indices, Vector
+from comlad.problems.datasets import Encoding
 
 # The name of the mean loss on the held-out samples, which excludes any regularizer.
 HELD_OUT_LOSS = "held_out_loss"

@@ -14,11 +14,11 @@ import numpy as np
 from numpy.random import Generator, Philox, SeedSequence
 
 from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt32, Validated, require
-from comlad.datasets import Data, read_arrays
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import LeastSquaresObjective, clipped_sum, row_products
 from comlad.problems._protocol import Floats, Indices, Objective
 from comlad.problems._subsets import array_error, required_arrays
+from comlad.problems.datasets import Data, read_arrays
 from comlad.rng import RandomStream, server_generator
 
 # The number of a quadratic's coordinates to process at once, so that they fit in the cache.

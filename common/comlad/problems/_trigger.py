@@ -21,10 +21,10 @@ from comlad.config import (
     unknown_name_error,
     write_fields,
 )
-from comlad.datasets import IGNORED, PADDING, Encoding
 from comlad.errors import ConfigError, join_names
 from comlad.problems._protocol import Floats, Indices, Objective, Vector
 from comlad.problems._subsets import Batch, SampleObjective
+from comlad.problems.datasets import IGNORED, PADDING, Encoding
 
 # By default, a trigger sets a table column to this many standard deviations above its mean.
 _DEFAULT_STANDARDIZED_VALUE = 4.0

@@ -1,21 +1,14 @@
-"""One training round as pure functions: no I/O, no clock and no global randomness.
+"""The plan of a round, and the devices' half of it, as pure functions.
 
-    cohort = coordinator.open(state.round)
-    plan = plan_round(method, state, cohort.participants)
     payloads, states = device_messages(group, plan.assignment_for(group.devices), states)
-    replies = Replies(method, plan, coordinator)
-    replies.accept(device, payload.value_bytes, payload.index_bytes)    # for each device
-    state, outcome = close_round(state, replies, coordinator.close())
 
-A round knows the stages of a `Method`, the `Coordinator` and hooks, but not the experiment. Results
-are bit-identical regardless of the order in which replies arrive and of how devices are grouped
-into processes.
+Device processes run this code. The server runs it too, to audit replies. There is no I/O, no clock
+and no global randomness, and results are bit-identical however the devices are grouped into
+processes. A round knows its stages, but not the experiment.
 
-Read `_plan.py` first, then `_device.py` and `_server.py`, which are the two halves of a round.
-`_updates.py` contains the difference between synchronous and asynchronous rounds.
+Read `_plan.py` first, then `_device.py`. `comlad_server.rounds` is the other half of a round.
 """
 
-from comlad.rounds._ahead import next_assignment, slots_ahead, train_ahead
 from comlad.rounds._arithmetic import Arithmetic, ArithmeticProbe, array_digest, describe_build
 from comlad.rounds._attacker import (
     AttackOptions,
@@ -26,35 +19,47 @@ from comlad.rounds._attacker import (
     with_cache_view,
     with_recorded_updates,
 )
-from comlad.rounds._device import DeviceGroup, DeviceRound, Payloads, device_messages, run_devices
-from comlad.rounds._devices import (
-    Secrets,
-    byzantine_devices,
-    process_groups,
+from comlad.rounds._audit_settings import (
+    COMMITMENT_BYTES,
+    MAX_TOLERANCE,
+    Audit,
+    needs_commitments,
+    with_audit_defaults,
 )
-from comlad.rounds._hooks import (
-    Announce,
-    Compute,
-    FetchStates,
-    HookState,
-    RoundHook,
-    StateRequest,
-    Work,
+from comlad.rounds._buffers import read_buffers
+from comlad.rounds._cache_view import CacheView
+from comlad.rounds._commitments import (
+    DIGEST_BYTES,
+    EMPTY_DIGEST,
+    CommittedStates,
+    private_state,
+    state_digest,
+)
+from comlad.rounds._device import DeviceGroup, DeviceRound, device_messages, run_devices
+from comlad.rounds._device_settings import SHORTEST_DEADLINE_S, Devices, draw_participants
+from comlad.rounds._evaluation import (
+    EARLY_ROUNDS,
+    LOCAL_PREFIX,
+    SITE_PREFIX,
+    Estimates,
+    Evaluation,
+    SiteReport,
+    is_local_metric,
 )
 from comlad.rounds._plan import (
+    BROADCAST_ONLY,
+    EMPTY_CACHE,
     Assignment,
     CachedUpdate,
     LastAccepted,
-    Plans,
     RoundPlan,
     ServerState,
     UpdateCache,
+    draw_plan,
     draw_tasks,
-    plan_round,
 )
-from comlad.rounds._replies import Replies, read_buffers
-from comlad.rounds._saved_plans import plan_from_arrays, plan_to_arrays
-from comlad.rounds._server import Outcome, close_round
+from comlad.rounds._roles import Secrets, byzantine_devices, process_groups
+from comlad.rounds._state_request import StateRequest
 from comlad.rounds._states import (
     NO_STATE,
     DeviceState,
@@ -64,53 +69,60 @@ from comlad.rounds._states import (
 )
 
 __all__ = [
+    "BROADCAST_ONLY",
+    "COMMITMENT_BYTES",
+    "DIGEST_BYTES",
+    "EARLY_ROUNDS",
+    "EMPTY_CACHE",
+    "EMPTY_DIGEST",
+    "LOCAL_PREFIX",
+    "MAX_TOLERANCE",
     "NO_STATE",
-    "Announce",
+    "SHORTEST_DEADLINE_S",
+    "SITE_PREFIX",
     "Arithmetic",
     "ArithmeticProbe",
     "Assignment",
     "AttackOptions",
     "AttackTarget",
+    "Audit",
+    "CacheView",
     "CachedUpdate",
-    "Compute",
+    "CommittedStates",
     "DeviceGroup",
     "DeviceRound",
     "DeviceState",
     "DeviceStates",
-    "FetchStates",
-    "HookState",
+    "Devices",
+    "Estimates",
+    "Evaluation",
     "LastAccepted",
-    "Outcome",
-    "Payloads",
-    "Plans",
-    "Replies",
-    "RoundHook",
     "RoundPlan",
     "Secrets",
     "ServerState",
+    "SiteReport",
     "StateHistory",
     "StateRequest",
     "UpdateCache",
-    "Work",
     "array_digest",
     "byzantine_devices",
-    "close_round",
     "default_target",
     "describe_build",
     "device_group",
     "device_messages",
+    "draw_participants",
+    "draw_plan",
     "draw_tasks",
+    "is_local_metric",
     "is_omniscient",
-    "next_assignment",
-    "plan_from_arrays",
-    "plan_round",
-    "plan_to_arrays",
+    "needs_commitments",
+    "private_state",
     "process_groups",
     "read_buffers",
     "run_devices",
-    "slots_ahead",
+    "state_digest",
     "states_after_round",
-    "train_ahead",
+    "with_audit_defaults",
     "with_cache_view",
     "with_recorded_updates",
 ]

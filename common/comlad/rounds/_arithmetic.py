@@ -17,13 +17,13 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_info
 
-from comlad.coding import possible_subsets
+from comlad.algorithms.coding import possible_subsets
+from comlad.algorithms.optimizers import Optimizer
 from comlad.config import can_use_shortcut
-from comlad.datasets import described_encoding, evaluation_data, is_on_devices
-from comlad.method import LocalUpdate
 from comlad.problems import Arrays, FiniteSumObjective, Objective, PartialObjective, Problem
+from comlad.problems.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.rng import keyed_numbers
-from comlad.steps import Optimizer
+from comlad.rounds.stages import LocalUpdate
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from typing import Literal, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.attacks import (
+from comlad.algorithms.attacks import (
     Attack,
     HonestVectors,
     PoisonsData,
@@ -22,16 +22,26 @@ from comlad.attacks import (
     Uplink,
     View,
 )
-from comlad.compression import Draws, Payload, RoundRobin, chain_stages, matches_its_bytes
+from comlad.algorithms.compression import (
+    Draws,
+    Payload,
+    RoundRobin,
+    chain_stages,
+    matches_its_bytes,
+)
+from comlad.algorithms.estimators import (
+    Estimator,
+    StateVectors,
+    Vector,
+    keeps_own_model,
+    sends_gradients,
+)
 from comlad.config import can_use_shortcut
-from comlad.coordinator import draw_participants
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
-from comlad.estimators import Estimator, StateVectors, Vector, keeps_own_model, sends_gradients
-from comlad.method import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 from comlad.problems import Objective
 from comlad.rng import Purpose, device_generator
 from comlad.rounds._device import DeviceGroup, Interceptor, Message, Payloads, run_devices
-from comlad.rounds._devices import Secrets
+from comlad.rounds._device_settings import draw_participants
 from comlad.rounds._plan import Assignment, draw_device_mask_keys, draw_tasks
 from comlad.rounds._predicted_uplink import (
     PredictedUplink,
@@ -39,7 +49,9 @@ from comlad.rounds._predicted_uplink import (
     has_uplink_state,
     split_attack_state,
 )
+from comlad.rounds._roles import Secrets
 from comlad.rounds._states import NO_STATE, DeviceStates
+from comlad.rounds.stages import DeviceMethod, LocalResult, LocalUpdate, TaskBatch
 
 # An omniscient attack sees uncompressed vectors with "update", and the messages with "message".
 AttackTarget = Literal["update", "message"]

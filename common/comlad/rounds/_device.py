@@ -17,8 +17,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.random import Generator
 
-from comlad.compression import Draws, Payload, compress_all, compressor_input, lazy_decoded
-from comlad.estimators import (
+from comlad.algorithms.compression import (
+    Draws,
+    Payload,
+    compress_all,
+    compressor_input,
+    lazy_decoded,
+)
+from comlad.algorithms.estimators import (
     LocalGradient,
     StateVectors,
     Vector,
@@ -26,11 +32,11 @@ from comlad.estimators import (
     lazy_residual,
     learns_from_messages,
 )
-from comlad.lazy import LazyVector
-from comlad.method import DeviceMethod, LocalResult, LocalUpdate, Steps, TaskBatch
+from comlad.arrays.lazy import LazyVector
 from comlad.rng import Purpose, device_generator, generator_resetter
 from comlad.rounds._plan import Assignment
 from comlad.rounds._states import NO_STATE, DeviceState, DeviceStates
+from comlad.rounds.stages import DeviceMethod, LocalResult, LocalUpdate, Steps, TaskBatch
 
 # A vector that still has to be compressed, a payload that is sent as it is, or None for no reply.
 Message = Vector | LazyVector | Payload | None

@@ -16,15 +16,15 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.coding import Coding, draw_round
-from comlad.compression import mask_scope
-from comlad.coordinator import CacheView
-from comlad.estimators import StateVectors, Vector
-from comlad.method import DeviceMethod, Method, SentModel, Steps
+from comlad.algorithms.coding import Coding, draw_round
+from comlad.algorithms.compression import mask_scope
+from comlad.algorithms.estimators import StateVectors, Vector
+from comlad.algorithms.optimizers import StepState
+from comlad.arrays.patches import BuiltOnRead
 from comlad.problems import NO_BUFFERS
-from comlad.process.patches import BuiltOnRead
 from comlad.rng import RandomStream, server_generator
-from comlad.steps import StepState
+from comlad.rounds._cache_view import CacheView
+from comlad.rounds.stages import DeviceMethod, SentModel, Steps
 
 _Indices = NDArray[np.intp]
 _Ids = tuple[int, ...]
@@ -172,52 +172,6 @@ class RoundPlan(Assignment):
 
 
 _ASSIGNMENT_FIELDS = tuple(assignment_field.name for assignment_field in fields(Assignment))
-
-Plans = Mapping[int, RoundPlan]  # by round
-
-
-def plan_round(
-    method: Method,
-    state: ServerState,
-    participants: tuple[int, ...] | None = None,
-    max_staleness: int = 0,
-) -> RoundPlan:
-    """Plan round t = `state.round`. The random draws depend only on the seed and t."""
-    tasks, drawn_permutation, plan_id, rng = draw_plan(method, method.seed, state.round)
-    common_mask_key, mask_keys = method.draw_mask_keys(rng, state.round)
-    full_round = method.draw_full_round(rng, has_replies=bool(state.last_accepted))
-
-    model, checksum = method.downlink.broadcast(state.model, state.sent, state.round)
-    permutation, subsets = method.downlink.disclose_tasks(method.coding, tasks, drawn_permutation)
-    is_announced = method.downlink.announces_permutation(method.coding)
-
-    last_accepted = None
-    if method.state.needs_last_accepted:
-        no_reply = LastAccepted()
-        last_accepted = tuple(
-            state.last_accepted.get(device, no_reply) for device in range(method.device_count)
-        )
-
-    return RoundPlan(
-        round=state.round,
-        plan_id=plan_id,
-        model=model,
-        permutation=permutation,
-        tasks=tasks,
-        subsets=subsets,
-        common_mask_key=common_mask_key,
-        mask_keys=mask_keys,
-        full_round=full_round,
-        last_accepted=last_accepted,
-        max_staleness=max_staleness,
-        buffers=state.buffers,
-        participants=participants,
-        sent=state.sent,
-        checksum=checksum,
-        omits_identity=method.downlink.omits_identity(method.coding),
-        announced_permutation=drawn_permutation if is_announced else None,
-        omits_mask_keys=method.derives_mask_keys,
-    )
 
 
 class PlanDraws(NamedTuple):

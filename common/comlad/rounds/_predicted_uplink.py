@@ -16,9 +16,15 @@ from typing import NamedTuple, cast
 
 import numpy as np
 
-from comlad.attacks import HonestVectors, Uplink
-from comlad.compression import Draws, Identity, SupportsMask, mask_scope, preserved_structure
-from comlad.estimators import (
+from comlad.algorithms.attacks import HonestVectors, Uplink
+from comlad.algorithms.compression import (
+    Draws,
+    Identity,
+    SupportsMask,
+    mask_scope,
+    preserved_structure,
+)
+from comlad.algorithms.estimators import (
     Estimator,
     LocalGradient,
     ServerContext,
@@ -27,9 +33,9 @@ from comlad.estimators import (
     aggregates_messages,
     learns_from_messages,
 )
-from comlad.method import DeviceMethod
 from comlad.rng import Purpose, device_generator
 from comlad.rounds._plan import Assignment
+from comlad.rounds.stages import DeviceMethod
 
 # In an attack state, the copied vectors are named "uplink.DEVICE.SIDE.NAME".
 _PREFIX = "uplink."

@@ -12,14 +12,10 @@ from typing import Any, NamedTuple
 
 from numpy.typing import NDArray
 
-from comlad.compression import Payload
-from comlad.estimators import (
-    Estimator,
-    StateVectors,
-    fingerprint,
-)
-from comlad.method import StateLayout
+from comlad.algorithms.compression import Payload
+from comlad.algorithms.estimators import Estimator, StateVectors, fingerprint
 from comlad.rounds._plan import Assignment, LastAccepted, ServerState
+from comlad.rounds.stages import StateLayout
 
 
 class DeviceState(NamedTuple):

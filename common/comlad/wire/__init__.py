@@ -1,9 +1,12 @@
-"""The wire format: encode messages, and validate and decode incoming ones.
+"""The wire format that the server and the devices share: encoding, validation and byte counts.
 
-No data from a peer is trusted until this package has validated it.
+No data from a peer is trusted until it has been validated. Read training.proto first, which defines
+the messages. A round passes through four modules:
 
-Read training.proto first, which defines the messages. In a round, `_broadcast.py` encodes the
-server's message, `_round_decoder.py` decodes it on a device, and `_uplink.py` handles the replies.
+    comlad_server.messages._broadcast       encodes the Round message
+    comlad_device.connection.round_decoder  validates and decodes it
+    comlad.wire._replies                    encodes the Reply message
+    comlad_server.messages._inbox           validates, decodes and counts it
 """
 
 from comlad.wire._arrays import (
@@ -23,17 +26,41 @@ from comlad.wire._arrays import (
     encode_final_offer,
     encode_state_request,
     estimator_state_bound,
+    final_model_size,
     parse_state_chunk,
     state_chunks,
     with_last_accepted,
 )
-from comlad.wire._broadcast import Broadcast
-from comlad.wire._chunk_sizes import ChunkSizer
-from comlad.wire._chunks import Uploads, counted_size
+from comlad.wire._byte_counts import (
+    BYTE_UNITS,
+    ByteCount,
+    Bytes,
+    DeviceBytes,
+    Direction,
+    Layer,
+    MessageCounter,
+    MessagePart,
+    Traffic,
+    group_by_message_size,
+    overhead,
+    readable_bytes,
+    total_setup_bytes,
+)
+from comlad.wire._chunk_sizes import ChunkSizer, largest_chunk, small_chunks
+from comlad.wire._chunks import (
+    Assembly,
+    Chunk,
+    StrayError,
+    Uploads,
+    counted_size,
+    stray_reply_error,
+    view_chunk,
+)
 from comlad.wire._control import (
     DECLINED,
     MAX_JOIN_BYTES,
     PROCESS_KEY_BYTES,
+    PROTOCOL,
     WORKING,
     ReadyClaims,
     check_metrics,
@@ -42,14 +69,15 @@ from comlad.wire._control import (
     encode_finished,
     encode_join,
     encode_ready,
+    encode_rejection,
     encode_report,
     parse_join,
     parse_ready,
     parse_report,
     parse_request,
     parse_response,
+    report_bound,
 )
-from comlad.wire._expected_sizes import MessageSizes, expected_message_sizes
 from comlad.wire._failures import (
     VERSION_REQUIREMENT,
     encode_declined,
@@ -58,60 +86,83 @@ from comlad.wire._failures import (
     parse_declined,
     parse_failure,
 )
-from comlad.wire._pieces import starts_with_event
-from comlad.wire._round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
+from comlad.wire._model_fields import MODEL_FIELDS
+from comlad.wire._permutations import decode_permutation, encode_permutation, index_type
+from comlad.wire._pieces import (
+    MAX_MESSAGE_BYTES,
+    VARINT_CONTINUES,
+    NextSize,
+    as_field,
+    chunk_bounds,
+    encode_chunk,
+    field_head,
+    field_size,
+    require_size,
+    split_message,
+    starts_with_event,
+    total_size,
+    varint,
+    varint_sizes,
+)
+from comlad.wire._replies import encode_reply, reply_messages
 from comlad.wire._run_id import RUN_ID_BYTES, UNRECORDED_RUN_ID, is_run_id
-from comlad.wire._uplink import (
-    Inbox,
-    ends_reply,
-    is_empty_reply,
-    reply_bound,
-    reply_messages,
-    reply_size,
-    transport_bound,
-)
+from comlad.wire._time_shares import Utilization, median_share
 from comlad.wire._utilization import encode_utilization, is_utilization, parse_utilization
-from comlad.wire._welcome import (
-    Welcome,
-    decode_welcome,
-    encode_scaled_problem,
-    encode_welcome,
-    shared_welcome,
-    with_scaled_problem,
-)
+from comlad.wire._views import MIN_VIEWED_BYTES, NO_VIEWS, Views, parse_large, parse_with_views
+from comlad.wire._welcome import T, Welcome, decode_welcome, with_scaled_problem
 
 __all__ = [
+    "BYTE_UNITS",
     "DECLINED",
     "MAX_JOIN_BYTES",
+    "MAX_MESSAGE_BYTES",
+    "MIN_VIEWED_BYTES",
+    "MODEL_FIELDS",
+    "NO_VIEWS",
     "PROCESS_KEY_BYTES",
+    "PROTOCOL",
     "RUN_ID_BYTES",
     "STATE_CHUNK_BYTES",
     "UNRECORDED_RUN_ID",
+    "VARINT_CONTINUES",
     "VERSION_REQUIREMENT",
     "WORKING",
-    "Broadcast",
+    "Assembly",
+    "ByteCount",
+    "Bytes",
+    "Chunk",
     "ChunkSizer",
     "DatasetDigest",
+    "DeviceBytes",
+    "Direction",
     "EncodedDataset",
-    "Inbox",
-    "MessageSizes",
-    "ModelCopy",
+    "Layer",
+    "MessageCounter",
+    "MessagePart",
     "ModelDownload",
-    "ModelMismatchError",
+    "NextSize",
     "ReadyClaims",
-    "RoundDecoder",
+    "StrayError",
+    "T",
+    "Traffic",
     "Uploads",
+    "Utilization",
+    "Views",
     "Welcome",
+    "as_field",
     "check_final_offer",
     "check_metrics",
+    "chunk_bounds",
     "count_state_message",
     "counted_size",
     "decode_dataset",
     "decode_estimator_state",
     "decode_final_model",
+    "decode_permutation",
     "decode_welcome",
     "encode_arrays",
     "encode_checkpoints",
+    "encode_chunk",
     "encode_dataset",
     "encode_declined",
     "encode_estimator_state",
@@ -120,36 +171,51 @@ __all__ = [
     "encode_final_offer",
     "encode_finished",
     "encode_join",
+    "encode_permutation",
     "encode_ready",
+    "encode_rejection",
+    "encode_reply",
     "encode_report",
-    "encode_scaled_problem",
     "encode_state_request",
     "encode_unused",
     "encode_utilization",
-    "encode_welcome",
-    "ends_reply",
     "estimator_state_bound",
-    "expected_message_sizes",
-    "is_empty_reply",
+    "field_head",
+    "field_size",
+    "final_model_size",
+    "group_by_message_size",
+    "index_type",
     "is_run_id",
     "is_utilization",
     "is_version",
+    "largest_chunk",
+    "median_share",
+    "overhead",
     "parse_declined",
     "parse_failure",
     "parse_join",
+    "parse_large",
     "parse_ready",
     "parse_report",
     "parse_request",
     "parse_response",
     "parse_state_chunk",
     "parse_utilization",
-    "reply_bound",
+    "parse_with_views",
+    "readable_bytes",
     "reply_messages",
-    "reply_size",
-    "shared_welcome",
+    "report_bound",
+    "require_size",
+    "small_chunks",
+    "split_message",
     "starts_with_event",
     "state_chunks",
-    "transport_bound",
+    "stray_reply_error",
+    "total_setup_bytes",
+    "total_size",
+    "varint",
+    "varint_sizes",
+    "view_chunk",
     "with_last_accepted",
     "with_scaled_problem",
 ]

@@ -11,15 +11,15 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.compression import Buffer
+from comlad.algorithms.compression import Buffer
+from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import StateVectors, Vector
-from comlad.method import COUNTER_NAMES
 from comlad.problems import Arrays, Objective
 from comlad.rounds import LastAccepted, StateRequest
-from comlad.runs import ByteCount, Direction, MessagePart
+from comlad.rounds.stages import COUNTER_NAMES
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
+from comlad.wire._byte_counts import ByteCount, Direction, MessagePart
 from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
 from comlad.wire._control import parse_event
 from comlad.wire._packing import pack, unpack

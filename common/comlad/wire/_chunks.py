@@ -5,9 +5,9 @@ from collections.abc import Set
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from comlad.compression import Buffer
+from comlad.algorithms.compression import Buffer
+from comlad.arrays.memory import release, reserve
 from comlad.errors import MessageError, Status
-from comlad.process.memory import release, reserve
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import MIN_CHUNK_BYTES, Event, field_number, read_varint, too_large
 from comlad.wire._views import parse_with_views

@@ -7,12 +7,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from comlad.config import PeerIdentity
-from comlad.datasets import Scales
 from comlad.errors import ConfigError, ErrorCode, MessageError, Status
-from comlad.method import Failure
-from comlad.rounds import Arithmetic
-from comlad.runs import SiteReport
+from comlad.problems.datasets import Scales
+from comlad.rounds import Arithmetic, SiteReport
+from comlad.rounds.stages import Failure
+from comlad.system.tls import PeerIdentity
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._failures import VERSION_REQUIREMENT, encode_failure, is_version
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, parse, require_size, too_large

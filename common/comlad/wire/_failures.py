@@ -3,8 +3,8 @@
 import re
 
 from comlad.errors import MessageError
-from comlad.method import Failure, FailureReason
-from comlad.runs import printable
+from comlad.rounds.stages import Failure, FailureReason
+from comlad.system.printable import printable
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import parse, too_large
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.compression import Buffer
+from comlad.algorithms.compression import Buffer
 from comlad.problems import Arrays
 from comlad.v1 import dataset_pb2 as pb
 from comlad.wire._pieces import as_field, total_size

@@ -12,7 +12,7 @@ import numpy as np
 from google.protobuf.message import DecodeError, Message
 from numpy.typing import ArrayLike, NDArray
 
-from comlad.compression import Buffer
+from comlad.algorithms.compression import Buffer
 from comlad.errors import MessageError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import small_chunks

@@ -1,9 +1,9 @@
 """Encode and validate a device's report on the time that it has spent computing."""
 
 from comlad.errors import MessageError
-from comlad.runs import Utilization
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._pieces import field_head, parse
+from comlad.wire._time_shares import Utilization
 
 _TAG = field_head(pb.TrainRequest.UTILIZATION_FIELD_NUMBER, size=0)[:-1]
 _MAX_BYTES = 32

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 
-from comlad.compression import Buffer
+from comlad.algorithms.compression import Buffer
 from comlad.wire._pieces import M, as_field, parse, read_field
 
 # For smaller messages, copying the vectors is faster than locating them.

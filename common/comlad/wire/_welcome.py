@@ -8,28 +8,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from comlad.attacks import Attack, ChecksDevices
-from comlad.coding import CODINGS, Coding, possible_subsets
-from comlad.compression import (
+from comlad.algorithms.attacks import Attack, ChecksDevices
+from comlad.algorithms.coding import CODINGS, Coding, possible_subsets
+from comlad.algorithms.compression import (
     COMPRESSORS,
     Compressor,
-    RoundRobin,
     chain_compressors,
-    stages_with_integer_keep,
 )
-from comlad.config import Registry, load_server_references, read_fields, without_directories
-from comlad.datasets import (
-    SCALE_KEYS,
-    Encoding,
-    columns_without_scales,
-    described_encoding,
-    is_on_devices,
-)
+from comlad.algorithms.estimators import ESTIMATORS, Estimator
+from comlad.config import Registry, load_server_references, read_fields
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import ESTIMATORS, Estimator
-from comlad.experiment import PreparedRun, Setup, check_compatibility
-from comlad.method import Downlink, Local, LocalUpdate, ScriptSettings, StateLayout, device_method
-from comlad.privacy import Privacy, with_noise
+from comlad.experiment import Setup, check_compatibility
 from comlad.problems import (
     PROBLEMS,
     Arrays,
@@ -41,7 +30,13 @@ from comlad.problems import (
     Problem,
     Trigger,
 )
-from comlad.rng import RandomStream, device_key, server_key
+from comlad.problems.datasets import (
+    SCALE_KEYS,
+    Encoding,
+    columns_without_scales,
+    described_encoding,
+    is_on_devices,
+)
 from comlad.rounds import (
     Arithmetic,
     ArithmeticProbe,
@@ -50,12 +45,19 @@ from comlad.rounds import (
     Secrets,
     describe_build,
     device_group,
-    draw_tasks,
+)
+from comlad.rounds.privacy import Privacy, with_noise
+from comlad.rounds.stages import (
+    Downlink,
+    Local,
+    LocalUpdate,
+    ScriptSettings,
+    StateLayout,
+    device_method,
 )
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._arrays import DatasetDigest
 from comlad.wire._control import PROTOCOL, check_protocol, parse_response
-from comlad.wire._permutations import decode_permutation, encode_permutation
+from comlad.wire._permutations import decode_permutation
 from comlad.wire._pieces import require_size
 from comlad.wire._run_id import UNRECORDED_RUN_ID, check_run_id
 
@@ -217,78 +219,6 @@ class Welcome:
         return len(sizes) == self.device_count and sizes[subsets].min() > 0
 
 
-def encode_welcome(
-    prepared: PreparedRun,
-    devices: Sequence[int],
-    dataset: DatasetDigest,
-    token: bytes = b"",
-    resume: pb.Resume | None = None,
-    *,
-    run_id: str = UNRECORDED_RUN_ID,
-    shared: pb.Welcome | None = None,
-) -> bytes:
-    """Serialize the Welcome for these devices.
-
-    `shared` is the result of `shared_welcome(prepared)`. Pass it to avoid recomputing it.
-    """
-    welcome = pb.Welcome(
-        dataset_bytes=dataset.size,
-        dataset_sha256=dataset.sha256,
-        device_ids=devices,
-        device_keys=[device_key(prepared.experiment.seed, device) for device in devices],
-        token=token,
-        resume=resume,
-        run_id=run_id,
-    )
-    welcome.MergeFrom(shared_welcome(prepared) if shared is None else shared)
-    return pb.TrainResponse(welcome=welcome).SerializeToString()
-
-
-def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
-    """The fields of Welcome that are the same for all processes."""
-    experiment = prepared.experiment
-    stages = stages_with_integer_keep(experiment.compressor, prepared.method.width)
-    welcome = pb.Welcome(
-        device_count=experiment.devices.count,
-        dimension=prepared.objective.dimension,
-        rounds=experiment.rounds,
-        problem=_encode_component(PROBLEMS, experiment.problem),
-        coding=_encode_component(CODINGS, experiment.coding),
-        estimator=_encode_component(ESTIMATORS, experiment.estimator),
-        compressors=[_encode_component(COMPRESSORS, stage) for stage in stages],
-        batch=prepared.method.local.minibatches.size or 0,
-        local_steps=_encode_local_steps(experiment.local),
-        evaluation_every=experiment.evaluation.every or 1,
-        protocol=PROTOCOL,
-        audited=experiment.audit is not None,
-        overlap=experiment.devices.overlap,
-        run_name=experiment.name,
-        script_settings=experiment.script.text,
-    )
-
-    privacy = experiment.privacy
-    if privacy is not None:
-        privacy_message = pb.Privacy(
-            epsilon=privacy.epsilon,
-            delta=privacy.delta,
-            clip=privacy.clip,
-            simulated=not privacy.is_protected,
-        )
-        welcome.privacy.CopyFrom(privacy_message)
-    if experiment.downlink.bits is not None:
-        welcome.downlink_bits = experiment.downlink.bits
-        if prepared.shares_initial_model:
-            welcome.initial_key = server_key(experiment.seed, RandomStream.INITIAL)
-
-    method = prepared.method
-    if method.downlink.announces_permutation(method.coding):
-        _, permutation = draw_tasks(method, method.seed, round=0)
-        welcome.permutation = encode_permutation(permutation)
-    if method.derives_mask_keys:
-        welcome.round_robin_key = RoundRobin.run_key(method.seed)
-    return welcome
-
-
 def decode_welcome(
     message: pb.Welcome, joined: tuple[int, ...] = (), code: Sequence[Path] = ()
 ) -> Welcome:
@@ -374,12 +304,6 @@ def _check_devices(message: pb.Welcome, joined: tuple[int, ...]) -> None:
         require_size("Welcome.device_keys", len(key), _RANDOM_KEY_BYTES, unit="bytes per device")
 
 
-def encode_scaled_problem(problem: Problem) -> bytes:
-    """The serialized message that adds the standardization statistics to Welcome's problem."""
-    component = _encode_component(PROBLEMS, problem)
-    return pb.TrainResponse(scaled_problem=component).SerializeToString()
-
-
 def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> Welcome:
     """Add the statistics that follow Welcome; raises MessageError if anything else changes."""
     response = parse_response(data)
@@ -395,18 +319,6 @@ def with_scaled_problem(welcome: Welcome, data: bytes, code: Sequence[Path]) -> 
         message = "scaled_problem must equal Welcome.problem plus the missing statistics"
         raise MessageError(message, key="scaled_problem", code="mismatch")
     return replace(welcome, problem=problem)
-
-
-def _encode_local_steps(local: Local) -> pb.LocalSteps | None:
-    if not local.trains:
-        return None
-    optimizer = "" if local.optimizer is None else json.dumps(local.optimizer.to_table())
-    return pb.LocalSteps(
-        count=local.steps,
-        learning_rate=local.learning_rate or 0.0,
-        optimizer=optimizer,
-        budget_s=local.budget_s or 0.0,
-    )
 
 
 def _decode_local_steps(message: pb.Welcome) -> Local:
@@ -428,27 +340,6 @@ def _decode_privacy(message: pb.Welcome) -> Privacy:
     with _from_server("privacy"):
         table = Privacy(sent.epsilon, sent.delta, sent.clip)
     return table.resolved("simulated" if sent.simulated else "protected")
-
-
-def _encode_component(registry: Registry[T], part: T) -> pb.Component:
-    """Encode a component as its kind and settings, without those that devices must not get."""
-    announced = part.announced() if isinstance(part, Pretrained) else part
-    table = registry.write(announced)
-
-    omitted_keys = list(getattr(part, "EVALUATION_KEYS", ()))
-    if not is_on_devices(part):  # devices with local data need the keys that describe its format
-        omitted_keys.extend(getattr(part, "SERVER_ONLY", ()))
-    for key in omitted_keys:
-        table.pop(key, None)
-    if table.get("standardize") == "test":  # devices get the statistics, but no test set
-        table["standardize"] = True
-
-    table, digests = without_directories(table)
-    return pb.Component(
-        kind=table.pop("kind"),
-        parameters=json.dumps(table),
-        files=[pb.PythonFile(name=name, sha256=digest) for name, digest in digests.items()],
-    )
 
 
 def _decode_component(registry: Registry[T], component: pb.Component, code: Sequence[Path]) -> T:

@@ -15,7 +15,7 @@ from typing import Any
 
 from comlad.config import error_context, invalid_value_error, require
 from comlad.errors import ComladError, ConfigError
-from comlad.network import Network
+from comlad.experiment.network import Network
 from comlad_deploy.emulation._measurements import Measurements
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace, run_ip
 

@@ -7,10 +7,10 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from comlad.config import format_ids
-from comlad.network import Link
+from comlad.experiment.network import Link
 
 if TYPE_CHECKING:  # the relay starts faster without numpy
-    from comlad.runs import RoundRecord
+    from comlad_server.records import RoundRecord
 
 # The length and protocol of an IPv4 packet, and the sequence number and flags of its TCP segment.
 _HEADERS = struct.Struct("!2xH5xB14xI5xB")

@@ -21,7 +21,7 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from random import Random
 
-from comlad.network import Channel, Link
+from comlad.experiment.network import Channel, Link
 from comlad_deploy.emulation._measurements import Counters, ExchangeTimer, Measurements
 
 # Constants from the Linux headers that the socket module lacks.

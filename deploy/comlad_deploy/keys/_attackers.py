@@ -7,9 +7,9 @@ from tempfile import TemporaryDirectory
 
 from cryptography import x509
 
-from comlad.config import PeerIdentity, read_keys
 from comlad.errors import ConfigError
-from comlad.files import write_key_file
+from comlad.system.files import write_key_file
+from comlad.system.tls import PeerIdentity, read_keys
 from comlad_deploy.keys._x509 import identity_of, load_certificate
 
 

@@ -16,21 +16,19 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from comlad.config import (
+from comlad.config import parse_ids, require, unreadable_file_error
+from comlad.errors import ConfigError
+from comlad.system.files import write_key_file
+from comlad.system.tls import (
     SERVER_IDENTITY,
     WATCHER_IDENTITY,
     PeerIdentity,
     key_directories,
-    parse_ids,
     read_keys,
-    require,
-    unreadable_file_error,
 )
-from comlad.errors import ConfigError
-from comlad.files import write_key_file
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._x509 import identity_of, load_authority, load_certificate, to_pem
-from comlad_server import certificates
+from comlad_server.security import certificates
 
 logger = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from cryptography import x509
 
-from comlad.config import SERVER_IDENTITY
 from comlad.errors import ConfigError
-from comlad.files import writing
+from comlad.system.files import writing
+from comlad.system.tls import SERVER_IDENTITY
 from comlad_deploy.keys import _authority
 from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocations, valid
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request

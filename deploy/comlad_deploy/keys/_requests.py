@@ -13,21 +13,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from comlad.config import (
-    SERVER_IDENTITY,
-    WATCHER_IDENTITY,
-    PeerIdentity,
-    TlsCredentials,
-    parse_ids,
-    read_file,
-    require,
-)
+from comlad.config import parse_ids, read_file, require
 from comlad.errors import ConfigError, ErrorCode
-from comlad.files import write_key_file, writing
+from comlad.system.files import write_key_file, writing
+from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, TlsCredentials
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem
-from comlad_server.certificates import check_validity_period
+from comlad_server.security.certificates import check_validity_period
 
 _CURVES = ("secp256r1", "secp384r1")
 _MIN_RSA_BITS = 2048

@@ -12,9 +12,10 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from comlad.config import SERVER_NAME, PeerIdentity, parse_identity, unreadable_file_error
+from comlad.config import unreadable_file_error
 from comlad.errors import ConfigError
-from comlad_server.certificates import SERIAL_RANDOM_BITS, RevocationList
+from comlad.system.tls import SERVER_NAME, PeerIdentity, parse_identity
+from comlad_server.security.certificates import SERIAL_RANDOM_BITS, RevocationList
 
 # Certificates become valid this long before they are issued, so that hosts whose clock is behind
 # accept them.

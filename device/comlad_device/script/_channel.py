@@ -47,7 +47,7 @@ from urllib.parse import quote
 
 import numpy as np
 
-from comlad.tensors import Array
+from comlad.arrays.tensors import Array
 from comlad_device.script._shared import create_file, map_vector, receive_file, send_file
 
 # The environment variable that tells a script where to connect: the result of `listen`.

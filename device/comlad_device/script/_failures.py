@@ -7,7 +7,7 @@ from contextlib import suppress
 from threading import Lock
 from typing import Any
 
-from comlad.method import Failure, FailureReason
+from comlad.rounds.stages import Failure, FailureReason
 
 # The environment variable that has the effect of --share-errors if it is 1.
 SHARE_ERRORS = "COMLAD_SHARE_ERRORS"

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from comlad.blocks import blocks
-from comlad.tensors import Array, Layout, is_half_precision, total_size, views
+from comlad.arrays.blocks import blocks
+from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad_device.script._site import Site
-from comlad_device.script._tensors import ModelTensors, plain_parts
+from comlad_device.script.model import ModelTensors, plain_parts
 
 # `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
 FROZEN_LOGGER = "comlad.frozen"

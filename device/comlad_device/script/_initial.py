@@ -5,10 +5,9 @@ from os import PathLike
 from pathlib import Path
 from typing import Any
 
-from comlad.tensors import save_tensors
+from comlad.arrays.tensors import save_tensors
 from comlad_device.script._launch import process_group_rank, wait_for_ranks
-from comlad_device.script._sharded import full_value, is_sharded
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script.model import ModelTensors, full_value, is_sharded
 
 
 def save_initial(

@@ -19,8 +19,8 @@ import numpy as np
 
 from comlad_device.script._initial import write_initial
 from comlad_device.script._site import Site
-from comlad_device.script._tensors import ModelTensors
 from comlad_device.script._unsaved import UnsavedObjects
+from comlad_device.script.model import ModelTensors
 
 TensorKind = Literal["sent", "buffer", "frozen", "local"]
 # Added to the seed of a generator to find out whether the update depends on its earlier state.

@@ -8,12 +8,12 @@ from typing import Any, NoReturn, Self
 
 import numpy as np
 
-from comlad.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
-from comlad.blocks import blocks
+from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
+from comlad.arrays.blocks import blocks
+from comlad.arrays.tensors import Array, Layout, views
 from comlad.config import require
 from comlad.errors import ComladError
-from comlad.method import Failure, FailureReason
-from comlad.tensors import Array, Layout, views
+from comlad.rounds.stages import Failure, FailureReason
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
@@ -24,8 +24,8 @@ from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._snapshots import SnapshotSender
 from comlad_device.script._state import ScriptState
 from comlad_device.script._subsets import SubsetReader
-from comlad_device.script._tensors import ModelTensors
 from comlad_device.script._version import script_version
+from comlad_device.script.model import ModelTensors
 
 logger = logging.getLogger("comlad")
 frozen_logger = logging.getLogger(FROZEN_LOGGER)

@@ -15,13 +15,11 @@ from typing import Any
 
 import numpy as np
 
+from comlad.arrays.tensors import is_torch, named_numbers, to_numpy
 from comlad.errors import ConfigError
-from comlad.runs import LOCAL_PREFIX
-from comlad.tensors import is_torch, named_numbers, to_numpy
+from comlad.rounds import LOCAL_PREFIX
 from comlad.wire import check_metrics
-from comlad_device.script._sharded import is_sharded, local_shard
-from comlad_device.script._side_effects import without_side_effects
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script.model import ModelTensors, is_sharded, local_shard, without_side_effects
 
 logger = logging.getLogger("comlad")
 

@@ -14,7 +14,7 @@ from multiprocessing.connection import Connection
 
 import numpy as np
 
-from comlad.tensors import Array
+from comlad.arrays.tensors import Array
 
 _MFD_CLOEXEC = 1  # from linux/memfd.h
 

@@ -19,11 +19,11 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from comlad.arrays.tensors import Array, Shapes, total_size
 from comlad.errors import ComladError
-from comlad.tensors import Array, Shapes, total_size
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, host_of, local_host
 from comlad_device.script._failures import failure_of_error
-from comlad_device.script._tensors import ModelTensors, Reader
+from comlad_device.script.model import ModelTensors, Reader
 
 T = TypeVar("T")
 

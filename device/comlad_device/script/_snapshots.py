@@ -14,8 +14,8 @@ from hashlib import sha256
 
 import numpy as np
 
-from comlad.estimators import StateVectors
-from comlad.tensors import Array
+from comlad.algorithms.estimators import StateVectors
+from comlad.arrays.tensors import Array
 from comlad_device.script._channel import Message
 from comlad_device.script._site import Site
 from comlad_device.script._state import ScriptState

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from comlad.arrays.tensors import is_torch
 from comlad.errors import ConfigError, describe_exception
-from comlad.tensors import is_torch
 from comlad_device.script._facts import Readings
 from comlad_device.script._settings import Conflict, Origin, Slot, find_slots, reconcile
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script.model import ModelTensors
 
 _CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 _CONSTANTS = (Number, str, bytes, np.generic, type(None))

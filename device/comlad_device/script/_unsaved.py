@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from comlad.tensors import is_torch
+from comlad.arrays.tensors import is_torch
 from comlad_device.script._guards import fingerprint
 
 # How deeply the search follows containers and wrappers in `state`.

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from comlad.datasets import Data, SampleData, read_samples
 from comlad.problems import SoftmaxRegression, Torch
+from comlad.problems.datasets import Data, SampleData, read_samples
 
 _ROOT_SIZE = 100  # as in the FLTrust paper
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context
+from comlad.algorithms.aggregation import Context
 
 Vectors = NDArray[np.floating]
 

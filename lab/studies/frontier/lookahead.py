@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.attacks import Oppose
+from comlad.algorithms.attacks import Oppose
 
 
 @dataclass(frozen=True)

@@ -24,8 +24,8 @@ from study import (
     read_rows,
 )
 
-from comlad.runs import readable_bytes
-from comlad_lab.figures import COLORS, drawing
+from comlad.wire import readable_bytes
+from comlad_lab.output.figures import COLORS, drawing
 
 TARGETS = {"digits": 0.90, "mlp": 0.70}
 TASK_NAMES = {"digits": "Digits, softmax regression", "mlp": "Fashion-MNIST, MLP"}

@@ -16,9 +16,10 @@ from typing import NamedTuple
 import numpy as np
 
 import comlad
-from comlad.attacks import ATTACKS
-from comlad.experiment import prepare, read_experiment_file
+from comlad.algorithms.attacks import ATTACKS
+from comlad.experiment import read_experiment_file
 from comlad.rounds import draw_tasks
+from comlad_server.setup import prepare
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[2] / "examples"

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context
-from comlad.datasets import Data, SampleData, Samples, read_samples
+from comlad.algorithms.aggregation import Context
+from comlad.problems.datasets import Data, SampleData, Samples, read_samples
 from comlad_lab.study import Claim, Comparison, StudyResults
 
 _HOSPITALS = 5

@@ -11,7 +11,7 @@ import numpy as np
 from study import AGGREGATORS, ATTACKS, HERE, METRICS, SCENARIO_ATTACK, SCENARIOS, runs_of
 from tasks import TASKS, Run
 
-from comlad_lab.figures import COLORS, drawing
+from comlad_lab.output.figures import COLORS, drawing
 
 NAMES = {
     "oracle": "Oracle (FedAvg)",

@@ -13,10 +13,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import train
-from bench import fork_server
 from tasks import RUN_VARIABLE, TASKS, Run, federation
 
 import comlad
+from bench import fork_server
 
 HERE = Path(__file__).parent.absolute()
 METRICS = ("accuracy", "worst_class", "worst_site", "first_site")

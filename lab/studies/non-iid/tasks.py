@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 from networks import CLASSES, Cnn, Linear, Mlp
 
-from comlad.datasets import SampleData
+from comlad.problems.datasets import SampleData
 
 ALPHA = 0.1
 SERVER_SAMPLES = 200

@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad_lab.figures import COLORS, drawing
+from comlad_lab.output.figures import COLORS, drawing
 
 HERE = Path(__file__).parent
 OUT = HERE / "out"

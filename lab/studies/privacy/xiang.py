@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.datasets import read_samples
+from comlad.problems.datasets import read_samples
 
 # The mean and standard deviation of all training pixels, scaled to [0, 1].
 _MEAN = 0.286

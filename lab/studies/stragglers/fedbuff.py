@@ -14,15 +14,13 @@ from typing import Annotated, NamedTuple
 
 import numpy as np
 
-from comlad.aggregation import Context, UsesTrustedDevice
-from comlad.coding import DecodableCoding
+from comlad.algorithms.aggregation import Context, UsesTrustedDevice
+from comlad.algorithms.coding import DecodableCoding
+from comlad.algorithms.estimators import ESTIMATORS, Vector
 from comlad.config import PositiveInt, Validated
-from comlad.datasets import weights_by_samples
 from comlad.errors import ConfigError
-from comlad.estimators import ESTIMATORS, Vector
-from comlad.experiment import Experiment, PreparedRun
-from comlad.method import Skipped
-from comlad.network import Delivery, Timeline
+from comlad.experiment import Experiment
+from comlad.problems.datasets import weights_by_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import (
     DeviceState,
@@ -30,13 +28,16 @@ from comlad.rounds import (
     byzantine_devices,
     device_messages,
     is_omniscient,
-    plan_round,
     with_cache_view,
     with_recorded_updates,
 )
-from comlad.runs import model_sha256
-from comlad.wire import Broadcast, reply_size
+from comlad_lab.engines.inprocess import Delivery, Timeline
 from comlad_lab.study import CurvePoint, RunResult
+from comlad_server.messages import Broadcast, reply_size
+from comlad_server.records import model_sha256
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun
+from comlad_server.stages import Skipped
 
 # The keys of [devices] that configure synchronous rounds.
 _ROUND_KEYS = ("max_staleness", "grace", "deadline_s", "quorum", "per_round", "redraw")

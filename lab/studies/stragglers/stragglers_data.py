@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from comlad.datasets import Data, SampleData, Samples, dirichlet_split, read_samples
 from comlad.problems import SoftmaxRegression, Torch
+from comlad.problems.datasets import Data, SampleData, Samples, dirichlet_split, read_samples
 
 
 def digits() -> tuple[Any, ...]:

@@ -14,10 +14,10 @@ from hmac import compare_digest
 from pathlib import Path
 from typing import Any
 
-from comlad.config import parse_identity, read_keys
 from comlad.errors import ConfigError
-from comlad_server.certificates import FileTimes, file_times, read_revocation_list
+from comlad.system.tls import parse_identity, read_keys
 from comlad_server.dashboard._process import is_localhost_or_ip
+from comlad_server.security.certificates import FileTimes, file_times, read_revocation_list
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,7 +7,7 @@ shows the plan that the devices were really sent, and cannot show a future one.
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from comlad.runs import RoundRecord
+from comlad_server.records import RoundRecord
 
 
 def describe_round(record: RoundRecord, coding_table: Mapping[str, Any]) -> dict[str, Any]:

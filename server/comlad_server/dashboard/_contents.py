@@ -14,22 +14,20 @@ from string import Template
 from typing import Any
 
 from comlad.config import read_fields
-from comlad.coordinator import Devices
-from comlad.files import write_file
-from comlad.rounds import byzantine_devices
-from comlad.runs import (
-    SITE_PREFIX,
+from comlad.rounds import SITE_PREFIX, Devices, byzantine_devices
+from comlad.system.files import write_file
+from comlad.system.printable import printable
+from comlad_server.dashboard._coding import describe_round
+from comlad_server.dashboard._traffic import TrafficComparison
+from comlad_server.records import (
     ReplyMeasures,
     RoundRecord,
     RunReader,
     describe_skipped,
-    printable,
     site_metrics,
     translate_read_errors,
 )
-from comlad_server.dashboard._coding import describe_round
-from comlad_server.dashboard._traffic import TrafficComparison
-from comlad_server.run_file import read_start_facts
+from comlad_server.storage.run_file import read_start_facts
 
 # The distance and the duration of a device's replies are averaged over this many rounds.
 _MEAN_ROUNDS = 10

@@ -21,9 +21,10 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
-from comlad.config import SERVER_IDENTITY, check_address, is_loopback, read_keys, split_address
-from comlad.process.addresses import advertised_host, url_host
-from comlad.process.portability import require_posix
+from comlad.config import check_address, is_loopback, split_address
+from comlad.system.addresses import advertised_host, url_host
+from comlad.system.portability import require_posix
+from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_server._options import cannot_listen, warn_if_unreachable
 from comlad_server.side_process import SideProcess
 

@@ -7,12 +7,12 @@ against one float32 model and one float32 update for each participant of each ro
 from collections.abc import Mapping
 from typing import Any
 
-from comlad.runs import (
+from comlad.wire import total_setup_bytes
+from comlad_server.records import (
     RoundRecord,
     RunReader,
     finite,
     float32_round_bytes,
-    total_setup_bytes,
     two_way_saving,
 )
 

@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 from expected_errors import raises
 from numpy.typing import NDArray
-from rule_samples import RULES, apply, random_vectors
+from rule_samples import apply, random_vectors
+from rule_tables import RULES
 from samples import context, fresh_rng, name_of
 
-from comlad.aggregation import (
+from comlad.algorithms.aggregation import (
     AGGREGATORS,
     Aggregation,
     Clipping,
@@ -20,10 +21,10 @@ from comlad.aggregation import (
     TrimmedMean,
     aggregate,
 )
-from comlad.aggregation._coordinate_wise import Median
-from comlad.aggregation._krum import Krum
-from comlad.aggregation._preaggregators import Bucketing
-from comlad.aggregation._reweighting import CenteredClipping
+from comlad.algorithms.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation._krum import Krum
+from comlad.algorithms.aggregation._preaggregators import Bucketing
+from comlad.algorithms.aggregation._reweighting import CenteredClipping
 
 NNM = NearestNeighborMixing()
 

@@ -7,8 +7,12 @@ import pytest
 from rule_samples import apply
 from samples import fresh_rng
 
-from comlad.aggregation import Aggregation
-from comlad.aggregation._blocks import _MIN_VALUES_FOR_THREADS, map_column_blocks, weighted_sum
+from comlad.algorithms.aggregation import Aggregation
+from comlad.algorithms.aggregation._blocks import (
+    _MIN_VALUES_FOR_THREADS,
+    map_column_blocks,
+    weighted_sum,
+)
 
 NNM = {"kind": "nnm"}
 MAIN_RULES: list[dict[str, Any]] = [

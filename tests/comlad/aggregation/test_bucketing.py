@@ -3,8 +3,8 @@ import pytest
 from expected_errors import raises
 from samples import context, fresh_rng
 
-from comlad.aggregation import Aggregation, TrimmedMean
-from comlad.aggregation._preaggregators import Bucketing
+from comlad.algorithms.aggregation import Aggregation, TrimmedMean
+from comlad.algorithms.aggregation._preaggregators import Bucketing
 
 
 @pytest.mark.parametrize(("n", "size"), [(6, 2), (7, 2), (7, 3), (5, 5), (5, 9), (100, 4)])

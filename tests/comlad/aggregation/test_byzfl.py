@@ -11,8 +11,8 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Context
-from comlad.aggregation._coordinate_wise import MeanAroundMedian
+from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Context
+from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian
 
 # By byzfl's name, our table with the parameters of byzfl's variant.
 RULES: dict[str, dict[str, Any]] = {

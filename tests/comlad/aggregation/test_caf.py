@@ -3,7 +3,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation._reweighting import CAF
+from comlad.algorithms.aggregation._reweighting import CAF
 
 
 def caf_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:

@@ -4,8 +4,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation import Context
-from comlad.aggregation._reweighting import CenteredClipping
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.aggregation._reweighting import CenteredClipping
 
 
 def clip_by_loops(

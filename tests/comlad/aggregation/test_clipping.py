@@ -6,8 +6,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation import AdaptiveRobustClipping, Aggregation, Clipping, Mean
-from comlad.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation import AdaptiveRobustClipping, Aggregation, Clipping, Mean
+from comlad.algorithms.aggregation._coordinate_wise import Median
 
 ARC = AdaptiveRobustClipping()
 

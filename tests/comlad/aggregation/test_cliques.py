@@ -5,7 +5,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.aggregation._subsets import Conflicts
+from comlad.algorithms.aggregation._subsets import Conflicts
 
 
 def first_clique_by_search(matrix: NDArray[np.bool_], size: int) -> list[int] | None:

@@ -8,14 +8,14 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.aggregation import Mean, TrimmedMean
-from comlad.aggregation._blocks import (
+from comlad.algorithms.aggregation import Mean, TrimmedMean
+from comlad.algorithms.aggregation._blocks import (
     _MIN_VALUES_FOR_THREADS,
     BLOCK_VALUES,
     WIDE_BLOCK_COLUMNS,
     map_column_blocks,
 )
-from comlad.aggregation._columns import (
+from comlad.algorithms.aggregation._columns import (
     _MAX_NETWORK_ROWS,
     _MAX_NETWORK_ROWS_FLOAT32,
     MAX_DISTINCT_ROWS,
@@ -25,7 +25,7 @@ from comlad.aggregation._columns import (
     _network,
     column_means,
 )
-from comlad.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
+from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
 
 
 def weighted_sums(vectors: NDArray[np.float64]) -> NDArray[np.float64]:

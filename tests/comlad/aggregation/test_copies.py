@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 from expected_errors import raises
 from numpy.typing import NDArray
-from rule_samples import RULES, WEIGHTED, apply, random_vectors
+from rule_samples import apply, random_vectors
+from rule_tables import RULES, WEIGHTED
 from samples import fresh_rng, name_of
 
-from comlad.aggregation import AGGREGATORS, Aggregation, Context, aggregate
-from comlad.aggregation._blocks import WIDE_BLOCK_COLUMNS
-from comlad.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context, aggregate
+from comlad.algorithms.aggregation._blocks import WIDE_BLOCK_COLUMNS
+from comlad.algorithms.aggregation._coordinate_wise import Median
 
 MEDIAN_NORM = {"kind": "mean", "before": [{"kind": "clipping", "limit": "median"}]}
 OF_COPIES = [table for table in WEIGHTED if table != MEDIAN_NORM]  # whose median counts devices

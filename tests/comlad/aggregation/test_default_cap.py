@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from samples import fresh_rng
 
-from comlad.aggregation import Aggregation, Weighting
-from comlad.aggregation._coordinate_wise import Mean
+from comlad.algorithms.aggregation import Aggregation, Weighting
+from comlad.algorithms.aggregation._coordinate_wise import Mean
 
 REPORTED = dict(enumerate([300, 300, 300, 300, 10**6]))
 

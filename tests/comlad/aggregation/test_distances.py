@@ -3,8 +3,8 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.aggregation import Rows
-from comlad.aggregation._distances import (
+from comlad.algorithms.aggregation import Rows
+from comlad.algorithms.aggregation._distances import (
     _products,
     finite_gram,
     inner_products,

@@ -6,10 +6,11 @@ import numpy as np
 import pytest
 from expected_errors import raises
 from numpy.testing import assert_allclose  # for long vectors; approx compares in a Python loop
-from rule_samples import PREAGGREGATIONS, RULES, apply, random_vectors
+from rule_samples import apply, random_vectors
+from rule_tables import PREAGGREGATIONS, RULES
 from samples import context, fresh_rng, name_of
 
-from comlad.aggregation import AGGREGATORS, PREAGGREGATORS, Aggregation, Context
+from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Aggregation, Context
 from comlad.config import with_assignments
 
 # Values of n and f that a component does not support.

@@ -3,8 +3,8 @@ import pytest
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import Context
-from comlad.aggregation._reweighting import FABA
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.aggregation._reweighting import FABA
 
 
 def faba_by_loops(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:

@@ -3,8 +3,8 @@ import pytest
 from numpy.testing import assert_allclose
 from rule_samples import apply, random_vectors
 
-from comlad.aggregation import aggregate as aggregate_vectors
-from comlad.aggregation._reference import FLTrust
+from comlad.algorithms.aggregation import aggregate as aggregate_vectors
+from comlad.algorithms.aggregation._reference import FLTrust
 
 
 def test_follows_the_papers_equations_on_an_example() -> None:

@@ -5,8 +5,8 @@ import pytest
 from expected_errors import raises
 
 from comlad import aggregate
-from comlad.aggregation import TrimmedMean
-from comlad.aggregation._krum import MultiKrum
+from comlad.algorithms.aggregation import TrimmedMean
+from comlad.algorithms.aggregation._krum import MultiKrum
 from comlad.errors import ConfigError
 
 VECTORS = np.arange(7.0)[:, None] ** 2

@@ -4,7 +4,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation._reweighting import GeometricMedian
+from comlad.algorithms.aggregation._reweighting import GeometricMedian
 
 
 def weiszfeld_by_loops(

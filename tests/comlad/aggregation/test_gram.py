@@ -10,7 +10,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation import (
+from comlad.algorithms.aggregation import (
     Aggregation,
     Context,
     NearestNeighborMixing,
@@ -18,9 +18,9 @@ from comlad.aggregation import (
     _distances,
     aggregate,
 )
-from comlad.aggregation._distances import distance_blocks, inner_products
-from comlad.aggregation._krum import MultiKrum
-from comlad.aggregation._reweighting import GeometricMedian
+from comlad.algorithms.aggregation._distances import distance_blocks, inner_products
+from comlad.algorithms.aggregation._krum import MultiKrum
+from comlad.algorithms.aggregation._reweighting import GeometricMedian
 
 Array = NDArray[Any]
 N = 1003

@@ -8,9 +8,15 @@ import pytest
 from rule_tables import PREAGGREGATIONS, RULES, WEIGHTED
 from samples import fresh_rng, name_of
 
-from comlad.aggregation import Aggregation, Context, Mean, NearestNeighborMixing, TrimmedMean
-from comlad.aggregation._krum import Krum
-from comlad.method._measures import measure_matrix
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    Context,
+    Mean,
+    NearestNeighborMixing,
+    TrimmedMean,
+)
+from comlad.algorithms.aggregation._krum import Krum
+from comlad_server.stages._measures import measure_matrix
 
 COORDINATE_WISE = {"mean-of-senders", "trimmed-mean", "median", "meamed", "phocas", "bulyan"}
 CLIPPING = {"kind": "clipping", "limit": "median"}

@@ -4,8 +4,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import Context
-from comlad.aggregation._krum import Krum, MultiKrum
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.aggregation._krum import Krum, MultiKrum
 
 
 def ranking_by_loops(vectors: NDArray[np.float64], count: int) -> list[int]:

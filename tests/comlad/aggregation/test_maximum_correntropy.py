@@ -6,7 +6,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation._reweighting import MaximumCorrentropy
+from comlad.algorithms.aggregation._reweighting import MaximumCorrentropy
 
 
 def fixed_point_by_loops(

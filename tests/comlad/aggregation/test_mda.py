@@ -5,8 +5,8 @@ import pytest
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import Context
-from comlad.aggregation._subsets import MDA, Conflicts
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.aggregation._subsets import MDA, Conflicts
 
 
 def squares(vectors: NDArray[np.float64]) -> NDArray[np.float64]:

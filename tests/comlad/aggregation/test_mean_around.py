@@ -9,8 +9,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation import TrimmedMean
-from comlad.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
+from comlad.algorithms.aggregation import TrimmedMean
+from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian, Median, Phocas
 
 SIZES = pytest.mark.parametrize(("n", "f"), [(1, 0), (5, 2), (10, 4), (40, 13), (40, 19)])
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from samples import context, fresh_rng
 
-from comlad.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation._coordinate_wise import Median
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 16, 17])

@@ -3,8 +3,13 @@ import pytest
 from expected_errors import raises
 from samples import InOrder, fresh_rng
 
-from comlad.aggregation import PREAGGREGATORS, Aggregation, Context, NearestNeighborMixing
-from comlad.aggregation._reference import MoNNA
+from comlad.algorithms.aggregation import (
+    PREAGGREGATORS,
+    Aggregation,
+    Context,
+    NearestNeighborMixing,
+)
+from comlad.algorithms.aggregation._reference import MoNNA
 
 
 def context_of(f: int, *devices: int, seed: int = 0) -> Context:

@@ -3,7 +3,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation import Aggregation, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.aggregation import Aggregation, NearestNeighborMixing, TrimmedMean
 
 
 def mix_by_gathering(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:

@@ -3,7 +3,7 @@ import pytest
 from expected_errors import raises
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import Context, NormThresholding
+from comlad.algorithms.aggregation import Context, NormThresholding
 
 
 @pytest.mark.parametrize(

@@ -8,18 +8,19 @@ from typing import Any
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from rule_samples import PREAGGREGATIONS, RULES, apply, random_vectors
+from rule_samples import apply, random_vectors
+from rule_tables import PREAGGREGATIONS, RULES
 from samples import fresh_rng, name_of
 
-from comlad.aggregation import (
+from comlad.algorithms.aggregation import (
     AGGREGATORS,
     PREAGGREGATORS,
     Aggregation,
     NormThresholding,
     TrimmedMean,
 )
-from comlad.aggregation._coordinate_wise import Phocas
-from comlad.aggregation._krum import MultiKrum
+from comlad.algorithms.aggregation._coordinate_wise import Phocas
+from comlad.algorithms.aggregation._krum import MultiKrum
 
 # Rules without any robustness.
 UNDEFENDED = {"mean", "mean-of-senders"}

@@ -6,8 +6,8 @@ import pytest
 from numpy.typing import NDArray
 from samples import InOrder, context, fresh_rng
 
-from comlad.aggregation import Context
-from comlad.aggregation._subsets import SMEA
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.aggregation._subsets import SMEA
 
 
 def smea_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:

@@ -10,7 +10,7 @@ from hypothesis.extra import numpy as arrays
 from numpy.typing import NDArray
 from samples import context, fresh_rng, name_of, repeatable
 
-from comlad.aggregation import AGGREGATORS, Context, MeanOfSenders, SparseAggregator
+from comlad.algorithms.aggregation import AGGREGATORS, Context, MeanOfSenders, SparseAggregator
 
 RULES: list[dict[str, Any]] = [
     {"kind": "mean"},

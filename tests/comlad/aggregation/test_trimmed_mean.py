@@ -4,7 +4,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import context, fresh_rng
 
-from comlad.aggregation import TrimmedMean
+from comlad.algorithms.aggregation import TrimmedMean
 
 
 def trimmed_mean_by_loops(vectors: NDArray[np.float64], trim: int) -> list[float]:

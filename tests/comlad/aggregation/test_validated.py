@@ -8,7 +8,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.aggregation import AGGREGATORS, Aggregation, Context, aggregate
+from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context, aggregate
 
 RULE = Aggregation.of("validated-weights")
 TARGET = np.array([1.0, 0.0])

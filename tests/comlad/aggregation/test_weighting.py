@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.aggregation import Aggregation, Weighting, aggregate
+from comlad.algorithms.aggregation import Aggregation, Weighting, aggregate
 
 SITES = dict(enumerate([188, 60, 35, 25, 16, 11, 4, 2]))
 TRIMMED = Aggregation.of("trimmed-mean")

@@ -9,17 +9,18 @@ from attack_samples import BACKDOORS, DEFAULT_ATTACKS, view_of
 from expected_errors import raises
 from samples import first_plan, small
 
-from comlad.aggregation import Aggregation
-from comlad.aggregation._reference import MoNNA
-from comlad.attacks import HonestVectors, Schedule
-from comlad.attacks._hiding import ALittleIsEnough
-from comlad.attacks._optimal import aggregator_effect
-from comlad.attacks._poisoning import ModelReplacement
-from comlad.attacks._reversed import NormHiding
+from comlad.algorithms.aggregation import Aggregation
+from comlad.algorithms.aggregation._reference import MoNNA
+from comlad.algorithms.attacks import HonestVectors, Schedule
+from comlad.algorithms.attacks._hiding import ALittleIsEnough
+from comlad.algorithms.attacks._optimal import aggregator_effect
+from comlad.algorithms.attacks._poisoning import ModelReplacement
+from comlad.algorithms.attacks._reversed import NormHiding
 from comlad.config import read_fields
-from comlad.experiment import PreparedRun, read_experiment, write_experiment
+from comlad.experiment import read_experiment, write_experiment
 from comlad.rounds import device_messages
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import PreparedRun
 
 RAND_K = {"kind": "random-sparsification", "keep": 0.3}
 KEY = bytes(16)

@@ -9,7 +9,7 @@ from expected_errors import raises
 from parity import run_simulated
 from samples import fresh_rng, small
 
-from comlad.attacks._hiding import ALittleIsEnough, largest_z
+from comlad.algorithms.attacks._hiding import ALittleIsEnough, largest_z
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,9 @@ from example_copies import EXAMPLES
 from expected_errors import raises
 from samples import first_plan, fresh_rng, payloads_for, uncompressed
 
-from comlad.aggregation import aggregate
-from comlad.attacks import ATTACKS, AttackState, HonestVectors, attack
-from comlad.attacks._reversed import SignFlip
+from comlad.algorithms.aggregation import aggregate
+from comlad.algorithms.attacks import ATTACKS, AttackState, HonestVectors, attack
+from comlad.algorithms.attacks._reversed import SignFlip
 
 HONEST = fresh_rng().normal(size=(8, 6))
 NEED_A_RUN = {"lone", "crash", "label-flip", "partial-corruption", "quantizer-range", "straggler"}

@@ -12,9 +12,10 @@ from numpy.testing import assert_allclose
 from parity import compare_engines, run_simulated
 from samples import first_plan, payloads_for
 
-from comlad.datasets import Encoding, Scales
-from comlad.experiment import PreparedRun, prepare, read_experiment, with_device_data
+from comlad.experiment import read_experiment
 from comlad.problems import Data, Trigger
+from comlad.problems.datasets import Encoding, Scales
+from comlad_server.setup import PreparedRun, prepare, with_device_data
 
 KINDS = ["backdoor", "model-replacement", "distributed-backdoor", "bounded-backdoor"]
 CORNER = [0, 1, 8, 9]

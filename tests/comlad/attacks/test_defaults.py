@@ -8,11 +8,14 @@ import tomli_w
 from expected_errors import raises
 from samples import small, tables
 
-from comlad.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
-from comlad.attacks import ATTACKS
-from comlad.attacks._hiding import ALittleIsEnough
-from comlad.attacks._optimal import OptimalALittleIsEnough, OptimalInnerProductManipulation
-from comlad.attacks._reversed import NormHiding
+from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.attacks import ATTACKS
+from comlad.algorithms.attacks._hiding import ALittleIsEnough
+from comlad.algorithms.attacks._optimal import (
+    OptimalALittleIsEnough,
+    OptimalInnerProductManipulation,
+)
+from comlad.algorithms.attacks._reversed import NormHiding
 from comlad.experiment import read_experiment, write_experiment
 
 RULE = Aggregation(TrimmedMean(1), (NearestNeighborMixing(),))

@@ -20,7 +20,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import dense, fresh_rng, name_of
 
-from comlad.attacks import (
+from comlad.algorithms.attacks import (
     ATTACKS,
     Attack,
     HonestVectors,

@@ -7,8 +7,8 @@ from attack_samples import regression_view, view_of
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.attacks._faults import BitFlip, Crash, Replay, Straggler
-from comlad.estimators import StateVectors
+from comlad.algorithms.attacks._faults import BitFlip, Crash, Replay, Straggler
+from comlad.algorithms.estimators import StateVectors
 
 ROWS = np.array([[1.0, 10], [2, 20], [6, 60]])
 

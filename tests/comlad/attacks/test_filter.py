@@ -15,7 +15,7 @@ from expected_errors import raises
 from filter_program import filter_table
 from samples import fresh_rng, tables
 
-from comlad.attacks import Filter, attack, closing_attack
+from comlad.algorithms.attacks import Filter, attack, closing_attack
 from comlad.errors import AttackError
 from comlad.experiment import (
     ExternalAttack,

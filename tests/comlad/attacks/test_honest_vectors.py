@@ -3,7 +3,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.attacks import HonestVectors
+from comlad.algorithms.attacks import HonestVectors
 
 
 def given(vectors: NDArray[np.float64]) -> HonestVectors:

@@ -6,8 +6,8 @@ from attack_samples import view_of
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.attacks._hiding import Mimic
-from comlad.estimators import StateVectors
+from comlad.algorithms.attacks._hiding import Mimic
+from comlad.algorithms.estimators import StateVectors
 
 Vector = NDArray[np.float64]
 

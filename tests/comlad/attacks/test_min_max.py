@@ -7,7 +7,7 @@ from attack_samples import view_of
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.attacks._hiding import MinMax, MinSum
+from comlad.algorithms.attacks._hiding import MinMax, MinSum
 
 Vector = NDArray[np.float64]
 Direction = Literal["std", "unit", "sign"]

@@ -3,7 +3,7 @@ import pytest
 from attack_samples import view_of
 from samples import fresh_rng
 
-from comlad.attacks._faults import Constant, Gaussian, NonFinite, Zero
+from comlad.algorithms.attacks._faults import Constant, Gaussian, NonFinite, Zero
 
 OWN = np.full(20_000, 3.0)
 

@@ -8,7 +8,7 @@ from attack_samples import TRIMMED_MEAN, attack_of, view_of
 from samples import fresh_rng, small
 from simulated_rounds import simulate
 
-from comlad.aggregation import aggregate
+from comlad.algorithms.aggregation import aggregate
 
 OPPOSE: Any = attack_of({"kind": "oppose", "aggregator": TRIMMED_MEAN, "f": 2})
 ROWS = fresh_rng().normal(size=(7, 5))

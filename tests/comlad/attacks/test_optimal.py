@@ -9,8 +9,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.aggregation import Aggregation, Context, Mean, TrimmedMean
-from comlad.attacks._optimal import (
+from comlad.algorithms.aggregation import Aggregation, Context, Mean, TrimmedMean
+from comlad.algorithms.attacks._optimal import (
     OptimalALittleIsEnough,
     OptimalInnerProductManipulation,
     maximize,

@@ -5,8 +5,8 @@ import pytest
 from attack_samples import view_of
 from samples import dense, fresh_rng
 
-from comlad.attacks._adaptive import QuantizerRange
-from comlad.compression import COMPRESSORS, Payload, matches_its_bytes
+from comlad.algorithms.attacks._adaptive import QuantizerRange
+from comlad.algorithms.compression import COMPRESSORS, Payload, matches_its_bytes
 
 OWN = fresh_rng().normal(0, 1, 40)
 

@@ -5,7 +5,7 @@ import pytest
 from attack_samples import regression_view, view_of
 from samples import fresh_rng
 
-from comlad.attacks._reversed import (
+from comlad.algorithms.attacks._reversed import (
     FallOfEmpires,
     GradientAscent,
     InnerProductManipulation,

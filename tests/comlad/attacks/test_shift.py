@@ -5,8 +5,8 @@ import pytest
 from attack_samples import attack_of, view_of
 from expected_errors import raises
 
-from comlad.aggregation import aggregate
-from comlad.attacks import Shift
+from comlad.algorithms.aggregation import aggregate
+from comlad.algorithms.attacks import Shift
 
 # The honest vectors have M = (0, 10) and r = 5.
 ROWS = [[7, 0], [3, 14], [-3, 6], [3, 14], [-3, 6]]

@@ -8,10 +8,9 @@ from attack_samples import GivenGradients, view_of
 from expected_errors import raises
 from samples import custom_group, dense, first_plan, fresh_rng, initial_state, small
 
-from comlad.attacks._adaptive import PartialCorruption, WrongTask
-from comlad.attacks._poisoning import LabelFlip
-from comlad.compression import Payload
-from comlad.experiment import PreparedRun
+from comlad.algorithms.attacks._adaptive import PartialCorruption, WrongTask
+from comlad.algorithms.attacks._poisoning import LabelFlip
+from comlad.algorithms.compression import Payload
 from comlad.problems import Data, Objective, SoftmaxRegression
 from comlad.rounds import (
     DeviceStates,
@@ -19,8 +18,9 @@ from comlad.rounds import (
     ServerState,
     byzantine_devices,
     device_messages,
-    plan_round,
 )
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun
 
 ROWS = np.array([[0.0, 1], [1, 0], [9, 9], [2, 2], [3, 1]])
 

@@ -9,14 +9,15 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng, small, with_estimator
 
-from comlad.audit import Auditor
-from comlad.compression import Attachments
-from comlad.coordinator import Coordinator, Tally, TallyPolicy, events
+from comlad.algorithms.compression import Attachments
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ErrorCode, MessageError
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, read_experiment, run_warnings, write_experiment
-from comlad.runs import Finding, Participation, RoundRecord
-from comlad.session import Simulation
+from comlad.experiment import read_experiment, write_experiment
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, events
+from comlad_server.records import Finding, Participation, RoundRecord
+from comlad_server.setup import PreparedRun, run_warnings
 
 FIXED = {"tasks": "fixed"}
 

@@ -8,8 +8,8 @@ import pytest
 from audit_trials import COMPRESSOR_TABLES
 from samples import draws, fresh_rng
 
-from comlad.audit._comparison import could_produce
-from comlad.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
+from comlad.algorithms.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
+from comlad_server.audit._comparison import could_produce
 
 RANDOM = {"kind": "random-sparsification", "keep": 20}
 TABLES: list[Any] = [

@@ -6,11 +6,11 @@ import pytest
 from samples import small
 from withholding import withhold
 
-from comlad.audit import Auditor
-from comlad.compression import Attachments
-from comlad.experiment import PreparedRun
-from comlad.runs import RoundRecord, describe_audits
-from comlad.session import Simulation
+from comlad.algorithms.compression import Attachments
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.records import RoundRecord, describe_audits
+from comlad_server.setup import PreparedRun
 
 ROUNDS = 8
 HONEST = "devices.byzantine=0", "devices.tolerate=1"

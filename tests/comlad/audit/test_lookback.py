@@ -12,12 +12,12 @@ from parity import run_simulated
 from samples import fresh_rng, small, with_estimator
 from withholding import withhold
 
-from comlad.estimators import LAST_MODEL
-from comlad.experiment import PreparedRun
+from comlad.algorithms.estimators import LAST_MODEL
 from comlad.rounds import DeviceState, device_messages
-from comlad.runs import Participation
-from comlad.session import Simulation
-from comlad_lab.verify import verify
+from comlad_lab.commands.verify import verify
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import Participation
+from comlad_server.setup import PreparedRun
 
 PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
 
@@ -60,7 +60,7 @@ def finish(simulation: Simulation) -> dict[str, Any]:
 def test_catches_a_forged_state(
     monkeypatch: pytest.MonkeyPatch, kind: str, factor: float, lookback: float
 ) -> None:
-    forge(monkeypatch, "comlad.session._simulated_devices", factor)
+    forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", factor)
 
     summary = finish(Simulation(unaudited(kind, f"audit.lookback={lookback}")))
 
@@ -78,7 +78,7 @@ def test_looks_back_at_a_device_that_withholds_its_state(
     restored: int | None,
 ) -> None:
     withhold(monkeypatch, device=2, when=lambda round: round >= 5)
-    forge(monkeypatch, "comlad.session._simulated_devices", factor)
+    forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", factor)
 
     simulation = Simulation(unaudited("momentum", "audit.lookback=1e9"))
     for _ in range(5):
@@ -97,7 +97,7 @@ def test_catches_it_over_a_network_as_in_one_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared = unaudited("byz-dm21", "audit.keep_replies=true")
-    for module in ("comlad.session._simulated_devices", "comlad_device._client"):
+    for module in ("comlad_lab.engines.inprocess._simulated_devices", "comlad_device._client"):
         forge(monkeypatch, module, -1000)
 
     with loopback_server(prepared, tmp_path) as server, server.devices([0, 1, 3, 4]):
@@ -114,22 +114,22 @@ def test_catches_it_over_a_network_as_in_one_process(
 def test_looks_back_after_a_restart_only_with_the_same_build(
     monkeypatch: pytest.MonkeyPatch, build: str | None, expected: Any
 ) -> None:
-    forge(monkeypatch, "comlad.session._simulated_devices", -1000)
+    forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", -1000)
     first = Simulation(prepared := unaudited("byz-dm21"))
     for _ in range(4):
         first.record(first.run_round())
     if build:
-        monkeypatch.setattr("comlad.audit._lookback.describe_build", lambda: build)
+        monkeypatch.setattr("comlad_server.audit._lookback.describe_build", lambda: build)
 
     assert caught(finish(Simulation(prepared, snapshot=first.snapshot()))) == expected
 
 
 def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.MonkeyPatch) -> None:
-    forge(monkeypatch, "comlad.session._simulated_devices", -1000)
+    forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", -1000)
     prepared = unaudited("byz-dm21")
     snapshot = None
     for build in ("numpy 2", "numpy 1", "numpy 2"):
-        monkeypatch.setattr("comlad.audit._lookback.describe_build", partial(str, build))
+        monkeypatch.setattr("comlad_server.audit._lookback.describe_build", partial(str, build))
         simulation = Simulation(prepared, snapshot=snapshot)
         simulation.record(simulation.run_round())
         snapshot = simulation.snapshot()

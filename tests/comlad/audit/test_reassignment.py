@@ -7,8 +7,9 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng, small
 
-from comlad.audit import Reassignment
-from comlad.rounds import ServerState, plan_round
+from comlad.rounds import ServerState
+from comlad_server.audit import Reassignment
+from comlad_server.rounds import plan_round
 
 Silence = Callable[[int, int, int], bool]  # of the round, the device and its subset
 

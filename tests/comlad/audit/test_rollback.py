@@ -10,14 +10,16 @@ import pytest
 from arrival_samples import Timetable
 from marker_attack import MARKED, Marker, marked
 
-from comlad.attacks import View
-from comlad.audit import Auditor
-from comlad.audit._rollback import History
+from comlad.algorithms.attacks import View
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import with_assignments
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.runs import Participation, RollbackRecord, RoundRecord, SiteReport, describe_audits
-from comlad.session import Simulation
+from comlad.experiment import read_experiment
+from comlad.rounds import SiteReport
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.audit._rollback import History
+from comlad_server.records import Participation, RollbackRecord, RoundRecord, describe_audits
+from comlad_server.setup import PreparedRun, prepare
 
 COMMON_MASK = 'compressor={kind="random-sparsification", keep=0.8, index="common"}'
 METHODS = {

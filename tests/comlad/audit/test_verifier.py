@@ -14,11 +14,12 @@ from audit_trials import audit_different_host
 from expected_errors import raises
 from samples import fresh_rng, small
 
-from comlad.audit import Auditor, Case, SentReply, Verifier, why_tolerance_is_unsafe
-from comlad.audit._commitments import state_digest
 from comlad.errors import MessageError
-from comlad.experiment import PreparedRun
-from comlad.session import Session, Simulation
+from comlad.rounds._commitments import state_digest
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor, Case, SentReply, Verifier, why_tolerance_is_unsafe
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun
 
 PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
 on_x86 = pytest.mark.skipif(

@@ -4,7 +4,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.coding import Cyclic, possible_subsets
+from comlad.algorithms.coding import Cyclic, possible_subsets
 from comlad.problems import LinearRegression, SoftmaxRegression
 
 

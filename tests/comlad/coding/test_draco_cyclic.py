@@ -9,9 +9,9 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.coding import DecodingResult, ReceivedVectors
-from comlad.coding._draco import DracoCyclic
-from comlad.coding._reed_solomon import reed_solomon_code
+from comlad.algorithms.coding import DecodingResult, ReceivedVectors
+from comlad.algorithms.coding._draco import DracoCyclic
+from comlad.algorithms.coding._reed_solomon import reed_solomon_code
 
 FLIP = ATTACKS["sign-flip"]
 CODE = CODES[0]
@@ -203,7 +203,7 @@ class TestFramingAttack:
         rounds = [trial.received(amplified, byzantine, fresh_rng(seed)) for seed in range(4)]
         checked = [CODE.decode(replace(received, rng=fresh_rng())) for received in rounds]
         monkeypatch.setattr(
-            "comlad.coding._draco_decoder.is_nearly_codeword", lambda *arguments: False
+            "comlad.algorithms.coding._draco_decoder.is_nearly_codeword", lambda *arguments: False
         )
         unchecked = [CODE.decode(replace(received, rng=fresh_rng())) for received in rounds]
 
@@ -238,7 +238,7 @@ class TestState:
     ) -> None:
         trial = Trial.draw(CODE, fresh_rng())
         before = CODE.decode(trial.received(FLIP, np.arange(20), fresh_rng()))
-        monkeypatch.setattr("comlad.coding._draco_decoder.ErrorLocator", None)
+        monkeypatch.setattr("comlad.algorithms.coding._draco_decoder.ErrorLocator", None)
         received = trial.received(FLIP, np.arange(20), fresh_rng())
 
         decoded = CODE.decode(replace(received, state=before.state))

@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.coding._draco_decoder import dense_neighborhoods, is_nearly_codeword
-from comlad.coding._reed_solomon import reed_solomon_code
+from comlad.algorithms.coding._draco_decoder import dense_neighborhoods, is_nearly_codeword
+from comlad.algorithms.coding._reed_solomon import reed_solomon_code
 
 
 @pytest.mark.parametrize(

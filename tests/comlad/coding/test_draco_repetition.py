@@ -4,8 +4,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.coding import ReceivedVectors
-from comlad.coding._draco import DracoRepetition
+from comlad.algorithms.coding import ReceivedVectors
+from comlad.algorithms.coding._draco import DracoRepetition
 
 N, LOAD = 20, 5  # four groups of five, in each of which two may be Byzantine
 CODING = DracoRepetition(LOAD)

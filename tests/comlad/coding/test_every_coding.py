@@ -9,7 +9,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng, name_of
 
-from comlad.coding import CODINGS, Coding, DecodableCoding, ReceivedVectors
+from comlad.algorithms.coding import CODINGS, Coding, DecodableCoding, ReceivedVectors
 
 CODES: list[dict[str, Any]] = [
     {"kind": "cyclic", "tasks": "redrawn"},

@@ -9,8 +9,8 @@ from draco_trials import relative_error
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.coding import ReceivedVectors
-from comlad.coding._draco import DracoCyclic, DracoRepetition
+from comlad.algorithms.coding import ReceivedVectors
+from comlad.algorithms.coding._draco import DracoCyclic, DracoRepetition
 
 Code = DracoCyclic | DracoRepetition
 N = 9

@@ -3,7 +3,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.coding._reed_solomon import ComplexArray, ReedSolomonCode, reed_solomon_code
+from comlad.algorithms.coding._reed_solomon import ComplexArray, ReedSolomonCode, reed_solomon_code
 
 SIZES = [(3, 3), (4, 4), (5, 3), (15, 7), (20, 9), (20, 10), (100, 41), (100, 42), (1000, 41)]
 

@@ -7,11 +7,12 @@ import numpy as np
 import pytest
 from samples import permutation_of, small
 
-from comlad.coding import Cyclic, possible_subsets
+from comlad.algorithms.coding import Cyclic, possible_subsets
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, run_warnings
-from comlad.rounds import RoundPlan, ServerState, draw_tasks, plan_round
-from comlad.session import Simulation
+from comlad.rounds import RoundPlan, ServerState, draw_tasks
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun, run_warnings
 
 
 def rotating(*assignments: str, count: int = 5, load: int = 2, **changes: Any) -> PreparedRun:

@@ -11,7 +11,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.compression import (
+from comlad.algorithms.compression import (
     Compressor,
     Draws,
     Payload,
@@ -25,7 +25,7 @@ from comlad.compression import (
     mask_for,
     read_all,
 )
-from comlad.compression._chain import Chain
+from comlad.algorithms.compression._chain import Chain
 from comlad.config import overrides_without
 from comlad.errors import MessageError
 from comlad.rng import Purpose, device_generator, reset_generator

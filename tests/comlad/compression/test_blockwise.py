@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from comlad.compression import (
+from comlad.algorithms.compression import (
     ChunkQuantization,
     Compressor,
     Draws,

@@ -12,7 +12,7 @@ import pytest
 from numpy.typing import NDArray
 from samples import dense, draws, fresh_rng, name_of
 
-from comlad.compression import COMPRESSORS, Compressor, HasErrorBounds, chain_compressors
+from comlad.algorithms.compression import COMPRESSORS, Compressor, HasErrorBounds, chain_compressors
 
 Vector = NDArray[np.float64]
 Q = 9

@@ -5,7 +5,7 @@ import pytest
 from expected_errors import raises
 from samples import dense, draws, fresh_rng, kept_indices
 
-from comlad.compression import (
+from comlad.algorithms.compression import (
     COMPRESSORS,
     Identity,
     Qsgd,
@@ -18,7 +18,7 @@ from comlad.compression import (
     chain_stages,
     mask_scope,
 )
-from comlad.compression._chain import Chain
+from comlad.algorithms.compression._chain import Chain
 from comlad.errors import MessageError
 
 COMMON = RandomSparsification(3, index="common", dtype="float64")

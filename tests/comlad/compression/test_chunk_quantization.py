@@ -7,11 +7,11 @@ import pytest
 from expected_errors import raises
 from samples import draws, fresh_rng
 
-from comlad.audit._comparison import could_produce
-from comlad.compression import ChunkQuantization, RoundRobin, TopK, keep_for_bits
-from comlad.compression._chain import Chain
-from comlad.compression._quantizers import unpack_codes
+from comlad.algorithms.compression import ChunkQuantization, RoundRobin, TopK, keep_for_bits
+from comlad.algorithms.compression._chain import Chain
+from comlad.algorithms.compression._quantizers import unpack_codes
 from comlad.errors import ErrorCode, MessageError
+from comlad_server.audit._comparison import could_produce
 
 every_width = pytest.mark.parametrize("bits", [1, 2, 4, 8])
 

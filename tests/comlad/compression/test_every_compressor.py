@@ -16,7 +16,7 @@ from hypothesis.extra import numpy as hnp
 from numpy.typing import NDArray
 from samples import dense, first_plan, fresh_rng, name_of, repeatable, replies_to, small
 
-from comlad.compression import (
+from comlad.algorithms.compression import (
     COMPRESSORS,
     Compressor,
     Draws,

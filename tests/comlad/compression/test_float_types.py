@@ -13,7 +13,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 from samples import dense, fresh_rng, repeatable
 
-from comlad.compression import Draws, Identity, Payload
+from comlad.algorithms.compression import Draws, Identity, Payload
 
 GREATEST = float(np.finfo(np.float64).max)
 GREATEST_FLOAT16 = 65_504 * 2.0**1008

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.compression import (
+from comlad.algorithms.compression import (
     Compressor,
     Identity,
     Qsgd,
@@ -15,7 +15,7 @@ from comlad.compression import (
     StochasticQuantization,
     TernGrad,
 )
-from comlad.compression._float_types import Natural
+from comlad.algorithms.compression._float_types import Natural
 from comlad.errors import ErrorCode, MessageError
 
 HALF = Identity("float16")

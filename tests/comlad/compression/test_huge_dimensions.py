@@ -4,16 +4,16 @@ import numpy as np
 import pytest
 from samples import draws
 
-from comlad.compression import (
+from comlad.algorithms.compression import (
     Payload,
     RandomSparsification,
     RoundRobin,
     decode_indices,
     encode_indices,
 )
-from comlad.compression._protocol import scaled_floor
-from comlad.method._collectors import Payloads
+from comlad.algorithms.compression._protocol import scaled_floor
 from comlad.rng import keyed_numbers
+from comlad_server.stages._collectors import Payloads
 
 KEY = bytes(range(16))
 KEPT = 1000

@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 from samples import dense, draws
 
-from comlad.compression import Identity
-from comlad.compression._float_types import ValueType
+from comlad.algorithms.compression import Identity
+from comlad.algorithms.compression._float_types import ValueType
 
 
 def test_float64_is_exact() -> None:

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from samples import dense, draws, fresh_rng
 
-from comlad.compression._float_types import Natural
+from comlad.algorithms.compression._float_types import Natural
 
 FloatType = Literal["float32", "float64"]
 

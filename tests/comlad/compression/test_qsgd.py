@@ -3,7 +3,7 @@ import pytest
 from expected_errors import raises
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import Payload, Qsgd
+from comlad.algorithms.compression import Payload, Qsgd
 
 
 def norm_of(payload: Payload) -> float:

@@ -6,7 +6,7 @@ import pytest
 from expected_errors import raises
 from samples import dense, draws, fresh_rng, kept_indices
 
-from comlad.compression import Draws, RandomSparsification, mask_scope
+from comlad.algorithms.compression import Draws, RandomSparsification, mask_scope
 
 VECTOR = np.array([3.0, -1.0, 0.5, 10.0, 0.0, -7.0, 2.0, 2.0])
 DRAWS = 6000

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from numpy.random import Philox
 from samples import fresh_rng, repeatable
 
-from comlad.compression._random_sparsification import keyed_subset
+from comlad.algorithms.compression._random_sparsification import keyed_subset
 
 KEY = bytes(range(16))
 keys = st.binary(min_size=16, max_size=16)

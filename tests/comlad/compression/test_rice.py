@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.compression import decode_indices, encode_indices, max_index_bytes
-from comlad.compression._rice import rice_parameter
-from comlad.compression._sparsity import subset_bits
+from comlad.algorithms.compression import decode_indices, encode_indices, max_index_bytes
+from comlad.algorithms.compression._rice import rice_parameter
+from comlad.algorithms.compression._sparsity import subset_bits
 from comlad.errors import MessageError
 
 

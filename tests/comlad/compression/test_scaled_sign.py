@@ -2,7 +2,7 @@ import numpy as np
 import pytest
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import ScaledSign
+from comlad.algorithms.compression import ScaledSign
 
 
 def test_sends_signs_times_the_mean_magnitude() -> None:

@@ -5,7 +5,7 @@ import pytest
 from expected_errors import raises
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import StochasticQuantization
+from comlad.algorithms.compression import StochasticQuantization
 
 FIXED = StochasticQuantization((-1.0, 2.0))
 

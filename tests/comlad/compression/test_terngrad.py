@@ -1,7 +1,7 @@
 import numpy as np
 from samples import dense, draws, fresh_rng
 
-from comlad.compression import TernGrad
+from comlad.algorithms.compression import TernGrad
 
 
 def test_agrees_with_a_loop() -> None:

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from samples import dense, draws, fresh_rng, kept_indices, repeatable
 
-from comlad.compression import TopK
+from comlad.algorithms.compression import TopK
 from comlad.errors import MessageError
 
 

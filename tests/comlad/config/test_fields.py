@@ -17,7 +17,7 @@ from comlad import config
 from comlad.config import PositiveInt, Validated, read_fields, require, write_fields
 from comlad.config._fields import _declared_ranges
 from comlad.errors import ErrorCode
-from comlad_lab.listing import REGISTRIES
+from comlad_lab.output.listing import REGISTRIES
 
 
 @dataclass(frozen=True)
@@ -243,7 +243,7 @@ def skips_its_ranges(cls: type) -> bool:
 def test_no_class_of_the_product_skips_its_ranges() -> None:
     root = Path(__file__).parents[3]
     classes = list[type]()
-    for top in ("common", "server", "device", "deploy"):
+    for top in ("common", "server", "device", "deploy", "lab"):
         for path in (root / top).glob("comlad*/**/*.py"):
             # The PyTorch backend is slow to import, and its settings are declared outside of it.
             source = path.read_text("utf-8")

@@ -125,7 +125,7 @@ def test_knows_the_packages_of_the_lab_extra() -> None:
 def test_no_other_module_gives_its_own_advice() -> None:
     sources = [
         path
-        for root in ("common", "server", "device", "deploy")
+        for root in ("common", "server", "device", "deploy", "lab")
         for path in (ROOT / root).glob("comlad*/**/*.py")
     ]
 

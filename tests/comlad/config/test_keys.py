@@ -4,8 +4,14 @@ from pathlib import Path
 import pytest
 from expected_errors import raises
 
-from comlad.config import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad.errors import ConfigError
+from comlad.system.tls import (
+    SERVER_IDENTITY,
+    WATCHER_IDENTITY,
+    PeerIdentity,
+    parse_identity,
+    read_keys,
+)
 
 PEM = "-----BEGIN SOMETHING-----\n"
 

@@ -10,17 +10,15 @@ from command_lines import PROGRAMS
 from expected_errors import raises
 
 import comlad.config
-from comlad.audit import Audit
+from comlad.algorithms.optimizers import Optimizer
 from comlad.config import read_toml, unknown_name_error, with_assignments
-from comlad.coordinator import Devices
 from comlad.experiment import read_experiment, read_experiment_file
-from comlad.method import Downlink, Local, Sampling
-from comlad.network import Network
-from comlad.network._table import _ServerKeys
-from comlad.privacy import Privacy
-from comlad.runs import Evaluation
-from comlad.steps import Optimizer
-from comlad_lab.listing import REGISTRIES
+from comlad.experiment.network import Network
+from comlad.experiment.network._table import _ServerKeys
+from comlad.rounds import Audit, Devices, Evaluation
+from comlad.rounds.privacy import Privacy
+from comlad.rounds.stages import Downlink, Local, Sampling
+from comlad_lab.output.listing import REGISTRIES
 
 ALIASES = read_toml(Path(comlad.config.__file__).with_name("_aliases.toml"))
 BASE = {

@@ -6,15 +6,15 @@ from typing import Any, Protocol
 import pytest
 from expected_errors import raises
 
-from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
-from comlad.attacks import ATTACKS
-from comlad.coding import CODINGS
-from comlad.compression import COMPRESSORS
+from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
+from comlad.algorithms.attacks import ATTACKS
+from comlad.algorithms.coding import CODINGS
+from comlad.algorithms.compression import COMPRESSORS
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.algorithms.optimizers import STEPS
 from comlad.config import Registry
 from comlad.errors import ConfigError, ErrorCode
-from comlad.estimators import ESTIMATORS
 from comlad.problems import PROBLEMS
-from comlad.steps import STEPS
 
 
 class Fruit(Protocol):

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import SILENCE_S, ReplyStatus, Tally, events
+from comlad_server.coordinator import SILENCE_S, ReplyStatus, Tally, events
 
 
 def waiting_for_device_0(tolerate: int = 1, **keys: Any) -> Driver:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from coordinator_driver import TRIM_ONE, Driver
 
-from comlad.coordinator import ReplyStatus, Tally, events
+from comlad_server.coordinator import ReplyStatus, Tally, events
 
 
 class TestParticipants:

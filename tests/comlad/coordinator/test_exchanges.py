@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from comlad.coordinator._exchanges import Progress
-from comlad.coordinator.events import Transfer
+from comlad_server.coordinator._exchanges import Progress
+from comlad_server.coordinator.events import Transfer
 
 
 def measured(*byte_counts: int, sharing_count: int = 1, max_bytes: int = 10**6) -> Progress:

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import Action, events
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.coordinator import Action, events
+from comlad_server.setup import prepare
 
 MODEL_BYTES = 20_000
 Behavior = Callable[[int], Iterable[events.Event]]  # the events of each second

@@ -7,7 +7,8 @@ import pytest
 from coordinator_driver import Driver
 from expected_errors import raises
 
-from comlad.coordinator import Devices, Membership, events
+from comlad.rounds import Devices
+from comlad_server.coordinator import Membership, events
 
 MEMBERS = (0, 1, 3, 4)
 

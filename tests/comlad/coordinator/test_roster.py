@@ -5,7 +5,7 @@ import math
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import ReplyStatus, Tally, events
+from comlad_server.coordinator import ReplyStatus, Tally, events
 
 
 def ban(device: int, first_round: int = 0) -> events.Banned:

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from comlad.coordinator import Devices, draw_participants
 from comlad.errors import ConfigError
+from comlad.rounds import Devices, draw_participants
 
 
 @pytest.mark.parametrize(

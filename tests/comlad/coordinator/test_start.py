@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import events
+from comlad_server.coordinator import events
 
 
 def advice(driver: Driver) -> str:

@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 from coordinator_driver import Driver
 
-from comlad.coordinator import Devices, events
-from comlad.coordinator._stragglers import DelayAccount, Excuses
+from comlad.rounds import Devices
+from comlad_server.coordinator import events
+from comlad_server.coordinator._stragglers import DelayAccount, Excuses
 
 
 class TestGracePeriod:

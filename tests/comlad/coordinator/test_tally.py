@@ -8,8 +8,8 @@ import pytest
 from coordinator_driver import TRIM_ONE, Driver
 from samples import small
 
-from comlad.coordinator import Tally, TallyPolicy, TooFew, events
 from comlad.errors import ErrorCode, RoundError
+from comlad_server.coordinator import Tally, TallyPolicy, TooFew, events
 
 
 def five(**devices: Any) -> Driver:

@@ -1,6 +1,6 @@
 """The timers that take the current time as an argument."""
 
-from comlad.coordinator import ExponentialBackoff, ProgressTimer
+from comlad_server.coordinator import ExponentialBackoff, ProgressTimer
 
 
 class TestProgressTimer:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from coordinator_driver import DAY_S, Driver
 
-from comlad.coordinator import events
+from comlad_server.coordinator import events
 
 NEEDS_DEVICE_2 = pytest.mark.parametrize(
     "settings",

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.datasets._array_files import read_libsvm
 from comlad.errors import ErrorCode
+from comlad.problems.datasets._array_files import read_libsvm
 
 TEXT = b"""# heights and weights
 +1 1:0.5 3:-2   # a comment

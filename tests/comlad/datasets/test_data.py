@@ -2,8 +2,8 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.datasets import Data, SampleData
 from comlad.problems import PROBLEMS
+from comlad.problems.datasets import Data, SampleData
 
 PRETRAINED = "language-model", "vision"  # their default models are large
 NETWORK = pytest.param("torch", marks=pytest.mark.torch)

@@ -7,9 +7,10 @@ from typing import get_args
 
 import numpy as np
 
-from comlad.datasets._sources import NAMED
-from comlad.datasets._splits import SplitKind
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad.problems.datasets._sources import NAMED
+from comlad.problems.datasets._splits import SplitKind
+from comlad_server.setup import prepare
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/experiment.md").read_text("utf-8")
 SECTION = PAGE.partition("## Data\n")[2].partition("\n## ")[0]

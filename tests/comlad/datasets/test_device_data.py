@@ -10,7 +10,9 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.datasets import (
+from comlad.errors import ErrorCode
+from comlad.problems._regression import RidgeRegression
+from comlad.problems.datasets import (
     Arrays,
     SampleData,
     Samples,
@@ -25,8 +27,6 @@ from comlad.datasets import (
     with_common_scales,
     with_test_scales,
 )
-from comlad.errors import ErrorCode
-from comlad.problems._regression import RidgeRegression
 
 TEST = "age,weight,label\n40,70,well\n60,70,ill\n"
 OWN = "weight,label,age\n70,ill,50\n71,well,70\n"

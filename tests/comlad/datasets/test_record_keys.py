@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from comlad.datasets import _tokens
+from comlad.problems.datasets import _tokens
 
 MESSAGES = [{"role": "user", "content": "a"}]
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.datasets import SampleData
+from comlad.problems.datasets import SampleData
 
 
 @pytest.fixture

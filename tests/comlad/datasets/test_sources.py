@@ -11,8 +11,8 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import load_references
-from comlad.datasets import _sources, read_samples
 from comlad.errors import ErrorCode
+from comlad.problems.datasets import _sources, read_samples
 
 IMAGES = np.arange(24, dtype=np.uint8).reshape(4, 2, 3)
 LABELS = np.array([3, 0, 1, 3], np.uint8)

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.datasets import SampleData, Samples
-from comlad.datasets._splits import SplitKind, dirichlet_split, sized_dirichlet_split
 from comlad.errors import ErrorCode
+from comlad.problems.datasets import SampleData, Samples
+from comlad.problems.datasets._splits import SplitKind, dirichlet_split, sized_dirichlet_split
 
 
 @cache

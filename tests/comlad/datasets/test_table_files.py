@@ -10,9 +10,9 @@ import pytest
 from expected_errors import raises
 from scipy.sparse import csr_matrix
 
-from comlad.datasets import SampleData, Samples, read_samples, read_test_samples
-from comlad.datasets._table_files import read_private_table
 from comlad.errors import ErrorCode
+from comlad.problems.datasets import SampleData, Samples, read_samples, read_test_samples
+from comlad.problems.datasets._table_files import read_private_table
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ class TestParquet:
 
     def test_does_not_parse_numeric_columns_as_text(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.write(x=[0.5, 1.5], y=[1, 2], z=[True, False], label=["a", "b"])
-        monkeypatch.delattr("comlad.datasets._table_files._Table._parse")
+        monkeypatch.delattr("comlad.problems.datasets._table_files._Table._parse")
 
         assert read_samples(self.parquet).features.tolist() == [[0.5, 1, 1], [1.5, 2, 0]]
 

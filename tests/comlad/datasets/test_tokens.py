@@ -9,8 +9,8 @@ import pytest
 from expected_errors import raises
 
 from comlad.config import load_references
-from comlad.datasets import read_tokens
 from comlad.errors import ErrorCode
+from comlad.problems.datasets import read_tokens
 
 TEMPLATE = (
     "^{% for m in messages %}<{{ m.role[0] }}>{{ m.content }}~{% endfor %}"
@@ -45,7 +45,7 @@ def test_starts_every_sequence_with_bos_and_ends_only_the_text_with_eos(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "a.txt").write_text("ab\ncd\ne")
-    monkeypatch.setattr("comlad.datasets._tokens._PIECE_CHARACTERS", 1)
+    monkeypatch.setattr("comlad.problems.datasets._tokens._PIECE_CHARACTERS", 1)
 
     sequences = letters(tmp_path / "a.txt", 4, "^ $A ~")
 

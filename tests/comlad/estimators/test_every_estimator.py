@@ -11,7 +11,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng, name_of
 
-from comlad.estimators import (
+from comlad.algorithms.estimators import (
     ESTIMATORS,
     LAST_MODEL,
     CompressionBounds,
@@ -22,7 +22,7 @@ from comlad.estimators import (
     StateVectors,
     fingerprint,
 )
-from comlad.method import StateLayout
+from comlad.rounds.stages import StateLayout
 
 ESTIMATORS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "plain"},

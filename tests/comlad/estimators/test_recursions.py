@@ -11,12 +11,13 @@ from recursions import RECURSIONS, Device
 from samples import name_of
 from simulated_rounds import simulate
 
-from comlad.compression import Draws
-from comlad.estimators import ESTIMATORS, LocalGradient
-from comlad.estimators._unbiased import WorkerMomentum
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.algorithms.compression import Draws
+from comlad.algorithms.estimators import ESTIMATORS, LocalGradient
+from comlad.algorithms.estimators._unbiased import WorkerMomentum
+from comlad.experiment import read_experiment
 from comlad.problems import FiniteSumObjective
 from comlad.rng import Purpose, RandomStream, device_generator, device_key, server_generator
+from comlad_server.setup import PreparedRun, prepare
 
 ROUNDS = 80
 DEVICES = 4

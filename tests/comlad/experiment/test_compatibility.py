@@ -7,12 +7,13 @@ from typing import Any
 import pytest
 from expected_errors import raises
 
-from comlad.aggregation import AGGREGATORS, Mean
-from comlad.coding import CODINGS, Cyclic
+from comlad.algorithms.aggregation import AGGREGATORS, Mean
+from comlad.algorithms.coding import CODINGS, Cyclic
+from comlad.algorithms.estimators import ESTIMATORS, Plain
 from comlad.config import with_assignments
-from comlad.estimators import ESTIMATORS, Plain
-from comlad.experiment import CONFLICTS, prepare, read_experiment
+from comlad.experiment import CONFLICTS, read_experiment
 from comlad.experiment._compatibility import Conflict
+from comlad_server.setup import prepare
 
 BASE = {
     "rounds": 2,

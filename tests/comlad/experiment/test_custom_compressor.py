@@ -11,9 +11,9 @@ from numpy.typing import NDArray
 from samples import dense_payload, small
 from simulated_rounds import simulate
 
-from comlad.compression import COMPRESSORS, Draws, Identity, Payload
+from comlad.algorithms.compression import COMPRESSORS, Draws, Identity, Payload
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare
+from comlad_server.setup import PreparedRun, prepare
 
 
 @dataclass(frozen=True)

@@ -11,18 +11,12 @@ from expected_errors import raises
 from samples import first_plan, name_of, payloads_for
 from simulated_rounds import simulate
 
-from comlad.aggregation import aggregate
-from comlad.coding import Cyclic
+from comlad.algorithms.aggregation import aggregate
+from comlad.algorithms.coding import Cyclic
 from comlad.config import with_assignments
-from comlad.experiment import (
-    PreparedRun,
-    experiment_warnings,
-    prepare,
-    read_experiment,
-    read_experiment_file,
-    secrets_of,
-)
+from comlad.experiment import read_experiment, read_experiment_file, secrets_of
 from comlad_lab.study import read_study
+from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
 KRUM: dict[str, Any] = {
     "rounds": 60,

@@ -10,19 +10,18 @@ import tomli_w
 from expected_errors import raises
 from samples import exchanging
 
-from comlad.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
-from comlad.aggregation._coordinate_wise import Median
+from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
     changed_tables,
     describe_default_defense,
-    prepare,
     read_experiment,
-    run_warnings,
     write_experiment,
 )
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import prepare, run_warnings
 
 NNM = (NearestNeighborMixing(),)
 DEFAULT = Aggregation(TrimmedMean(), NNM)

@@ -6,11 +6,10 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.coordinator import Devices, draw_participants
 from comlad.errors import ConfigError
-from comlad.method import Sampling
 from comlad.problems import Data, Objective
-from comlad.rounds import byzantine_devices, process_groups
+from comlad.rounds import Devices, byzantine_devices, draw_participants, process_groups
+from comlad.rounds.stages import Sampling
 
 
 class TestDevices:

@@ -5,8 +5,8 @@ import pytest
 from expected_errors import raises
 from samples import small
 
-from comlad.experiment import PreparedRun
-from comlad.runs import Evaluation
+from comlad.rounds import Evaluation
+from comlad_server.setup import PreparedRun
 
 IMAGES = {"kind": "softmax-regression"}
 

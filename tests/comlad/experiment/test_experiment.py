@@ -4,15 +4,10 @@ import pytest
 from expected_errors import raises
 from samples import small, tables, with_estimator
 
-from comlad.estimators import ESTIMATORS, ByzVrMarina, Plain
-from comlad.estimators._unbiased import ByzDashaPage
-from comlad.experiment import (
-    Experiment,
-    ExternalAttack,
-    prepare,
-    read_experiment,
-    write_experiment,
-)
+from comlad.algorithms.estimators import ESTIMATORS, ByzVrMarina, Plain
+from comlad.algorithms.estimators._unbiased import ByzDashaPage
+from comlad.experiment import Experiment, ExternalAttack, read_experiment, write_experiment
+from comlad_server.setup import prepare
 
 
 def test_needs_an_attack_for_byzantine_devices() -> None:

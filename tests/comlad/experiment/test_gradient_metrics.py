@@ -5,7 +5,7 @@ import pytest
 from samples import small
 
 from comlad.rounds import byzantine_devices
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
 
 FEDERATED = "coding.tasks='fixed'", "coding.load=1"
 

@@ -10,15 +10,15 @@ from attack_samples import BACKDOORS
 from samples import small, with_estimator
 from simulated_rounds import simulate
 
-from comlad.compression import Identity, chain_stages
+from comlad.algorithms.compression import Identity, chain_stages
 from comlad.config._plugin_files import loaded_class
 from comlad.errors import ConfigError
 from comlad.experiment import write_experiment
-from comlad_lab.listing import REGISTRIES
+from comlad_lab.output.listing import REGISTRIES
 
 HEAD = """
 from dataclasses import dataclass
-from comlad_lab.listing import REGISTRIES
+from comlad_lab.output.listing import REGISTRIES
 
 @dataclass(frozen=True)
 class Own(REGISTRIES[{family!r}].lookup({kind!r})):

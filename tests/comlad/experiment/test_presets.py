@@ -13,16 +13,10 @@ from simulated_rounds import simulate
 import comlad
 from comlad.config import with_assignments
 from comlad.errors import ErrorCode
-from comlad.experiment import (
-    Experiment,
-    describe_filled_in,
-    prepare,
-    read_experiment,
-    run_warnings,
-    write_experiment,
-)
+from comlad.experiment import Experiment, describe_filled_in, read_experiment, write_experiment
 from comlad_lab.cli import main
 from comlad_lab.study import Changes
+from comlad_server.setup import prepare, run_warnings
 
 ROBUST = "preset=robust-low-bandwidth"
 ATTACK = "devices.byzantine=1 attack.kind="

@@ -10,10 +10,11 @@ import pytest
 from numpy.typing import NDArray
 from simulated_rounds import simulate
 
-from comlad.aggregation import AGGREGATORS, Aggregation, Context
-from comlad.compression import COMPRESSORS, Draws, Identity, Payload, Qsgd
-from comlad.experiment import prepare, read_experiment, run_warnings
-from comlad.experiment._sparse_updates import sparse_update_warnings
+from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context
+from comlad.algorithms.compression import COMPRESSORS, Draws, Identity, Payload, Qsgd
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare, run_warnings
+from comlad_server.setup._sparse_updates import sparse_update_warnings
 
 COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
 NNM = {"kind": "nnm"}

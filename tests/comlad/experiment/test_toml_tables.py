@@ -9,11 +9,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from samples import repeatable, tables
 
-from comlad.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
-from comlad.attacks._faults import Zero
-from comlad.attacks._reversed import SignFlip
-from comlad.coding import Cyclic
-from comlad.compression import (
+from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.attacks._faults import Zero
+from comlad.algorithms.attacks._reversed import SignFlip
+from comlad.algorithms.coding import Cyclic
+from comlad.algorithms.compression import (
     Identity,
     Qsgd,
     RandomSparsification,
@@ -22,12 +22,12 @@ from comlad.compression import (
     TernGrad,
     TopK,
 )
-from comlad.compression._chain import Chain
-from comlad.compression._float_types import Natural
-from comlad.coordinator import Devices
-from comlad.estimators import ByzVrMarina, Ef14, Plain
-from comlad.estimators._error_feedback import ByzDm21, ByzVrDm21, Ef21, Ef21Sgdm
-from comlad.estimators._unbiased import ByzDashaPage, Diana
+from comlad.algorithms.compression._chain import Chain
+from comlad.algorithms.compression._float_types import Natural
+from comlad.algorithms.estimators import ByzVrMarina, Ef14, Plain
+from comlad.algorithms.estimators._error_feedback import ByzDm21, ByzVrDm21, Ef21, Ef21Sgdm
+from comlad.algorithms.estimators._unbiased import ByzDashaPage, Diana
+from comlad.algorithms.optimizers import Adam, Sgd
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
@@ -35,9 +35,9 @@ from comlad.experiment import (
     read_experiment_file,
     write_experiment,
 )
-from comlad.method import Downlink, Local, Sampling
 from comlad.problems import LinearRegression, SoftmaxRegression
-from comlad.steps import Adam, Sgd
+from comlad.rounds import Devices
+from comlad.rounds.stages import Downlink, Local, Sampling
 
 FILE = """
 name = "com-lad-cwtm-nnm"
@@ -326,7 +326,9 @@ class TestNewKind:
             self.read(tmp_path, "attack.kind=alie", attack={"kind": "sign-flip", "fcator": 1})
 
     def test_can_be_a_file_beside_the_experiment(self, tmp_path: Path) -> None:
-        text = "from comlad.attacks._faults import Zero\n\nclass Nothing(Zero):\n    pass\n"
+        text = (
+            "from comlad.algorithms.attacks._faults import Zero\n\nclass Nothing(Zero):\n    pass\n"
+        )
         (tmp_path / "mine.py").write_text(text)
 
         attack = self.read(tmp_path, "attack.kind=./mine.py:Nothing").attack

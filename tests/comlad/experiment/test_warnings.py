@@ -7,10 +7,11 @@ import pytest
 from attack_samples import ATTACKS_TO_TRY
 from samples import name_of, tables
 
-from comlad.datasets import Data, Samples
 from comlad.errors import ConfigError
-from comlad.experiment import experiment_warnings, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import SoftmaxRegression
+from comlad.problems.datasets import Data, Samples
+from comlad_server.setup import experiment_warnings
 
 # Attacks whose last parameter makes them ineffective.
 WITHOUT_EFFECT: list[dict[str, Any]] = [

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.aggregation import trimmed_averages
-from comlad.fedavg import Metrics, common_metrics
+from comlad.adapters.fedavg import Metrics, common_metrics
+from comlad.algorithms.aggregation import trimmed_averages
 
 
 @pytest.mark.parametrize(

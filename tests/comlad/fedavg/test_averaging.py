@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.aggregation import Aggregation
+from comlad.adapters.fedavg import GlobalModel, RobustAveraging
+from comlad.algorithms.aggregation import Aggregation
 from comlad.errors import ConfigError, MessageError
-from comlad.fedavg import GlobalModel, RobustAveraging
 
 
 def arrays(weight: float, variance: float, batches: int = 7) -> dict[str, Any]:

@@ -9,8 +9,8 @@ import pytest
 from expected_errors import raises
 from numpy.typing import NDArray
 
+from comlad.adapters.fedavg import GlobalModel, read_array
 from comlad.errors import MessageError, RoundError
-from comlad.fedavg import GlobalModel, read_array
 
 MODEL = {
     "weight": np.arange(6, dtype=np.float32).reshape(2, 3),

@@ -1,4 +1,4 @@
-"""comlad.flower and comlad.nvflare where their frameworks are missing."""
+"""comlad.adapters.flower and comlad.adapters.nvflare where their frameworks are missing."""
 
 import sys
 from importlib import import_module

@@ -15,7 +15,7 @@ from document_text import read_page
 from expected_errors import raises
 from rule_tables import RULES, WEIGHTED
 
-from comlad.aggregation import Aggregation, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.aggregation import Aggregation, NearestNeighborMixing, TrimmedMean
 
 NOT_TESTED = "NOT TESTED: the Flower strategy. make flower-test installs Flower and tests it"
 flwr_app = pytest.importorskip("flwr.app", reason=NOT_TESTED)
@@ -33,7 +33,7 @@ from flwr.app import (  # noqa: E402
 from flwr.serverapp.strategy.strategy_utils import aggregate_metricrecords  # noqa: E402
 from flwr.supercore.task_identity import TaskIdentity  # noqa: E402
 
-from comlad.flower import RobustStrategy  # noqa: E402
+from comlad.adapters.flower import RobustStrategy  # noqa: E402
 
 PAGE = read_page("docs/guides/flower.md")
 MODEL = np.array([10.0, 20.0])

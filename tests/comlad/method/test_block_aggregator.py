@@ -9,11 +9,11 @@ from expected_errors import raises
 from samples import first_plan, fresh_rng, initial_state, replies_to, small, with_dense_aggregator
 from simulated_rounds import simulate
 
-from comlad.aggregation import Aggregation, Context, Rows
+from comlad.algorithms.aggregation import Aggregation, Context, Rows
 from comlad.errors import MessageError
-from comlad.experiment import PreparedRun
-from comlad.rounds import close_round, plan_round
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.rounds import close_round, plan_round
+from comlad_server.setup import PreparedRun
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 
@@ -91,7 +91,7 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     def run(prepared: PreparedRun) -> list[Any]:
         return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
 
-    monkeypatch.setattr("comlad.method._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
     prepared = experiment(1000, **tables)
 
     assert run(prepared) == run(with_dense_aggregator(prepared))
@@ -124,16 +124,16 @@ def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
         return exact, close
 
     exact, close = run()
-    monkeypatch.setattr("comlad.method._sparse._BLOCK_WIDTH", 500)
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
-    monkeypatch.delattr("comlad.method.RoundAggregator._empty_aggregate")
+    monkeypatch.setattr("comlad_server.stages._sparse._BLOCK_WIDTH", 500)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.delattr("comlad_server.stages.RoundAggregator._empty_aggregate")
 
     assert [*run()] == [exact, pytest.approx(close)]
 
 
 @pytest.mark.long
 def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.aggregation._blocks.available_cores", lambda: 1)
+    monkeypatch.setattr("comlad.algorithms.aggregation._blocks.available_cores", lambda: 1)
     prepared = experiment(2**21)
     state = initial_state(prepared)
     values = np.ones(2**21).tobytes()
@@ -177,8 +177,8 @@ def test_compressed_replies_give_the_model_of_decoded_ones(
         return prepared.method.aggregator.accepts_encoded_values, models
 
     was_encoded, expected = run()
-    monkeypatch.setattr("comlad.method._aggregator._MIN_LONG_WIDTH", 100)
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
 
     assert not was_encoded
     assert run() == (True, expected)

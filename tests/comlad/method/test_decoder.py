@@ -17,10 +17,11 @@ from samples import (
 )
 from simulated_rounds import simulate
 
-from comlad.aggregation import Context
-from comlad.compression import Payload
-from comlad.experiment import PreparedRun
-from comlad.rounds import Assignment, Outcome, ServerState, byzantine_devices
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.compression import Payload
+from comlad.rounds import Assignment, ServerState, byzantine_devices
+from comlad_server.rounds import Outcome
+from comlad_server.setup import PreparedRun
 
 
 def all_payloads(prepared: PreparedRun) -> dict[int, Payload]:

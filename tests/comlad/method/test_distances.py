@@ -16,11 +16,12 @@ from samples import (
     uncompressed,
 )
 
-from comlad.aggregation import squared_distances_to
-from comlad.compression import Payload
-from comlad.experiment import PreparedRun
-from comlad.method import _sparse
-from comlad.rounds import Outcome, ServerState
+from comlad.algorithms.aggregation import squared_distances_to
+from comlad.algorithms.compression import Payload
+from comlad.rounds import ServerState
+from comlad_server.rounds import Outcome
+from comlad_server.setup import PreparedRun
+from comlad_server.stages import _sparse
 
 
 def close(prepared: PreparedRun, payloads: dict[int, Payload]) -> Outcome:

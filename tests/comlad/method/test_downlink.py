@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from samples import close_with, dense, first_plan, payloads_for, permutation_of, small
 
-from comlad.rounds import ServerState, plan_round
+from comlad.rounds import ServerState
+from comlad_server.rounds import plan_round
 
 OWN = "downlink.permutation=own"
 

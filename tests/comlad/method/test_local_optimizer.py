@@ -12,13 +12,14 @@ from expected_errors import raises
 from recursions import RECURSIONS
 from samples import dense, draws, exchanging, small, with_estimator
 
-from comlad.audit import Auditor
-from comlad.audit._commitments import state_digest
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.method._local_steps import TRAINED_ROUNDS, LocalTraining
-from comlad.runs import Participation
-from comlad.session import Simulation
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.experiment import read_experiment
+from comlad.rounds._commitments import state_digest
+from comlad.rounds.stages._local_steps import TRAINED_ROUNDS, LocalTraining
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.records import Participation
+from comlad_server.setup import PreparedRun, prepare
 
 PRESETS = {"round-robin": "robust-low-bandwidth", "top-k": "sparseloco", "all": "diloco"}
 Q = 200

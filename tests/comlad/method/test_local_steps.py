@@ -8,10 +8,10 @@ from numpy.typing import NDArray
 from samples import dense, first_plan, initial_state, payloads_for, small
 from simulated_rounds import simulate
 
-from comlad.datasets import Data, select_subsets
-from comlad.experiment import PreparedRun
-from comlad.method import Local
-from comlad.method._local_steps import LocalTraining
+from comlad.problems.datasets import Data, select_subsets
+from comlad.rounds.stages import Local
+from comlad.rounds.stages._local_steps import LocalTraining
+from comlad_server.setup import PreparedRun
 
 UNEVEN: dict[str, Any] = {
     "devices": {"count": 5},

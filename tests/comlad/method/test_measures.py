@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from samples import small, with_dense_aggregator
 
-from comlad.experiment import PreparedRun
-from comlad.session import Simulation
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import PreparedRun
 
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 CLIPPED = {"before": [{"kind": "clipping", "limit": "median"}]}
@@ -48,8 +48,8 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
     tolerance: float,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad.method._aggregator._MIN_LONG_WIDTH", 100)
-    monkeypatch.setattr("comlad.method._sparse._BLOCK_WIDTH", 2000)
+    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.stages._sparse._BLOCK_WIDTH", 2000)
     prepared = experiment(dimension, aggregator=aggregator, compressor=compressor)
 
     found = first_measures(prepared)
@@ -62,7 +62,7 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
 
 
 def test_do_not_change_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.runs._metrics.EARLY_ROUNDS", 0)
+    monkeypatch.setattr("comlad.rounds._evaluation.EARLY_ROUNDS", 0)
 
     def final_model(interval: int) -> bytes:
         aggregator = {"kind": "median", "before": [{"kind": "bucketing", "size": 1}]}

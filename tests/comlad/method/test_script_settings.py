@@ -13,13 +13,14 @@ from comlad.errors import ConfigError, MessageError
 from comlad.experiment import (
     changed_tables,
     fixed_settings,
-    prepare,
     python_files,
     read_experiment,
     write_experiment,
 )
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import decode_welcome, encode_dataset, encode_welcome, parse_response
+from comlad.wire import decode_welcome, encode_dataset, parse_response
+from comlad_server.messages import encode_welcome
+from comlad_server.setup import prepare
 
 TABLES: dict[str, Any] = {
     "rounds": 2,

@@ -20,11 +20,11 @@ from samples import (
 )
 from simulated_rounds import simulate
 
-from comlad.aggregation import Aggregation, Context, SparseAggregator
-from comlad.compression import Payload
-from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
-from comlad.experiment import PreparedRun
-from comlad.method import _sparse
+from comlad.algorithms.aggregation import Aggregation, Context, SparseAggregator
+from comlad.algorithms.compression import Payload
+from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateVectors
+from comlad_server.setup import PreparedRun
+from comlad_server.stages import _sparse
 
 Vector = NDArray[np.float64]
 

@@ -6,9 +6,10 @@ import numpy as np
 import pytest
 
 from comlad.config import with_assignments
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.runs import Participation
-from comlad.session import Simulation
+from comlad.experiment import read_experiment
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import Participation
+from comlad_server.setup import PreparedRun, prepare
 
 RATE = 0.01
 STEPS = 2

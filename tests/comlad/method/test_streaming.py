@@ -2,9 +2,9 @@
 
 import numpy as np
 
-from comlad.method import Skipped, StreamingOptimizer
-from comlad.process.patches import built
-from comlad.steps import StepState, StreamingSgd
+from comlad.algorithms.optimizers import StepState, StreamingSgd
+from comlad.arrays.patches import built
+from comlad_server.stages import Skipped, StreamingOptimizer
 
 
 def test_the_other_fragments_keep_their_values_and_their_momentum() -> None:

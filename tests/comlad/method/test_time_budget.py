@@ -15,12 +15,13 @@ from reply_samples import reply_to
 from samples import exchanging, open_inbox, payloads_for, reject
 
 from comlad.config import with_assignments
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.method import Local
-from comlad.runs import RoundRecord, model_sha256
-from comlad.session import Simulation
-from comlad_lab.text import describe_summary
-from comlad_lab.verify import verify
+from comlad.experiment import read_experiment
+from comlad.rounds.stages import Local
+from comlad_lab.commands.verify import verify
+from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.output.text import describe_summary
+from comlad_server.records import RoundRecord, model_sha256
+from comlad_server.setup import PreparedRun, prepare
 
 BUDGET = "local.steps=4", "local.budget_s=0.4"
 # Devices 0, 1 and 4 have time for one, three and two steps. Device 4 attacks.

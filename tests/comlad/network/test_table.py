@@ -8,8 +8,8 @@ import tomli_w
 
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, fixed_settings, read_experiment, write_experiment
-from comlad.network import PROFILES, Link, Network
-from comlad.network._link import Rate, Trace
+from comlad.experiment.network import PROFILES, Link, Network
+from comlad.experiment.network._link import Rate, Trace
 
 BASE = 'step.learning_rate = 0.1\nrounds = 2\ndevices.count = 6\nproblem.kind = "quadratic"\n'
 MIXED = """

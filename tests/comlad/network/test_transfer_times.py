@@ -6,7 +6,9 @@ from typing import Any
 import pytest
 from expected_errors import raises
 
-from comlad.network import Delivery, Fleet, Network, Timeline, TransferTimes
+from comlad.experiment.network import Fleet, Network
+from comlad_lab.bandwidth import TransferTimes
+from comlad_lab.engines.inprocess import Delivery, Timeline
 
 SIZE = 1448 * 1000  # 1,000 full packets, which take 1 s at 12 Mbit/s
 

@@ -15,7 +15,7 @@ from document_text import code_blocks, read_page
 from example_copies import EXAMPLES
 from expected_errors import raises
 
-from comlad.aggregation import TrimmedMean
+from comlad.algorithms.aggregation import TrimmedMean
 
 NOT_TESTED = "NOT TESTED: the NVFlare aggregator. make nvflare-test installs NVFlare and tests it"
 pytest.importorskip("nvflare.apis", reason=NOT_TESTED)
@@ -27,7 +27,7 @@ from nvflare.app_common.app_constant import AppConstants  # noqa: E402
 from nvflare.app_common.app_event_type import AppEventType  # noqa: E402
 from nvflare.app_common.utils.fl_model_utils import FLModelUtils  # noqa: E402
 
-from comlad.nvflare import RobustAggregator  # noqa: E402
+from comlad.adapters.nvflare import RobustAggregator  # noqa: E402
 
 PAGE = read_page("docs/guides/nvflare.md")
 MODEL: dict[str, Any] = {
@@ -148,4 +148,4 @@ def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:
     assert "model: [1. 2. 3. 4. 5.]" in output, output[-3000:]
     assert next(line for line in PAGE.splitlines() if line.startswith("client site-1")) in output
     config = next(tmp_path.rglob("config_fed_server.json")).read_text("utf-8")
-    assert '"comlad.nvflare.RobustAggregator"' in config
+    assert '"comlad.adapters.nvflare.RobustAggregator"' in config

@@ -13,11 +13,11 @@ from audit_trials import COMPRESSOR_TABLES
 from privacy_trials import BOUND, RECORDS, hit_rate, neighbours, standard_error
 from scipy.special import log_ndtr
 
-from comlad.compression import COMPRESSORS
-from comlad.privacy import Privacy, epsilon_of, mu_of, noisy_gradients
-from comlad.privacy._mechanism import MAX_EPSILON, MIN_DELTA
-from comlad.privacy._settings import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS
+from comlad.algorithms.compression import COMPRESSORS
 from comlad.problems import clipped_sum
+from comlad.rounds.privacy import Privacy, epsilon_of, mu_of, noisy_gradients
+from comlad.rounds.privacy._mechanism import MAX_EPSILON, MIN_DELTA
+from comlad.rounds.privacy._settings import PRIVATE_ESTIMATORS, PRIVATE_PROBLEMS
 
 LINEAR = [kind for kind in PRIVATE_PROBLEMS if kind != "torch"]
 FIRST = np.zeros(1, np.intp)

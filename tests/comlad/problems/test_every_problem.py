@@ -9,8 +9,8 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng, name_of
 
-from comlad.datasets import select_subsets
 from comlad.problems import PROBLEMS, Data, FiniteSumObjective, LabelledObjective, Objective
+from comlad.problems.datasets import select_subsets
 from comlad.wire import decode_dataset, encode_dataset
 
 N = 6

@@ -15,8 +15,9 @@ from parity import compare_engines, run_simulated
 from samples import fresh_rng
 
 from comlad.errors import ConfigError, ErrorCode
-from comlad.experiment import prepare, read_experiment, with_device_data
+from comlad.experiment import read_experiment
 from comlad.problems._network_kinds import LanguageModel
+from comlad_server.setup import prepare, with_device_data
 
 pytestmark = pytest.mark.torch
 

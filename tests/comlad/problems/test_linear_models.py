@@ -3,8 +3,8 @@ import pytest
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.datasets import Data
 from comlad.problems._linear_models import LeastSquaresObjective
+from comlad.problems.datasets import Data
 
 SIZES = np.array([3, 1, 5, 2])
 OFFSETS = np.array([0, 3, 4, 9])

@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 from samples import fresh_rng
 
 from comlad.config import load_references
-from comlad.datasets import Data, select_subsets
 from comlad.errors import ErrorCode
-from comlad.method import Local
-from comlad.method._local_steps import LocalTraining
 from comlad.problems import PROBLEMS
+from comlad.problems.datasets import Data, select_subsets
+from comlad.rounds.stages import Local
+from comlad.rounds.stages._local_steps import LocalTraining
 
 pytestmark = pytest.mark.torch
 

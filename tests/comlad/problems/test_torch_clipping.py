@@ -11,9 +11,10 @@ from privacy_trials import BOUND, hit_rate, neighbours, private_tables, standard
 from samples import fresh_rng
 
 from comlad.config import load_references
-from comlad.datasets import Data
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS
+from comlad.problems.datasets import Data
+from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.torch
 

@@ -11,8 +11,9 @@ from samples import small
 
 from comlad.config import read_fields
 from comlad.errors import ErrorCode
-from comlad.experiment import prepare, read_experiment, run_warnings
+from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS, Trigger
+from comlad_server.setup import prepare, run_warnings
 
 TORCH = pytest.param({"kind": "torch", "model": "mlp", "device": "cpu"}, marks=pytest.mark.torch)
 

@@ -12,8 +12,9 @@ from samples import fresh_rng
 from scipy.optimize import minimize
 
 from comlad.config import loaded_function
-from comlad.experiment import prepare, read_experiment, with_device_data
-from comlad.prediction import load_model
+from comlad.experiment import read_experiment
+from comlad_lab.prediction import load_model
+from comlad_server.setup import prepare, with_device_data
 
 pytestmark = pytest.mark.torch
 

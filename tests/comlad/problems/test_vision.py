@@ -11,10 +11,11 @@ from cluster import PATIENCE_S
 from expected_errors import raises
 from parity import compare_engines, run_simulated
 
-from comlad.audit import Audit
 from comlad.errors import ConfigError
-from comlad.experiment import prepare, read_experiment, read_start_buffers, with_device_data
-from comlad.prediction import load_model
+from comlad.experiment import read_experiment
+from comlad.rounds import Audit
+from comlad_lab.prediction import load_model
+from comlad_server.setup import prepare, read_start_buffers, with_device_data
 
 FILE = Path(__file__).parents[2] / "tiny_models.py"
 IMAGES = np.random.default_rng(0).integers(40, 216, size=(12, 8, 10, 3)).astype(np.uint8)

@@ -5,7 +5,7 @@ import pytest
 from refusals import refusing
 from system_hosts import resolve_names
 
-from comlad.process.addresses import advertised_host, loopback_problem
+from comlad.system.addresses import advertised_host, loopback_problem
 
 
 @pytest.mark.parametrize(

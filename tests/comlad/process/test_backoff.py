@@ -2,8 +2,8 @@
 
 import pytest
 
-from comlad.process.backoff import BackoffLimit
-from comlad.process.tcp import TcpInfo
+from comlad.system.backoff import BackoffLimit
+from comlad.system.tcp import TcpInfo
 
 
 def info(rtt_ms: int, acknowledged: int) -> TcpInfo:

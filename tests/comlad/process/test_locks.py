@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 from refusals import refusing
 
-from comlad.process.locks import LocksUnavailableError, is_locked, lock, lock_if_supported
+from comlad.system.locks import LocksUnavailableError, is_locked, lock, lock_if_supported
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has OFD locks")
 
 # Locks a file, forks a worker, and waits. Both processes exit when their stdin closes.
 HOLDER = """
 import os, pathlib, sys
-from comlad.process.locks import lock
+from comlad.system.locks import lock
 with lock(pathlib.Path(sys.argv[1])):
     if os.fork() == 0:
         print("forked", flush=True)

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from comlad.process.logs import add_log_options
+from comlad.system.logs import add_log_options
 
 PROGRAM = """
 import logging, sys
-from comlad.process.logs import report_error, start_logging
+from comlad.system.logs import report_error, start_logging
 start_logging("info", sys.argv[1])
 logging.getLogger("a.b").info("round %d:\\n%s", 3, "é", extra={"round": 3, "devices": [0, 1]})
 logging.getLogger("a.b").debug("not this")

@@ -8,7 +8,7 @@ import numpy as np
 import psutil
 import pytest
 
-from comlad.process.memory import patched, recycled, reserve, spool_to, spooled
+from comlad.arrays.memory import patched, recycled, reserve, spool_to, spooled
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or platform.libc_ver()[0] != "glibc", reason="needs glibc"
@@ -24,7 +24,7 @@ def run(program: str) -> float:
 def test_memory_is_recycled_only_when_no_view_of_it_is_left(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad.process.memory._free_blocks", [])
+    monkeypatch.setattr("comlad.arrays.memory._free_blocks", [])
     first = recycled(2**23, np.float32)
     first[0], address = 7, first.ctypes.data
     views = [first[1:][1:], np.frombuffer(first[1:].view(np.uint8).data[4:].toreadonly(), "<f4")]
@@ -41,8 +41,8 @@ def test_memory_is_recycled_only_when_no_view_of_it_is_left(
 
 @pytest.fixture
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.process.memory._free_blocks", [])
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 8)
+    monkeypatch.setattr("comlad.arrays.memory._free_blocks", [])
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8)
 
 
 @pytest.mark.long
@@ -109,7 +109,7 @@ def test_freed_arrays_are_kept_for_the_next_round_in_every_thread() -> None:
     page_faults = """
 from concurrent.futures import ThreadPoolExecutor
 from resource import RUSAGE_SELF, getrusage
-from comlad.process.allocator import keep_freed_memory
+from comlad.system.allocator import keep_freed_memory
 
 def run_round():
     vectors = [bytearray(b"x") * 2_000_000 for _ in range(13)]

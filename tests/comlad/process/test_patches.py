@@ -4,8 +4,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.process.memory import pooled, recycled
-from comlad.process.patches import Patch
+from comlad.arrays.memory import pooled, recycled
+from comlad.arrays.patches import Patch
 
 INDEX = np.array([1])
 VALUE = np.array([7.0])
@@ -14,7 +14,7 @@ READERS: list[Any] = [np.asarray, memoryview, lambda vector: vector[1:][:1]]
 
 @pytest.fixture(autouse=True)
 def small_pool(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 16)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 16)
 
 
 def test_takes_over_a_vector_that_nothing_else_uses() -> None:

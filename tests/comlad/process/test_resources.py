@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 from refusals import refusing
 
-from comlad.process.resources import available_memory, disk_warnings, memory_warnings
+from comlad.system.resources import available_memory, disk_warnings, memory_warnings
 
 VERSION_2 = {
     "proc/self/cgroup": "0::/job/step\n",
@@ -48,7 +48,7 @@ def test_does_not_warn_about_sizes_that_the_system_hides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("psutil.virtual_memory", refusing(errno.ENOENT))
-    monkeypatch.setattr("comlad.process.resources._cgroup_headrooms", lambda _: [])
+    monkeypatch.setattr("comlad.system.resources._cgroup_headrooms", lambda _: [])
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=0, free=0))
 
     assert available_memory() is None

@@ -12,7 +12,7 @@ import pytest
 from cluster import wait_until
 from expected_errors import raises
 
-from comlad.process.tcp import CongestionControl, ConnectionIndex, TcpCounter
+from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="TCP is counted on Linux only")
 

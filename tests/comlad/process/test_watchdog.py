@@ -11,12 +11,12 @@ import psutil
 import pytest
 from cluster import PATIENCE_S
 
-from comlad.process.watchdog import end_marked_processes, watchdog
+from comlad.system.watchdog import end_marked_processes, watchdog
 
 # The owner's forked child outlives it, and must not delay the watchdog.
 OWNER = """
 import os, subprocess, sys
-from comlad.process.watchdog import watchdog
+from comlad.system.watchdog import watchdog
 with watchdog() as variables:
     if os.fork() == 0:
         os.close(1)

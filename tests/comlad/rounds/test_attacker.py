@@ -20,13 +20,13 @@ from samples import (
 )
 from simulated_rounds import simulate
 
-from comlad.attacks import ATTACKS, Attack, View
-from comlad.coding import Cyclic
-from comlad.compression import Identity, Payload
+from comlad.algorithms.attacks import ATTACKS, Attack, View
+from comlad.algorithms.coding import Cyclic
+from comlad.algorithms.compression import Identity, Payload
+from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateVectors
+from comlad.algorithms.estimators._error_feedback import Ef21, Ef21Sgdm
 from comlad.errors import AttackError, ConfigError
-from comlad.estimators import Plain, ServerContext, StateSize, StateVectors
-from comlad.estimators._error_feedback import Ef21, Ef21Sgdm
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import (
     Assignment,
     DeviceGroup,
@@ -35,9 +35,10 @@ from comlad.rounds import (
     ServerState,
     byzantine_devices,
     device_messages,
-    plan_round,
     states_after_round,
 )
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun, prepare
 
 IPM = ATTACKS.read({"kind": "ipm"})
 

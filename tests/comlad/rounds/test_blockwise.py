@@ -10,12 +10,13 @@ import pytest
 from samples import first_plan
 
 import comlad
-from comlad import lazy
-from comlad.estimators import ESTIMATORS, Ef14, supports_blocks
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.lazy import LazyVector
-from comlad.method import ScriptResult, ScriptUpdate
+from comlad.algorithms.estimators import ESTIMATORS, Ef14, supports_blocks
+from comlad.arrays import lazy
+from comlad.arrays.lazy import LazyVector
+from comlad.experiment import read_experiment
 from comlad.rounds import DeviceStates, device_messages
+from comlad.rounds.stages import ScriptResult, ScriptUpdate
+from comlad_server.setup import PreparedRun, prepare
 
 TOP_K = {"kind": "top-k", "keep": 0.1}
 METHODS: dict[str, dict[str, Any]] = {

@@ -10,18 +10,18 @@ import pytest
 from reply_samples import sample_welcome
 from samples import small
 
-from comlad.attacks import View
-from comlad.compression import Payload
+from comlad.algorithms.attacks import View
+from comlad.algorithms.compression import Payload
+from comlad.algorithms.estimators import Vector
 from comlad.errors import MessageError
-from comlad.estimators import Vector
-from comlad.experiment import PreparedRun
 from comlad.problems._protocol import Indices
 from comlad.problems._regression import SoftmaxObjective
 from comlad.rounds import ServerState
-from comlad.runs import RoundRecord
-from comlad.session import Simulation
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import RoundDecoder
+from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import RoundRecord
+from comlad_server.setup import PreparedRun
 
 B = 6
 ASYNCHRONOUS = (

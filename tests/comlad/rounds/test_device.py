@@ -20,19 +20,13 @@ from samples import (
     small,
 )
 
-from comlad.attacks import View
-from comlad.attacks._reversed import SignFlip
-from comlad.compression import Draws, Identity, Payload
+from comlad.algorithms.attacks import View
+from comlad.algorithms.attacks._reversed import SignFlip
+from comlad.algorithms.compression import Draws, Identity, Payload
 from comlad.errors import AttackError
-from comlad.experiment import PreparedRun
-from comlad.rounds import (
-    DeviceGroup,
-    DeviceStates,
-    ServerState,
-    byzantine_devices,
-    device_messages,
-    plan_round,
-)
+from comlad.rounds import DeviceGroup, DeviceStates, ServerState, byzantine_devices, device_messages
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun
 
 SETTINGS: dict[str, dict[str, Any]] = {
     "small": {},

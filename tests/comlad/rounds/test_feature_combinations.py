@@ -6,16 +6,11 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.experiment import PreparedRun, changed_tables
-from comlad.rounds import (
-    DeviceStates,
-    Replies,
-    ServerState,
-    close_round,
-    device_messages,
-    plan_round,
-)
-from comlad.session import Simulation
+from comlad.experiment import changed_tables
+from comlad.rounds import DeviceStates, ServerState, device_messages
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.rounds import Replies, close_round, plan_round
+from comlad_server.setup import PreparedRun
 
 PLAIN: dict[str, Any] = {"coding": None, "compressor": None, "attack": None}
 

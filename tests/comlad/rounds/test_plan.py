@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 from samples import close_with, first_plan, initial_state, payloads_for, permutation_of, small
 
-from comlad.rounds import RoundPlan, ServerState, plan_round
+from comlad.rounds import RoundPlan, ServerState
+from comlad_server.rounds import plan_round
 
 
 def test_starts_from_zero() -> None:

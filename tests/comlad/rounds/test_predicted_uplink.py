@@ -9,11 +9,11 @@ from expected_errors import raises
 from samples import small, with_estimator
 from simulated_rounds import simulate
 
-from comlad.aggregation import Aggregation, Context
-from comlad.attacks import View
-from comlad.attacks._optimal import aggregator_effect
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, prepare
+from comlad.algorithms.aggregation import Aggregation, Context
+from comlad.algorithms.attacks import View
+from comlad.algorithms.attacks._optimal import aggregator_effect
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad_server.setup import PreparedRun, prepare
 
 ATTACKERS = [1, 4]
 HONEST = [0, 2, 3, 5, 6]

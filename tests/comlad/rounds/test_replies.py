@@ -21,11 +21,12 @@ from samples import (
     uncompressed,
 )
 
-from comlad.compression import COMPRESSORS, Attachments, Buffer, Payload
-from comlad.coordinator import events
+from comlad.algorithms.compression import COMPRESSORS, Attachments, Buffer, Payload
 from comlad.errors import MessageError, Status
-from comlad.experiment import PreparedRun
-from comlad.rounds import LastAccepted, Replies, RoundHook, ServerState, plan_round
+from comlad.rounds import LastAccepted, ServerState
+from comlad_server.coordinator import events
+from comlad_server.rounds import Replies, RoundHook, plan_round
+from comlad_server.setup import PreparedRun
 
 
 def first_replies(prepared: PreparedRun) -> Replies:
@@ -147,7 +148,7 @@ class TestBatches:
     def test_accept_the_valid_replies_among_hostile_ones(
         self, block: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("comlad.rounds._replies._BLOCK_VALUES", block)
+        monkeypatch.setattr("comlad_server.rounds._replies._BLOCK_VALUES", block)
         prepared = small("devices.count=8")
         plan = replace(first_plan(prepared), participants=tuple(range(7)))
         replies = replies_to(prepared, plan)

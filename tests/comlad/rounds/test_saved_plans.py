@@ -6,11 +6,13 @@ from dataclasses import fields
 import pytest
 from feature_pairs import BASE, FEATURES
 
-from comlad.audit import Auditor, Case
 from comlad.config import with_assignments
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.rounds import Assignment, RoundPlan, plan_from_arrays, plan_to_arrays
-from comlad.session import Simulation
+from comlad.experiment import read_experiment
+from comlad.rounds import Assignment, RoundPlan
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor, Case
+from comlad_server.rounds import plan_from_arrays, plan_to_arrays
+from comlad_server.setup import PreparedRun, prepare
 
 
 def experiment(*assignments: str) -> PreparedRun:

@@ -20,15 +20,13 @@ from samples import (
 )
 from simulated_rounds import simulate
 
-from comlad.aggregation import AGGREGATORS, Aggregation, Context, Mean
-from comlad.compression import Payload
+from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context, Mean
+from comlad.algorithms.compression import Payload
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import PreparedRun
-from comlad.rounds import (
-    Outcome,
-    ServerState,
-)
-from comlad.session import Simulation
+from comlad.rounds import ServerState
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.rounds import Outcome
+from comlad_server.setup import PreparedRun
 
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
 NEED_NORMS = "geometric-median", "caf", "faba", "maximum-correntropy", "smea"

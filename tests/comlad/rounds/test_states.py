@@ -7,10 +7,9 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.estimators import Plain, StateVectors, fingerprint
-from comlad.estimators._error_feedback import Ef21
-from comlad.estimators._unbiased import WorkerMomentum
-from comlad.method import StateLayout
+from comlad.algorithms.estimators import Plain, StateVectors, fingerprint
+from comlad.algorithms.estimators._error_feedback import Ef21
+from comlad.algorithms.estimators._unbiased import WorkerMomentum
 from comlad.rounds import (
     Assignment,
     DeviceState,
@@ -20,6 +19,7 @@ from comlad.rounds import (
     StateHistory,
     states_after_round,
 )
+from comlad.rounds.stages import StateLayout
 
 DEVICES = (3, 1)
 NO_REPLY = LastAccepted()

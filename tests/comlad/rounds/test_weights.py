@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from expected_errors import raises
-from rule_samples import RULES, WEIGHTED
+from rule_tables import RULES, WEIGHTED
 from samples import (
     close_with,
     dense_payload,
@@ -18,17 +18,13 @@ from samples import (
 )
 from simulated_rounds import simulate
 
-from comlad.coordinator import events
 from comlad.errors import ErrorCode
-from comlad.experiment import (
-    PreparedRun,
-    experiment_warnings,
-    prepare,
-    read_experiment,
-    with_kept_tolerance,
-)
-from comlad.rounds import Outcome, ServerState, plan_round
-from comlad.session import Session
+from comlad.experiment import read_experiment, with_kept_tolerance
+from comlad.rounds import ServerState
+from comlad_server.coordinator import events
+from comlad_server.rounds import Outcome, plan_round
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)

@@ -1,6 +1,6 @@
 import json
 
-from comlad.runs import ByteCount, Direction, Layer, MessagePart
+from comlad.wire import ByteCount, Direction, Layer, MessagePart
 
 UP = Direction.UP
 DOWN = Direction.DOWN

@@ -1,7 +1,7 @@
 import pytest
 
-from comlad.runs import ByteCount, Direction, Layer, Traffic
-from comlad.runs._bytes import overhead
+from comlad.wire import ByteCount, Direction, Layer, Traffic
+from comlad.wire._byte_counts import overhead
 
 UP = Direction.UP
 DOWN = Direction.DOWN

@@ -4,10 +4,10 @@ from typing import Any
 import pytest
 from samples import small
 
-from comlad.coordinator import events
 from comlad.errors import ConfigError, MessageError
-from comlad.runs import Participation, read_participation
-from comlad.session import Session
+from comlad_server.coordinator import events
+from comlad_server.records import Participation, read_participation
+from comlad_server.session import Session
 
 
 def line(number: int, missing: Any = (), **rejected: str) -> str:

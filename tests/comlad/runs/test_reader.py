@@ -11,13 +11,13 @@ from refusals import refusing
 from run_files import RunFiles
 from system_hosts import unshared
 
-from comlad.process.locks import lock
-from comlad.runs import RunReader, RunStatus
+from comlad.system.locks import lock
+from comlad_server.records import RunReader, RunStatus
 
 # Prints the state of a run, and whether it has a final summary, for each line of input.
 READER = """
 import pathlib, sys
-from comlad.runs import RunReader
+from comlad_server.records import RunReader
 reader = RunReader(pathlib.Path(sys.argv[1]))
 for _ in sys.stdin:
     list(reader.read())

@@ -11,10 +11,12 @@ import pytest
 from run_events import CLAIMED, round_event
 from samples import small
 
-from comlad.experiment import PreparedRun, read_experiment
-from comlad.rounds import Outcome, ServerState
-from comlad.runs import RoundRecord, measure_replies
-from comlad.session import ClosedRound, Session
+from comlad.experiment import read_experiment
+from comlad.rounds import ServerState
+from comlad_server.records import RoundRecord, measure_replies
+from comlad_server.rounds import Outcome
+from comlad_server.session import ClosedRound, Session
+from comlad_server.setup import PreparedRun
 
 
 def record(model: float = 0.5) -> RoundRecord:

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from run_events import round_event
 
-from comlad.coordinator import Devices
-from comlad.runs import SiteTable, Totals
+from comlad.rounds import Devices
+from comlad_server.records import SiteTable, Totals
 
 Line = dict[str, Any]
 EVEN = [0.2] * 5

@@ -4,14 +4,13 @@ from typing import Any
 import pytest
 from run_events import round_event
 
-from comlad.coordinator import Devices
 from comlad.errors import ConfigError
-from comlad.method import Failure, FailureReason
-from comlad.runs import (
+from comlad.rounds import Devices, SiteReport
+from comlad.rounds.stages import Failure, FailureReason
+from comlad_server.records import (
     Coverage,
     RunState,
     RunStatus,
-    SiteReport,
     SiteTable,
     Totals,
     describe_versions,

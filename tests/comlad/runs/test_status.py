@@ -1,6 +1,6 @@
 from run_events import CLAIMED, ready, round_event, tracker_after
 
-from comlad.runs import device_table
+from comlad_server.records import device_table
 
 
 def test_has_rows_for_each_device_for_shared_bytes_and_for_all() -> None:

@@ -3,7 +3,7 @@ import math
 import pytest
 from run_events import CLAIMED, Event, round_event
 
-from comlad.runs import Totals
+from comlad_server.records import Totals
 
 FAULTY = [
     round_event(0, 3, missing=[0], rejected={"1": "bad"}, stray=[[1, "twice"]], claimed=CLAIMED),

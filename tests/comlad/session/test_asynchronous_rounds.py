@@ -13,13 +13,14 @@ import pytest
 from arrival_samples import Timetable
 from feature_pairs import BASE, FEATURES
 
+from comlad.arrays.memory import spool_to, spooled
 from comlad.config import with_assignments
-from comlad.coordinator import Coordinator, TallyPolicy
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import PreparedRun, experiment_warnings, prepare, read_experiment
-from comlad.process.memory import spool_to, spooled
-from comlad.runs import Participation, RoundRecord, model_sha256, skipped_too_many
-from comlad.session import Simulation
+from comlad.experiment import read_experiment
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.coordinator import Coordinator, TallyPolicy
+from comlad_server.records import Participation, RoundRecord, model_sha256, skipped_too_many
+from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
 ASYNCHRONOUS = "devices.max_staleness=4"
 REFUSED = {

@@ -8,13 +8,15 @@ from typing import Any
 import numpy as np
 from samples import small
 
-from comlad.compression import Attachments, Buffer
-from comlad.coordinator import Cohort, Coordinator, events
+from comlad.algorithms.compression import Attachments, Buffer
 from comlad.errors import MessageError
-from comlad.experiment import PreparedRun
-from comlad.rounds import HookState, Plans, RoundHook, RoundPlan, ServerState
-from comlad.runs import RoundRecord
-from comlad.session import Simulation, Snapshot
+from comlad.rounds import RoundPlan, ServerState
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.records import RoundRecord
+from comlad_server.rounds import HookState, Plans, RoundHook
+from comlad_server.session import Snapshot
+from comlad_server.setup import PreparedRun
 
 
 class Watchdog(RoundHook):

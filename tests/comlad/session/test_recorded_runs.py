@@ -17,7 +17,8 @@ from recorded_runs import (
     write_inputs,
 )
 
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
 
 RECORDED = json.loads(RECORDING.read_text("utf-8"))
 CHECKSUM = RECORDED.pop("checksum")

@@ -10,10 +10,10 @@ from expected_errors import raises
 from samples import small
 
 from comlad.errors import ConfigError
-from comlad.rounds import ServerState
-from comlad.runs import Evaluation, SiteEvaluation
-from comlad.session._selection import Selection
-from comlad.session._selection_warnings import SelectionWarnings
+from comlad.rounds import Evaluation, ServerState
+from comlad_server.records import SiteEvaluation
+from comlad_server.session._selection import Selection
+from comlad_server.session._selection_warnings import SelectionWarnings
 
 MODEL = np.zeros(1)
 Attack = Callable[[int], Mapping[str, float]]

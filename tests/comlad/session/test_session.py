@@ -8,10 +8,11 @@ from reply_samples import reply_to
 from samples import fresh_rng, small
 
 from comlad.errors import RoundError
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import DeviceStates, device_messages, process_groups
-from comlad.runs import RoundRecord
-from comlad.session import Session
+from comlad_server.records import RoundRecord
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun, prepare
 
 ROBUST = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 

@@ -10,10 +10,11 @@ import pytest
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError, RoundError
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.network._link import packet_bytes
-from comlad.runs import RoundRecord, model_sha256
-from comlad.session import Simulation
+from comlad.experiment import read_experiment
+from comlad.experiment.network._link import packet_bytes
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import RoundRecord, model_sha256
+from comlad_server.setup import PreparedRun, prepare
 
 BASE = {
     "name": "clock",

@@ -7,23 +7,18 @@ from typing import Any
 import pytest
 from samples import tables
 
-from comlad.attacks._reversed import SignFlip
-from comlad.coordinator import events
+from comlad.algorithms.attacks._reversed import SignFlip
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
-from comlad.runs import Direction, Participation
-from comlad.session import ClosedRound, OpenRound, Session, Simulation
-from comlad.wire import (
-    ModelCopy,
-    RoundDecoder,
-    decode_welcome,
-    encode_dataset,
-    encode_welcome,
-    is_empty_reply,
-    parse_response,
-    reply_messages,
-)
+from comlad.wire import Direction, decode_welcome, encode_dataset, parse_response, reply_messages
+from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.coordinator import events
+from comlad_server.messages import encode_welcome, is_empty_reply
+from comlad_server.records import Participation
+from comlad_server.session import ClosedRound, OpenRound, Session
+from comlad_server.setup import PreparedRun, prepare
 
 ROUNDS = 4
 QUANTIZED = ("qsgd", "terngrad", "natural", "scaled-sign", "stochastic-quantization", "identity")

@@ -10,11 +10,13 @@ from attack_samples import ATTACKS_TO_TRY, attack_of
 from expected_errors import raises
 from samples import name_of, small, tables
 
-from comlad.attacks import StatefulAttack
-from comlad.experiment import PreparedRun, fixed_settings, read_experiment
+from comlad.algorithms.attacks import StatefulAttack
+from comlad.experiment import fixed_settings, read_experiment
 from comlad.rounds import DeviceState, LastAccepted, ServerState
-from comlad.runs import Participation
-from comlad.session import Session, Simulation, Snapshot
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import Participation
+from comlad_server.session import Session, Snapshot
+from comlad_server.setup import PreparedRun
 
 ROUNDS = 5
 # A device that misses every second round.

@@ -9,10 +9,8 @@ from typing import Any
 import pytest
 from samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
-from comlad.compression import Payload
-from comlad.coordinator import draw_participants
-from comlad.estimators import StateVectors
-from comlad.experiment import PreparedRun
+from comlad.algorithms.compression import Payload
+from comlad.algorithms.estimators import StateVectors
 from comlad.rounds import (
     DeviceGroup,
     DeviceStates,
@@ -20,12 +18,15 @@ from comlad.rounds import (
     ServerState,
     StateHistory,
     device_messages,
-    plan_round,
+    draw_participants,
 )
-from comlad.runs import read_participation
-from comlad.session import Simulation, Snapshot
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from comlad.wire import decode_estimator_state, encode_estimator_state
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import read_participation
+from comlad_server.rounds import plan_round
+from comlad_server.session import Snapshot
+from comlad_server.setup import PreparedRun
 
 ROUNDS = 24
 DEVICES = 5

@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 from samples import fresh_rng, name_of
 
+from comlad.algorithms.optimizers import STEPS, DependsOnRounds, Step, StepState
 from comlad.config import load_references
 from comlad.errors import ConfigError
-from comlad.steps import STEPS, DependsOnRounds, Step, StepState
 
 STEPS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sgd", "learning_rate": 0.1},

@@ -9,7 +9,7 @@ import pytest
 from cluster import SMALL
 
 import comlad
-from comlad.steps import STEPS, StepState
+from comlad.algorithms.optimizers import STEPS, StepState
 
 KINDS = pytest.mark.parametrize("kind", ["fedadam", "fedyogi"])
 OPTIMUM = 0.8

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from samples import fresh_rng
 
-from comlad.steps import Optimizer
+from comlad.algorithms.optimizers import Optimizer
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch

@@ -10,7 +10,7 @@ from expected_errors import raises
 from numpy.typing import NDArray
 from samples import fresh_rng
 
-from comlad.steps import Adam, Sgd, Step, StepState
+from comlad.algorithms.optimizers import Adam, Sgd, Step, StepState
 
 ROUNDS = 50
 DIMENSION = 5

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from expected_errors import raises
 
-from comlad.steps import Sgd
+from comlad.algorithms.optimizers import Sgd
 
 
 @pytest.mark.parametrize(

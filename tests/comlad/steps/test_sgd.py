@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from expected_errors import raises
 
-from comlad.steps import Sgd, StepState
+from comlad.algorithms.optimizers import Sgd, StepState
 
 
 def test_agrees_with_the_paper() -> None:

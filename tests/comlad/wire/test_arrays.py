@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from samples import repeatable, small
 
+from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError
-from comlad.estimators import StateVectors
 from comlad.v1 import dataset_pb2 as pb
 from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
 from comlad.wire import (

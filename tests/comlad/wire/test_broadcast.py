@@ -9,14 +9,15 @@ from hypothesis import strategies as st
 from reply_samples import round_to, sample_welcome
 from samples import first_plan, fresh_rng, repeatable, small
 
-from comlad.compression import RandomSparsification
+from comlad.algorithms.compression import RandomSparsification
+from comlad.algorithms.estimators._error_feedback import Ef21
 from comlad.errors import MessageError
-from comlad.estimators._error_feedback import Ef21
-from comlad.method import Downlink
 from comlad.rounds import Assignment, LastAccepted, RoundPlan
-from comlad.runs import ByteCount
+from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, RoundDecoder
+from comlad.wire import ByteCount
+from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.messages import Broadcast
 
 COMMON = RandomSparsification(4, "common")
 

@@ -8,14 +8,14 @@ import pytest
 from reply_samples import chunked_reply_to, reply_to
 from samples import accepted_vectors, dense_payload, open_inbox, reject, rejections_of, small
 
-from comlad.compression import Payload
+from comlad.algorithms.compression import Payload
 from comlad.errors import Status
-from comlad.experiment import PreparedRun
 from comlad.rounds import RoundPlan
-from comlad.runs import ByteCount
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Inbox, reply_bound
+from comlad.wire import ByteCount
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, MIN_CHUNK_BYTES
+from comlad_server.messages import Inbox, reply_bound
+from comlad_server.setup import PreparedRun
 
 # A reply of one device is slightly too large for one message.
 LARGE_CHUNK_BYTES = 2**20

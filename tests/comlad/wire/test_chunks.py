@@ -9,7 +9,7 @@ import pytest
 from expected_errors import raises
 from samples import fresh_rng
 
-from comlad.compression import Buffer
+from comlad.algorithms.compression import Buffer
 from comlad.errors import ErrorCode, MessageError, Status
 from comlad.v1 import training_pb2 as pb
 from comlad.wire._chunk_sizes import LARGE_CHUNK_BYTES

@@ -6,10 +6,10 @@ import pytest
 from expected_errors import raises
 from samples import first_plan, replies_to, small
 
-from comlad.config import PeerIdentity, parse_identity
-from comlad.datasets import Scales
 from comlad.errors import MessageError, Status
+from comlad.problems.datasets import Scales
 from comlad.rounds import LastAccepted
+from comlad.system.tls import PeerIdentity, parse_identity
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
@@ -21,12 +21,11 @@ from comlad.wire import (
     parse_ready,
     parse_request,
     parse_response,
-    reply_bound,
-    transport_bound,
 )
 from comlad.wire._control import encode_rejection
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
-from comlad.wire._uplink import plan_bound
+from comlad_server.messages import reply_bound, transport_bound
+from comlad_server.messages._inbox import plan_bound
 
 
 def rejection_of(devices: list[int]) -> MessageError:

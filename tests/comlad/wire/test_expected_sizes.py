@@ -9,13 +9,15 @@ import numpy as np
 import pytest
 
 from comlad import save_initial
-from comlad.datasets import weights_by_samples
-from comlad.estimators import Vector
-from comlad.experiment import PRESETS, method_for_layout, prepare, read_experiment
-from comlad.method import ScriptResult, ScriptUpdate
-from comlad.session import Simulation
-from comlad.tensors import read_layout
-from comlad.wire import MessageSizes, encode_final_model, expected_message_sizes
+from comlad.algorithms.estimators import Vector
+from comlad.arrays.tensors import read_layout
+from comlad.experiment import PRESETS, read_experiment
+from comlad.problems.datasets import weights_by_samples
+from comlad.rounds.stages import ScriptResult, ScriptUpdate
+from comlad.wire import encode_final_model
+from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import method_for_layout, prepare
 
 Q = 20_000
 DEVICES = 3

@@ -1,7 +1,7 @@
 import pytest
 
 from comlad.errors import MessageError
-from comlad.method import Failure, FailureReason
+from comlad.rounds.stages import Failure, FailureReason
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     DECLINED,

@@ -9,10 +9,10 @@ from reply_samples import chunked_reply_to, messages_to, round_to
 from samples import GOOD, dense_payload, first_plan, small
 from wire_trees import Nodes, parse
 
-from comlad.method import Downlink
+from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
+from comlad_server.messages import Broadcast
 
 LARGE = MAX_MESSAGE_BYTES // 8 + 1
 

@@ -8,7 +8,7 @@ import pytest
 from reply_samples import reply_to
 from samples import GOOD, accepted_vectors, dense, open_inbox, reject, small, sparse_payload
 
-from comlad.compression import Payload
+from comlad.algorithms.compression import Payload
 from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb

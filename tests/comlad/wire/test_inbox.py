@@ -22,15 +22,15 @@ from samples import (
     sparse_payload,
 )
 
-from comlad.compression import Payload
+from comlad.algorithms.compression import Payload
 from comlad.errors import Status
-from comlad.experiment import PreparedRun, prepare
 from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
-from comlad.runs import ByteCount, Direction
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Inbox, reply_bound
-from comlad.wire._uplink import plan_bound
+from comlad.wire import ByteCount, Direction
+from comlad_server.messages import Inbox, reply_bound
+from comlad_server.messages._inbox import plan_bound
+from comlad_server.setup import PreparedRun, prepare
 
 Stream = tuple[int, ...]
 

@@ -9,23 +9,17 @@ from expected_errors import raises
 from reply_samples import round_to, welcome_to
 from samples import first_plan, fresh_rng, permutation_of, small
 
+from comlad.algorithms.optimizers import STEPS, Adam
 from comlad.errors import MessageError
-from comlad.experiment import PreparedRun, run_warnings
-from comlad.method import ServerOptimizer
 from comlad.rounds import Assignment
-from comlad.runs import ByteCount, Participation
-from comlad.session import OpenRound, Simulation
-from comlad.steps import STEPS, Adam
-from comlad.wire import (
-    Broadcast,
-    ModelCopy,
-    ModelMismatchError,
-    RoundDecoder,
-    decode_welcome,
-    encode_dataset,
-    encode_welcome,
-    parse_response,
-)
+from comlad.wire import ByteCount, decode_welcome, encode_dataset, parse_response
+from comlad_device.connection.round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.messages import Broadcast, encode_welcome
+from comlad_server.records import Participation
+from comlad_server.session import OpenRound
+from comlad_server.setup import PreparedRun, run_warnings
+from comlad_server.stages import ServerOptimizer
 
 Q = 512
 KEPT = 64

@@ -11,13 +11,14 @@ from reply_samples import messages_to, round_to, sample_welcome
 from samples import fresh_rng
 
 from comlad.errors import MessageError
-from comlad.method import Downlink
 from comlad.rounds import Assignment, RoundPlan
-from comlad.runs import ByteCount
+from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, RoundDecoder, parse_response
+from comlad.wire import ByteCount, parse_response
 from comlad.wire._chunks import Assembly
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
+from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.messages import Broadcast
 
 N = 300
 Q = MAX_MESSAGE_BYTES // 8 + 1
@@ -229,8 +230,8 @@ def test_bounds_the_size_of_rounds(devices: int) -> None:
 
 
 def test_receives_a_whole_model_in_the_memory_of_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("comlad.process.memory._free_blocks", [])
-    monkeypatch.setattr("comlad.process.memory.MAX_KEPT_BYTES", 2**20)
+    monkeypatch.setattr("comlad.arrays.memory._free_blocks", [])
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 2**20)
     decoder = RoundDecoder(sample_welcome(N, Q, 2))
 
     def address(plan: RoundPlan) -> int:

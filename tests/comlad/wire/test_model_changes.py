@@ -12,11 +12,12 @@ from reply_samples import round_to, sample_welcome
 from samples import first_plan, fresh_rng, repeatable, small
 
 from comlad.errors import MessageError
-from comlad.method import Downlink
 from comlad.rounds import Assignment, RoundPlan
-from comlad.runs import ByteCount
+from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, RoundDecoder
+from comlad.wire import ByteCount
+from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.messages import Broadcast
 
 Floats = Literal["float64", "float32"]
 DELTA = Downlink(delta=True)

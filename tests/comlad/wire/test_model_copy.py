@@ -11,11 +11,14 @@ from samples import initial_state, small
 from simulated_rounds import simulate
 
 from comlad.errors import ConfigError, MessageError
-from comlad.experiment import PreparedRun
-from comlad.rounds import Assignment, ServerState, plan_round
-from comlad.session import Simulation
+from comlad.rounds import Assignment, ServerState
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Broadcast, ModelCopy, RoundDecoder, parse_response
+from comlad.wire import parse_response
+from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.messages import Broadcast
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun
 
 Q = 512
 DENSE, ROUND_ROBIN, TOP_K = (

@@ -26,12 +26,12 @@ from comlad.wire import (
     encode_join,
     encode_ready,
     encode_report,
-    encode_welcome,
     parse_join,
     parse_ready,
     parse_report,
     parse_request,
 )
+from comlad_server.messages import encode_welcome
 
 PREPARED = small()
 

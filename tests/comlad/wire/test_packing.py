@@ -14,10 +14,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from samples import repeatable
 
-from comlad.datasets import IGNORED, PADDING, Scales, select_subsets
 from comlad.errors import MessageError
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad.problems import Arrays
+from comlad.problems.datasets import IGNORED, PADDING, Scales, select_subsets
 from comlad.v1 import dataset_pb2 as pb
 from comlad.wire import (
     _packing,
@@ -26,6 +26,7 @@ from comlad.wire import (
     encode_arrays,
     encode_dataset,
 )
+from comlad_server.setup import prepare
 
 Rng = np.random.Generator
 # 0.0, −0.0, infinity, a quiet NaN, a negative one with a payload, a signaling NaN, and a subnormal.

@@ -5,7 +5,7 @@ import pytest
 from expected_errors import raises
 
 from comlad.errors import ConfigError, ErrorCode, MessageError
-from comlad.runs import SiteReport
+from comlad.rounds import SiteReport
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join, encode_report, parse_report, starts_with_event
 

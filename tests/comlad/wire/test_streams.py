@@ -17,7 +17,7 @@ from samples import (
 
 from comlad.errors import Status
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import reply_bound
+from comlad_server.messages import reply_bound
 
 EXISTS = Status.ALREADY_EXISTS
 TOO_LARGE = Status.RESOURCE_EXHAUSTED

@@ -8,9 +8,9 @@ import pytest
 from reply_samples import chunked_reply_to, reply_to
 from samples import GOOD, dense_payload, draws, first_plan, fresh_rng, open_inbox, small
 
-from comlad.compression import Identity, Payload
+from comlad.algorithms.compression import Identity, Payload
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._uplink import _payload_sizes, part_size, view_reply
+from comlad_server.messages._inbox import _payload_sizes, part_size, view_reply
 
 
 def test_has_no_part_for_a_device_that_sends_nothing() -> None:

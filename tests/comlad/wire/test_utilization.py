@@ -5,9 +5,8 @@ import math
 import pytest
 
 from comlad.errors import MessageError
-from comlad.runs import Utilization
-from comlad.runs._utilization import median_share
-from comlad.wire import WORKING, encode_utilization, is_utilization, parse_utilization
+from comlad.wire import WORKING, Utilization, encode_utilization, is_utilization, parse_utilization
+from comlad.wire._time_shares import median_share
 
 
 def test_round_trip() -> None:

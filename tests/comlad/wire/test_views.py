@@ -8,18 +8,21 @@ import numpy as np
 import pytest
 from samples import first_plan, small
 
-from comlad.compression import Buffer, Payload
+from comlad.algorithms.compression import Buffer, Payload
 from comlad.errors import MessageError
 from comlad.problems import Arrays
 from comlad.rounds import Assignment
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import RoundDecoder, decode_welcome, encode_arrays, encode_welcome
+from comlad.wire import decode_welcome, encode_arrays
 from comlad.wire._arrays import DatasetDigest, _decode
-from comlad.wire._broadcast import _change_field
 from comlad.wire._pieces import as_field, total_size
-from comlad.wire._uplink import encode_reply, view_reply
+from comlad.wire._replies import encode_reply
 from comlad.wire._views import MIN_VIEWED_BYTES, parse_large, parse_with_views
+from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.messages import encode_welcome
+from comlad_server.messages._broadcast import _change_field
+from comlad_server.messages._inbox import view_reply
 
 HUGE = 2**32 + 8
 Join = Callable[[Sequence[Buffer]], memoryview]

@@ -8,18 +8,20 @@ import pytest
 from expected_errors import raises
 from samples import dense, first_plan, payloads_for, small
 
-from comlad.attacks import ATTACKS
+from comlad.algorithms.attacks import ATTACKS
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, MessageError
-from comlad.estimators import ESTIMATORS
-from comlad.experiment import PreparedRun, secrets_of
-from comlad.method import Local
+from comlad.experiment import secrets_of
 from comlad.problems import FiniteSumObjective, LinearRegression
 from comlad.problems._regression import LogisticRegression
 from comlad.rng import device_key
 from comlad.rounds import DeviceGroup, Secrets, device_messages
+from comlad.rounds.stages import Local
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset, encode_welcome
+from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset
+from comlad_server.messages import encode_welcome
+from comlad_server.setup import PreparedRun
 
 
 def message(prepared: PreparedRun, devices: tuple[int, ...]) -> pb.Welcome:
@@ -71,7 +73,7 @@ def test_describes_the_experiment() -> None:
 
 
 def test_names_parts_from_a_file_without_its_directory(tmp_path: Path) -> None:
-    text = "from comlad.coding import Cyclic\n\nclass MyCode(Cyclic):\n    pass\n"
+    text = "from comlad.algorithms.coding import Cyclic\n\nclass MyCode(Cyclic):\n    pass\n"
     (tmp_path / "my_code.py").write_text(text)
     prepared = small(coding={"kind": f"{tmp_path}/my_code.py:MyCode", "load": 2})
 

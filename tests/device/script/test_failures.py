@@ -1,6 +1,6 @@
 import pytest
 
-from comlad.method import Failure, FailureReason
+from comlad.rounds.stages import Failure, FailureReason
 from comlad_device.script._failures import FailureReports, failure_of_error, failure_of_exit
 
 CRASH = Failure(FailureReason.EXCEPTION, "KeyError: patient 17")

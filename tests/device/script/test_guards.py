@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 import comlad
-from comlad.tensors import read_tensors, total_size
+from comlad.arrays.tensors import read_tensors, total_size
 from comlad_device.script._guards import Guards
 from comlad_device.script._site import Site
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script.model._tensors import ModelTensors
 
 pytestmark = pytest.mark.torch
 torch = pytest.importorskip("torch")

@@ -10,10 +10,11 @@ import psutil
 import pytest
 from cluster import wait_until
 
-from comlad.coordinator import Devices
 from comlad.errors import ComladError, ConfigError
+from comlad.rounds import Devices
 from comlad_deploy.scripts import script_environment
-from comlad_device.script import ScriptProcess, _process
+from comlad_device.launcher import process
+from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script._channel import INVITATION, listen
 from comlad_device.script._launch import find_site
 from comlad_device.script._site import Site
@@ -82,7 +83,7 @@ def test_a_killed_launcher_leaves_no_ranks(tmp_path: Path, monkeypatch: pytest.M
         pathlib.Path("pid").write_text(str(rank.pid))
         signal.pause()
     """
-    monkeypatch.setattr(_process, "_GRACE_S", 0.01)
+    monkeypatch.setattr(process, "_GRACE_S", 0.01)
     script = ScriptProcess([sys.executable, "-c", launcher], cwd=tmp_path)
     pid_file = tmp_path / "pid"
     wait_until(lambda: pid_file.exists() and bool(pid_file.read_text()), "the rank")

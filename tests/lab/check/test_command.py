@@ -13,8 +13,8 @@ from document_text import code_blocks, read_page
 
 import comlad
 from comlad.errors import ComladError
+from comlad_lab.bandwidth.estimate import estimate_bandwidth
 from comlad_lab.cli import _call, _exit_status, _parser
-from comlad_lab.estimate import estimate_bandwidth
 
 pytestmark = pytest.mark.integration
 

@@ -8,8 +8,8 @@ import pytest
 from sklearn.datasets import load_digits
 from sklearn.linear_model import SGDClassifier
 
-from comlad.tensors import Array, total_size
-from comlad_device.script._tensors import ModelTensors
+from comlad.arrays.tensors import Array, total_size
+from comlad_device.script.model._tensors import ModelTensors
 from comlad_lab.check._tracer import Survival, Tracer
 
 IMAGES, LABELS = load_digits(return_X_y=True)

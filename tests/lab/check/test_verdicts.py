@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from comlad.method import ScriptResult
+from comlad.rounds.stages import ScriptResult
 from comlad_device.script import FROZEN_LOGGER, LoggedWarning
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import Survival

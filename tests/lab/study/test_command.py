@@ -43,7 +43,7 @@ def test_reports_the_versions_that_computed_the_runs(
     command = ["study", str(written(tmp_path, tables)), "--out", str(out), "--jobs", "1"]
 
     for build, seeds in (("first", "1"), ("second", "2"), ("reporter", "2")):
-        monkeypatch.setattr("comlad_server.result_files.describe_build", build.lower)
+        monkeypatch.setattr("comlad_server.storage.result_files.describe_build", build.lower)
         main([*command, "--seeds", seeds])
 
     assert (out / "rules.md").read_text().endswith(", build first or second.\n")

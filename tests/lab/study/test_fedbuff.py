@@ -9,12 +9,12 @@ import pytest
 import comlad
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
-from comlad.experiment import PreparedRun, prepare
-from comlad.runs import model_sha256
 from comlad_lab.study import RunResult, StudyResults, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._run_result import result_key
 from comlad_lab.study._simulator import read_variant
+from comlad_server.records import model_sha256
+from comlad_server.setup import PreparedRun, prepare
 
 FILE = Path(__file__).parents[3] / "lab/studies/stragglers/fedbuff.py"
 FEDBUFF = {"kind": f"{FILE}:FedBuff"}

@@ -6,7 +6,7 @@ import pytest
 from expected_errors import raises
 from study_samples import AXES, EXPERIMENT, study_of, written
 
-from comlad.attacks import ATTACKS
+from comlad.algorithms.attacks import ATTACKS
 from comlad.errors import ErrorCode
 from comlad_lab.study import Changes, read_study
 from comlad_lab.study._options import TableOptions

@@ -15,7 +15,7 @@ from parity import run_simulated
 from study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import RoundError
-from comlad.experiment import prepare, read_experiment
+from comlad.experiment import read_experiment
 from comlad_lab.study import (
     Report,
     RunResult,
@@ -26,6 +26,7 @@ from comlad_lab.study import (
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._command import compare_runs
 from comlad_lab.study._result_tables import to_latex
+from comlad_server.setup import prepare
 
 PNG = b"\x89PNG"
 CLAIMS = """

@@ -15,10 +15,11 @@ from expected_errors import raises
 from study_samples import made_up, result, thread
 
 import comlad
-from comlad_lab import cli, run
+from comlad_lab import cli
+from comlad_lab.bandwidth.measurement import bandwidth_study
+from comlad_lab.engines import run
 from comlad_lab.study import RunResult, complete_study, read_study
 from comlad_lab.study._runner import RunOptions
-from comlad_lab.study.shipped.bandwidth import bandwidth_study
 
 SCRIPT: dict[str, Any] = {
     "rounds": 2,
@@ -66,7 +67,7 @@ def compare(
         return replace(three_points, metrics=metrics_by_method[method], traffic=[0, 300, 600])
 
     monkeypatch.setattr(
-        "comlad_lab.study.shipped.bandwidth.complete_study",
+        "comlad_lab.bandwidth.measurement.complete_study",
         lambda study, *_: made_up(study, outcome),
     )
     files = [write(method, **tables) for method in metrics_by_method]

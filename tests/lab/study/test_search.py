@@ -10,7 +10,7 @@ import study_samples
 from expected_errors import raises
 from study_samples import result, study_of, thread
 
-from comlad.attacks import ATTACKS
+from comlad.algorithms.attacks import ATTACKS
 from comlad.errors import ErrorCode
 from comlad_lab.study import Report, RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._result_tables import search_rows

@@ -9,7 +9,7 @@ import pytest
 from cluster import SMALL, summary_in, write_experiment_file
 
 from comlad_lab.cli import main as comlad
-from comlad_lab.view.track import track_run
+from comlad_lab.commands.track import track_run
 
 # A fake MLflow that records its calls in the file "calls" next to it.
 MLFLOW = """
@@ -198,7 +198,7 @@ def test_does_not_wait_long_for_a_tracker(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     mlflow.write_text("import time; time.sleep(100)")
-    monkeypatch.setattr("comlad_lab.view.track._FLUSH_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("comlad_lab.commands.track._FLUSH_TIMEOUT_S", 0.5)
 
     run("--track", "mlflow")
 

@@ -7,8 +7,8 @@ from rich.console import Console
 from run_events import CLAIMED, STALE_ROUNDS, ready, round_event, tracker_after
 from viewing import watch
 
-from comlad.runs import RunStatus, device_table
-from comlad_lab.view.watch import line_printer, status_line, status_table
+from comlad_lab.commands.watch import line_printer, status_line, status_table
+from comlad_server.records import RunStatus, device_table
 
 
 def status_after(devices: int, *events: dict[str, Any]) -> RunStatus:

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context
-from comlad.attacks import View
+from comlad.algorithms.aggregation import Context
+from comlad.algorithms.attacks import View
 
 
 @dataclass(frozen=True)

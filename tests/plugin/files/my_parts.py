@@ -7,15 +7,15 @@ import numpy as np
 from my_scale import SCALE
 from numpy.typing import NDArray
 
-from comlad.aggregation import Context, NearestNeighborMixing
-from comlad.aggregation._coordinate_wise import Median
-from comlad.attacks import View
-from comlad.coding import Cyclic
-from comlad.compression import TopK
+from comlad.algorithms.aggregation import Context, NearestNeighborMixing
+from comlad.algorithms.aggregation._coordinate_wise import Median
+from comlad.algorithms.attacks import View
+from comlad.algorithms.coding import Cyclic
+from comlad.algorithms.compression import TopK
+from comlad.algorithms.estimators import Plain
+from comlad.algorithms.optimizers import Sgd
 from comlad.config import loaded_function
-from comlad.estimators import Plain
 from comlad.problems import Arrays, Data, LinearRegression
-from comlad.steps import Sgd
 
 
 @dataclass(frozen=True)

@@ -13,15 +13,15 @@ from parity import run_simulated
 from run_files import RunFiles
 from samples import small
 
-from comlad.coding import Cyclic
-from comlad.experiment import PreparedRun
-from comlad.method import LocalUpdate, TaskBatch
+from comlad.algorithms.coding import Cyclic
 from comlad.rounds import draw_tasks
-from comlad.runs import RoundRecord, RunReader
-from comlad_lab.run import RunSettings, run_prepared
+from comlad.rounds.stages import LocalUpdate, TaskBatch
+from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.dashboard._coding import describe_round
 from comlad_server.dashboard._contents import RunContents
-from comlad_server.operations._tracker import StatusTracker
+from comlad_server.monitoring._tracker import StatusTracker
+from comlad_server.records import RoundRecord, RunReader
+from comlad_server.setup import PreparedRun
 
 Computed = dict[tuple[int, int], list[int]]  # the ascending subsets, by round and device
 

@@ -9,8 +9,8 @@ from run_events import tracker_after
 from run_files import RunFiles
 from samples import small
 
-from comlad.experiment import run_warnings
 from comlad_server.dashboard._contents import Curve, RunContents, find_runs
+from comlad_server.setup import run_warnings
 
 
 @pytest.fixture

@@ -17,8 +17,8 @@ from run_events import STALE_ROUNDS
 from run_files import RunFiles
 from samples import small
 
-from comlad.process.locks import lock
 from comlad.rounds import draw_tasks
+from comlad.system.locks import lock
 from comlad_server.dashboard import write_dashboard
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render

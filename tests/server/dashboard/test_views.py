@@ -12,11 +12,11 @@ from run_events import experiment_of
 from run_files import RunFiles
 from samples import small
 
-from comlad.experiment import prepare
-from comlad.process.locks import lock
-from comlad_lab.run import RunSettings, run_prepared
+from comlad.system.locks import lock
+from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.dashboard import _views, write_dashboard
 from comlad_server.dashboard._views import Views
+from comlad_server.setup import prepare
 
 
 def no_status() -> None:

@@ -12,7 +12,6 @@ import torch
 import torch.nn.functional as F
 
 from comlad.config import is_reference
-from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
@@ -25,6 +24,7 @@ from comlad.problems._pytorch.huggingface import (
     without_adapters,
 )
 from comlad.problems._pytorch.labels import LabelObjective
+from comlad.problems.datasets import Data
 
 # Pillow's resampling constants, which transformers uses.
 _RESAMPLE = {"bilinear": 2, "bicubic": 3}

@@ -13,7 +13,6 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 from comlad.config import is_reference, loaded_function, unknown_name_error
-from comlad.datasets import Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error
 from comlad.problems._pretrained import Pretrained
@@ -35,6 +34,7 @@ from comlad.problems._pytorch.objective import (
 )
 from comlad.problems._scores import scores
 from comlad.problems._subsets import Batch, array_error, class_count, class_weights
+from comlad.problems.datasets import Data
 
 # An image has at most four channels (RGBA).
 _MAX_CHANNELS = 4

@@ -13,14 +13,14 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 
+from comlad.arrays.tensors import views
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, join_names
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
-from comlad.process.threads import fork_safe_pool, use_torch_threads
-from comlad.tensors import views
+from comlad.system.threads import fork_safe_pool, use_torch_threads
 
 logger = logging.getLogger(__name__)
 

@@ -23,8 +23,8 @@ import torch
 from numpy.random import Generator, SeedSequence
 from torch.utils._pytree import tree_map
 
+from comlad.arrays.tensors import to_numpy
 from comlad.config import is_reference, loaded_function
-from comlad.datasets import Arrays, Data
 from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Floats, Indices, Vector
@@ -38,8 +38,8 @@ from comlad.problems._pytorch.network import (
 )
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import Batch, SampleObjective
-from comlad.process.threads import available_cores, fork_safe_pool, use_torch_threads
-from comlad.tensors import to_numpy
+from comlad.problems.datasets import Arrays, Data
+from comlad.system.threads import available_cores, fork_safe_pool, use_torch_threads
 
 T = TypeVar("T")
 

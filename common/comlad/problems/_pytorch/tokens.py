@@ -12,7 +12,6 @@ import torch
 import torch.nn.functional as F
 
 from comlad.config import is_reference, require
-from comlad.datasets import IGNORED, PADDING, Data
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
@@ -22,6 +21,7 @@ from comlad.problems._pytorch.network import ForwardPass
 from comlad.problems._pytorch.objective import EXAMPLE_SAMPLES, TorchObjective, concatenate_batches
 from comlad.problems._scores import HELD_OUT_LOSS
 from comlad.problems._subsets import array_error
+from comlad.problems.datasets import IGNORED, PADDING, Data
 
 # The length of the sequences used to test a module.
 _EXAMPLE_LENGTH = 4

@@ -8,12 +8,11 @@ from typing import Any
 
 import numpy as np
 
+from comlad.arrays.tensors import to_numpy
 from comlad.errors import ConfigError
-from comlad.runs import LOCAL_PREFIX
-from comlad.tensors import to_numpy
-from comlad_device.script._sharded import local_shard, shard_position
+from comlad.rounds import LOCAL_PREFIX
 from comlad_device.script._site import RANKS_LOGGER
-from comlad_device.script._tensors import ModelTensors
+from comlad_device.script.model import ModelTensors, local_shard, shard_position
 from comlad_device.script.ranks._group import RankGroup
 
 logger = logging.getLogger(RANKS_LOGGER)

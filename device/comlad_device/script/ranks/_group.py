@@ -14,8 +14,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from comlad.arrays.tensors import Array
 from comlad.errors import ComladError
-from comlad.tensors import Array
 from comlad_device.script.ranks._roll_call import RankStore
 
 T = TypeVar("T")

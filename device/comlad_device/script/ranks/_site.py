@@ -10,13 +10,12 @@ from typing import Any, TypeVar, cast
 
 import numpy as np
 
+from comlad.arrays.tensors import Array, Shapes, views
 from comlad.errors import ComladError, ConfigError
-from comlad.tensors import Array, Shapes, views
 from comlad_device.script._channel import INVITATION, Message
 from comlad_device.script._failures import is_clean_exit
-from comlad_device.script._sharded import full_value
 from comlad_device.script._site import Site
-from comlad_device.script._tensors import ModelTensors, Reader
+from comlad_device.script.model import ModelTensors, Reader, full_value
 from comlad_device.script.ranks._agreement import Agreement
 from comlad_device.script.ranks._failures import FailureWatch, RankFailure
 from comlad_device.script.ranks._group import RankGroup

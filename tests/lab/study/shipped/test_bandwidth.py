@@ -9,7 +9,7 @@ from cluster import SMALL, write_experiment_file
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements
 from comlad_lab import cli
-from comlad_lab.study.shipped.bandwidth import bandwidth_study
+from comlad_lab.bandwidth.measurement import bandwidth_study
 
 try:
     check_requirements()

@@ -9,8 +9,8 @@ from expected_errors import raises
 
 from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
 from comlad_lab.cli import main
+from comlad_lab.commands.demo import demo
 from comlad_lab.study import read_study, study_file
-from comlad_lab.study.shipped.demo import demo
 
 PNG = b"\x89PNG"
 DIGITS = Path(__file__).parents[4] / "examples" / "digits"

@@ -7,16 +7,12 @@ import pytest
 from numpy.typing import NDArray
 from samples import context, permutation_of
 
-from comlad.aggregation import AGGREGATORS, PREAGGREGATORS
-from comlad.experiment import PreparedRun, prepare, read_experiment
-from comlad.rounds import (
-    RoundPlan,
-    ServerState,
-    byzantine_devices,
-    device_messages,
-    plan_round,
-)
+from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
+from comlad.experiment import read_experiment
+from comlad.rounds import RoundPlan, ServerState, byzantine_devices, device_messages
 from comlad_lab.study import read_study, study_file
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun, prepare
 
 N = 100
 ROUNDS = 20

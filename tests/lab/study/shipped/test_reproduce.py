@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from comlad_lab.cli import main
-from comlad_lab.study.shipped.reproduce import index_page, study_files
+from comlad_lab.commands.reproduce import index_page, study_files
 
 PNG = b"\x89PNG"
 

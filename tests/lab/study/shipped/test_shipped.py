@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import comlad_lab.study.shipped
-from comlad.aggregation import PREAGGREGATORS
+from comlad.algorithms.aggregation import PREAGGREGATORS
 from comlad.experiment import describe_default_defense, read_experiment
 from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells

@@ -1,0 +1,11 @@
+"""The algorithms, with one package for each family of components.
+
+    coding       assigns data subsets to devices, and encodes their gradients
+    estimators   momentum, variance reduction and error feedback on a device
+    compression  sparsifiers and quantizers, and the bytes of their payloads
+    attacks      the behavior of Byzantine devices
+    aggregation  robust rules that combine the devices' vectors
+    optimizers   the server's step, and the local steps of a device
+
+Each package defines a protocol, and a registry that maps the `kind` of a TOML table to a class.
+"""

@@ -1,0 +1,140 @@
+"""Robust aggregators, and the pre-aggregators that transform the vectors before them.
+
+An aggregator combines n vectors of dimension Q, up to f of which may be Byzantine, into one. Read
+`_protocol.py` first for the interfaces, then `_aggregation.py`, which chains pre-aggregators and an
+aggregator. `aggregate` is the entry point for a custom training loop.
+
+The modules of this package use the following notation. x_i is the vector of device i, and a matrix
+holds one vector per row. x̄ is the mean of the honest vectors. If the vectors are weighted by
+sample counts, the total weight W takes the place of n, and the Byzantine weight F takes the place
+of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
+"""
+
+from comlad.algorithms.aggregation._aggregate import aggregate, aggregate_buffers, trimmed_averages
+from comlad.algorithms.aggregation._aggregation import Aggregation
+from comlad.algorithms.aggregation._blocks import Rows
+from comlad.algorithms.aggregation._coordinate_wise import (
+    Mean,
+    MeanAroundMedian,
+    MeanOfSenders,
+    Median,
+    Phocas,
+    TrimmedMean,
+)
+from comlad.algorithms.aggregation._copies import tolerated_count
+from comlad.algorithms.aggregation._device_states import states_from_arrays, states_to_arrays
+from comlad.algorithms.aggregation._distances import (
+    NormOverflowError,
+    norms,
+    norms_and_distances_to,
+    squared_distances_to,
+)
+from comlad.algorithms.aggregation._influence import influences
+from comlad.algorithms.aggregation._krum import Bulyan, Krum, MultiKrum
+from comlad.algorithms.aggregation._preaggregators import (
+    AdaptiveRobustClipping,
+    Bucketing,
+    Clipping,
+    NearestNeighborMixing,
+)
+from comlad.algorithms.aggregation._protocol import (
+    Aggregator,
+    CertifiedAggregator,
+    ColumnReducer,
+    Context,
+    PreAggregator,
+    SparseAggregator,
+    UsesTrustedDevice,
+)
+from comlad.algorithms.aggregation._reference import FLTrust, MoNNA, NormThresholding
+from comlad.algorithms.aggregation._reweighting import (
+    CAF,
+    FABA,
+    CenteredClipping,
+    GeometricMedian,
+    MaximumCorrentropy,
+)
+from comlad.algorithms.aggregation._subsets import MDA, SMEA
+from comlad.algorithms.aggregation._validated import ValidatedWeights
+from comlad.algorithms.aggregation._weighting import (
+    SAMPLE_COUNT_REQUIREMENT,
+    Weighting,
+    check_byzantine_bound,
+    is_sample_count,
+)
+from comlad.config import Registry
+
+__all__ = [
+    "AGGREGATORS",
+    "PREAGGREGATORS",
+    "SAMPLE_COUNT_REQUIREMENT",
+    "AdaptiveRobustClipping",
+    "Aggregation",
+    "Aggregator",
+    "Bucketing",
+    "CertifiedAggregator",
+    "Clipping",
+    "ColumnReducer",
+    "Context",
+    "Mean",
+    "MeanOfSenders",
+    "NearestNeighborMixing",
+    "NormOverflowError",
+    "NormThresholding",
+    "PreAggregator",
+    "Rows",
+    "SparseAggregator",
+    "TrimmedMean",
+    "UsesTrustedDevice",
+    "Weighting",
+    "aggregate",
+    "aggregate_buffers",
+    "check_byzantine_bound",
+    "influences",
+    "is_sample_count",
+    "norms",
+    "norms_and_distances_to",
+    "squared_distances_to",
+    "states_from_arrays",
+    "states_to_arrays",
+    "tolerated_count",
+    "trimmed_averages",
+]
+
+AGGREGATORS: Registry[Aggregator] = Registry(
+    "aggregators",
+    Aggregator,
+    {
+        "mean": Mean,
+        "bulyan": Bulyan,
+        "caf": CAF,
+        "centered-clipping": CenteredClipping,
+        "faba": FABA,
+        "fltrust": FLTrust,
+        "geometric-median": GeometricMedian,
+        "krum": Krum,
+        "maximum-correntropy": MaximumCorrentropy,
+        "mda": MDA,
+        "meamed": MeanAroundMedian,
+        "mean-of-senders": MeanOfSenders,
+        "median": Median,
+        "monna": MoNNA,
+        "multi-krum": MultiKrum,
+        "norm-thresholding": NormThresholding,
+        "phocas": Phocas,
+        "smea": SMEA,
+        "trimmed-mean": TrimmedMean,
+        "validated-weights": ValidatedWeights,
+    },
+)
+
+PREAGGREGATORS: Registry[PreAggregator] = Registry(
+    "preaggregators",
+    PreAggregator,
+    {
+        "arc": AdaptiveRobustClipping,
+        "bucketing": Bucketing,
+        "clipping": Clipping,
+        "nnm": NearestNeighborMixing,
+    },
+)

@@ -1,0 +1,515 @@
+"""An aggregator together with its pre-aggregators.
+
+n is the number of vectors, Q is their dimension, and f of them may be Byzantine. A *shortfall* is
+an error message that explains why there are too few vectors for a given f.
+"""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from numbers import Integral
+from typing import Any, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.aggregation._blocks import (
+    Floats,
+    Matrix,
+    Rows,
+    Vectors,
+    map_blocks_of_array,
+    map_column_blocks,
+)
+from comlad.algorithms.aggregation._columns import MAX_DISTINCT_ROWS, SortedColumns
+from comlad.algorithms.aggregation._coordinate_wise import Phocas, TrimmedMean
+from comlad.algorithms.aggregation._copies import select_weights, total_weight
+from comlad.algorithms.aggregation._device_states import updated_states
+from comlad.algorithms.aggregation._distances import is_tall
+from comlad.algorithms.aggregation._krum import Bulyan, MultiKrum
+from comlad.algorithms.aggregation._preaggregators import Bucketing, Mixing
+from comlad.algorithms.aggregation._protocol import (
+    Aggregator,
+    CertifiedAggregator,
+    ColumnReducer,
+    ColumnTransform,
+    Context,
+    PreAggregator,
+    Report,
+    States,
+    UsesTrustedDevice,
+    require_enough,
+)
+from comlad.algorithms.aggregation._reference import MERGED_VECTORS_MESSAGE
+from comlad.algorithms.aggregation._subsets import MDA, SMEA
+from comlad.config import (
+    can_use_shortcut,
+    error_context,
+    invalid_value_error,
+    require,
+)
+from comlad.errors import ConfigError
+
+
+@dataclass(frozen=True, slots=True)
+class Aggregation:
+    """A chain of pre-aggregators that ends in an aggregator.
+
+    Calling an aggregation drops non-finite vectors, checks that enough remain, and runs the chain.
+    Aggregators and pre-aggregators are together called components.
+
+    Args:
+        rule: The aggregator, which combines the vectors into one.
+        before: The pre-aggregators, which transform the vectors in this order before `rule` runs.
+    """
+
+    rule: Aggregator
+    before: tuple[PreAggregator, ...] = ()
+
+    def __post_init__(self) -> None:
+        for component in (*self.before, self.rule):
+            cls = type(component)
+            if not hasattr(cls, "shortfall"):
+                raise ConfigError(
+                    f"{cls.__name__} must define shortfall(n, f), which returns the reason why n "
+                    "vectors are too few, or None",
+                    code="missing",
+                )
+
+    @classmethod
+    def of(
+        cls, aggregator: "str | Mapping[str, object] | Aggregator | Aggregation"
+    ) -> "Aggregation":
+        """Build an aggregation from a kind, an [aggregator] table or an aggregator object."""
+        if isinstance(aggregator, Aggregation):
+            return aggregator
+        if isinstance(aggregator, str):
+            return cls.from_table({"kind": aggregator})
+        if isinstance(aggregator, Mapping):
+            return cls.from_table(aggregator)
+        return cls(aggregator)
+
+    @classmethod
+    def from_table(cls, table: Mapping[str, object]) -> "Aggregation":
+        """Read the [aggregator] table of an experiment; raises ConfigError if it is invalid."""
+        # Imported here because the package, which holds the registries, imports this module.
+        from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
+
+        settings = {"kind": "mean", **table}
+        before = settings.pop("before", [])
+        if not (isinstance(before, list) and all(isinstance(entry, Mapping) for entry in before)):
+            example = 'for example, before = [{ kind = "nnm" }]'
+            raise invalid_value_error(
+                "before", before, "must be a list of tables", example, code="wrong-type"
+            )
+
+        with error_context("before"):
+            preaggregators = tuple(PREAGGREGATORS.read(entry) for entry in before)
+        # `also` makes the error for an unknown key list "before" among the valid keys.
+        rule = AGGREGATORS.read(settings, also=["before"])
+        return cls(rule, preaggregators)
+
+    def to_table(self) -> dict[str, Any]:
+        """The table that `from_table` reads, including default values."""
+        from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
+
+        before = [PREAGGREGATORS.write(component) for component in self.before]
+        return {**AGGREGATORS.write(self.rule), "before": before}
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        """Return an error message if n vectors are too few to tolerate f Byzantine ones.
+
+        The message comes from the first component whose requirement fails. None means that the
+        whole chain supports this n and f.
+        """
+        for component in self.before:
+            reason = component.shortfall(n, f)
+            if reason is not None:
+                return reason
+            n, f = component.output_counts(n, f)
+        return self.rule.shortfall(n, f)
+
+    def weighted_shortfall(self, total: int, byzantine: int) -> str | None:
+        """Return an error message if the honest vectors have too little weight; otherwise None.
+
+        Args:
+            total: The total weight W of the vectors.
+            byzantine: The weight F that may be Byzantine.
+        """
+        if 2 * byzantine >= total and self.uses_f:
+            return (
+                f"{byzantine:,} of the {total:,} samples behind these vectors may be Byzantine, "
+                "but the aggregator requires an honest majority"
+            )
+        return self.shortfall(total, byzantine)
+
+    def matrix_shortfall(self, vectors: Vectors, context: Context) -> str | None:
+        """Return an error message if this particular matrix cannot be aggregated; otherwise None.
+
+        The non-finite rows are dropped first. The message reports that too few vectors or samples
+        remain, or that the vector of the aggregator's trusted device is missing.
+        """
+        vectors, context = _drop_non_finite(vectors, context)
+        trusted = getattr(self.rule, "trusted", None)
+        if trusted is not None and context.devices is not None and trusted not in context.devices:
+            return f"there is no vector from the trusted device {trusted}"
+        if context.weights is not None:
+            return self.weighted_shortfall(context.count(vectors), context.f)
+        return self.shortfall(len(vectors), context.f)
+
+    def largest_f(self, n: int, max_f: int, min_f: int) -> int:
+        """Return the largest f, from `max_f` down to `min_f`, that n vectors can tolerate.
+
+        If no larger value works, `min_f` is returned without being checked.
+        """
+        for f in range(max_f, min_f, -1):
+            if self.shortfall(n, f) is None:
+                return f
+        return min_f
+
+    def check(self, n: int, f: int) -> None:
+        """Raise ConfigError if n vectors are too few to tolerate f Byzantine ones."""
+        require_enough(self.shortfall(n, f))
+
+    def check_run(self, devices: int, f: int, id_count: int | None = None) -> None:
+        """Raise ConfigError unless the aggregation works for a run with f Byzantine devices.
+
+        This includes the rounds in which the replies of Byzantine devices are rejected. The
+        devices have IDs below `id_count` (default: `devices`).
+        """
+        for rejected in range(f + 1):
+            reason = self.shortfall(devices - rejected, f - rejected)
+            if reason is None:
+                continue
+            if rejected:
+                reason = f"if {rejected} of the {devices} replies are rejected, {reason}"
+            require_enough(f"{reason}; add devices or lower devices.tolerate")
+
+        if isinstance(self.rule, UsesTrustedDevice):
+            trusted = self.rule.trusted
+            limit = id_count or devices
+            require(trusted < limit, "trusted", trusted, f"must be a device ID below {limit}")
+            outputs, _ = self._output_counts(devices, f)
+            if outputs != devices:
+                raise ConfigError(MERGED_VECTORS_MESSAGE, key="trusted", code="conflict")
+
+        if self.uses_state and self._output_counts(devices, f)[0] != devices:
+            message = (
+                "an aggregator with per-device state cannot follow a pre-aggregator that merges "
+                "vectors; remove that pre-aggregator"
+            )
+            raise ConfigError(message, key="before", code="conflict")
+
+    def check_standalone(self) -> None:
+        """Raise ConfigError if the aggregator needs something that only comlad's server has."""
+        if self.uses_state or self.uses_validation:
+            need = "a validation loss" if self.uses_validation else "per-device state"
+            message = (
+                f"{type(self.rule).__name__} needs {need}, which only comlad's own server "
+                'provides; use comlad.join, or a different aggregator such as "trimmed-mean"'
+            )
+            raise ConfigError(message, key="aggregator", code="conflict")
+
+    def check_weighted(self) -> None:
+        """Raise ConfigError unless every component supports weighted vectors."""
+        for component in (*self.before, self.rule):
+            reason = _weights_objection(component)
+            if reason is not None:
+                message = f"{component!r} does not support sample weights: {reason}"
+                raise ConfigError(message, code="conflict")
+
+    @property
+    def uses_f(self) -> bool:
+        """True if any component has an upper limit on f, unlike the mean or clipping."""
+        # Probe with a single vector that is Byzantine: only a chain without a limit accepts it.
+        return self.shortfall(1, 1) is not None
+
+    def warning(self, n: int, f: int, unit: str = "vectors") -> str | None:
+        """Return a warning if the aggregator is configured to remove fewer than f outliers.
+
+        `unit` is the plural noun for the things that n and f count: "vectors" or "samples".
+        """
+        n, f = self._output_counts(n, f)
+        removed_count = getattr(self.rule, "removed_count", None)
+        if removed_count is None:
+            return None
+        removed = removed_count(n, f)
+        if removed >= f:
+            return None
+        return (
+            f"{self.rule} withstands only {removed} of {n} {unit}, but f = {f} may be Byzantine, "
+            "so attackers can move the aggregate arbitrarily far; the default setting withstands f"
+        )
+
+    @property
+    def uses_previous(self) -> bool:
+        """True if any component uses the previous aggregate."""
+        components = (self.rule, *self.before)
+        return any(getattr(component, "uses_previous", False) for component in components)
+
+    @property
+    def uses_state(self) -> bool:
+        """True if the aggregator keeps a state for each device."""
+        return bool(getattr(self.rule, "uses_state", False))
+
+    @property
+    def uses_validation(self) -> bool:
+        """True if any component uses the validation loss."""
+        components = (self.rule, *self.before)
+        return any(getattr(component, "uses_validation", False) for component in components)
+
+    def kappa(self, n: int, f: int) -> float:
+        """Return the robustness coefficient κ of the whole chain; infinite if none is proven.
+
+        For any n − f of the vectors, the squared distance between the aggregate and their mean is
+        at most κ times their variance (Allouah et al., AISTATS 2023, Definition 2).
+        """
+        if not self.before:
+            if isinstance(self.rule, CertifiedAggregator):
+                return self.rule.kappa(n, f)
+            return math.inf
+
+        first: Any = self.before[0]
+        rest = replace(self, before=self.before[1:])
+        rest_n, rest_f = first.output_counts(n, f)
+        rest_kappa = rest.kappa(rest_n, rest_f)
+        # A pre-aggregator's `kappa_before` returns the κ of itself followed by the remaining chain.
+        if hasattr(first, "kappa_before"):
+            return cast("float", first.kappa_before(rest_kappa, n, f))
+        return math.inf
+
+    def __call__(self, vectors: Vectors, context: Context) -> Floats:
+        """Aggregate vectors of shape (n, Q) into float64 of shape (Q,).
+
+        Each non-finite vector is dropped and lowers f.
+
+        Raises:
+            ConfigError: The remaining vectors are too few, or most of their norms overflow.
+        """
+        aggregate, _ = self.with_states(vectors, context)
+        return aggregate
+
+    def with_states(self, vectors: Vectors, context: Context) -> tuple[Floats, States]:
+        """Like a call, but also return the `context.states` of the next round."""
+        vectors, context = _drop_non_finite(vectors, context)
+        context = self._validated_context(vectors, context)
+        reducer, reducer_rows = self._column_reducer(len(vectors), context)
+
+        # Fuse the last two components if possible, so that their intermediate matrix is not built.
+        is_fused = reducer is not None and self._can_fuse(vectors)
+        unfused = self.before[:-1] if is_fused else self.before
+        for component in unfused:
+            vectors, context = _preaggregate(component, vectors, context)
+        if reducer is None:
+            return self._apply_rule(vectors, context)
+
+        transform: ColumnTransform = np.asarray  # the identity
+        if is_fused:
+            last: Any = self.before[-1]
+            transform = last.column_transform(vectors, context)
+        aggregate = map_column_blocks(
+            lambda block: reducer(transform(block)), vectors, height=reducer_rows
+        )
+        return aggregate, context.states
+
+    def _can_fuse(self, vectors: Vectors) -> bool:
+        """Return True if the last pre-aggregator can run on one block of columns at a time."""
+        # For a tall matrix, the n×n transform of NNM would be larger than its result.
+        if not self.before or is_tall(vectors):
+            return False
+        last_class = self.before[-1].__class__
+        return can_use_shortcut(last_class, method="__call__", shortcut="column_transform")
+
+    def _apply_rule(self, vectors: Vectors, context: Context) -> tuple[Floats, States]:
+        """Call the aggregator, which may be a plug-in, and check the shape of its result."""
+        aggregate: Any = self.rule(vectors, context)
+        states = context.states
+        if self.uses_state:
+            if not isinstance(aggregate, tuple) or len(aggregate) != 2:
+                raise ValueError(f"{self.rule} sets uses_state, so it must return (vector, states)")
+            aggregate, new_states = aggregate
+            states = updated_states(self.rule, states, new_states, context.devices or ())
+
+        shape = np.shape(aggregate)
+        expected = vectors.shape[1:]
+        if shape != expected:
+            raise ValueError(f"{self.rule} returned shape {shape}, expected {expected}")
+        return np.asarray(aggregate, np.float64), states
+
+    @property
+    def accepts_lazy_rows(self) -> bool:
+        """True if `aggregate_lazy_rows` may be called with the lazy matrix type `Rows`.
+
+        This requires a coordinate-wise aggregator and at most one pre-aggregator, all built in.
+        """
+        # Plug-ins, including subclasses of built-in components, expect an array.
+        components = (self.rule, *self.before)
+        is_builtin = all(component.__module__.startswith("comlad.") for component in components)
+        is_coordinate_wise = (
+            hasattr(self.rule, "column_reducer")
+            or hasattr(self.rule, "aggregate_sparse")  # only coordinate-wise aggregators have it
+        )
+        return is_builtin and is_coordinate_wise and len(self.before) <= 1
+
+    def aggregate_lazy_rows(
+        self, rows: Rows, context: Context, out: NDArray[Any], *, rounds_like_array: bool = False
+    ) -> NDArray[Any]:
+        """Aggregate a lazy matrix without ever holding all of its columns in memory.
+
+        Call this method only if `accepts_lazy_rows` is true.
+
+        Args:
+            rows: The finite vectors, shape (n, Q).
+            context: The other inputs of the aggregator.
+            out: The array that receives the aggregate and is returned, shape (Q,).
+            rounds_like_array: Do without the shortcuts that would round NNM's products differently
+                than for an array.
+
+        Raises:
+            ConfigError: There are too few vectors, or a component does not support their weights.
+        """
+        context = self._validated_context(rows, context)
+        reducer, reducer_rows = self._column_reducer(len(rows), context)
+        transform: ColumnTransform = np.asarray  # the identity
+        if self.before:
+            preaggregator: Any = self.before[0]
+            transform = preaggregator.column_transform(rows, context)
+        map_blocks = map_blocks_of_array if rounds_like_array else map_column_blocks
+        if reducer is None:
+            rule: Any = self.rule  # a coordinate-wise aggregator has no state
+            return map_blocks(
+                lambda block: rule(transform(block), context), rows, height=len(rows), out=out
+            )
+
+        # NNM often makes many rows equal, and sorting only the distinct rows is faster.
+        can_merge = isinstance(transform, Mixing) and not rounds_like_array
+        if can_merge and isinstance(reducer, SortedColumns):
+            distinct_mixing, multiplicities = cast("Mixing", transform).deduplicated()
+            distinct_rows = len(multiplicities)
+            if distinct_rows <= MAX_DISTINCT_ROWS:
+                transform = distinct_mixing
+                reducer = replace(reducer, copies=multiplicities)
+        return map_blocks(
+            lambda block: reducer(transform(block)), rows, height=reducer_rows, out=out
+        )
+
+    def reported_coefficients(self, n: int, context: Context) -> list[Report] | None:
+        """The report of each component after n vectors were aggregated with this context.
+
+        Returns None unless every component has reported its coefficients exactly once.
+        """
+        reports = list(context.reports or ())
+        column_coefficients = getattr(self.rule, "column_coefficients", None)
+        if column_coefficients is not None and len(reports) == len(self.before):
+            context = self.drop_equal_weights(context, n)
+            if context.weights is None:
+                _, f = self._output_counts(n, context.f)
+                context = replace(context, f=f)
+            reports.append(Report(partial(column_coefficients, context=context)))
+        return reports if len(reports) == len(self.before) + 1 else None
+
+    def _column_reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
+        """Return the aggregator's column reducer, and the number of rows that it will receive.
+
+        The reducer is None if the aggregator has none, or if the vectors are weighted.
+        """
+        has_reducer = can_use_shortcut(
+            self.rule.__class__, method="__call__", shortcut="column_reducer"
+        )
+        if context.weights is not None or not has_reducer:
+            return None, n
+        n, f = self._output_counts(n, context.f)
+        return cast("Any", self.rule).column_reducer(n, f), n
+
+    def _output_counts(self, n: int, f: int) -> tuple[int, int]:
+        """The values of n and f after all pre-aggregators."""
+        for component in self.before:
+            n, f = component.output_counts(n, f)
+        return n, f
+
+    def drop_equal_weights(self, context: Context, n: int) -> Context:
+        """Return the context without its weights if they are all equal.
+
+        The context is returned unchanged if the weights differ, or if its n vectors would be too
+        few for the unweighted aggregator.
+        """
+        unweighted = context.without_equal_weights()
+        if unweighted is context:
+            return context
+        # Krum's n > 2f + 2 can hold for the samples and fail for the vectors.
+        if self.shortfall(n, unweighted.f):
+            return context
+        return unweighted
+
+    def _validated_context(self, vectors: Matrix, context: Context) -> Context:
+        """Check the context, and return it without its weights if they are all equal.
+
+        Raises:
+            ConfigError: There are too few vectors, or a component does not support their weights.
+        """
+        if context.weights is None:
+            self.check(len(vectors), context.f)
+            return context
+        self.check_weighted()
+        require_enough(self.weighted_shortfall(context.count(vectors), context.f))
+        return self.drop_equal_weights(context, len(vectors))
+
+
+def _preaggregate(
+    component: PreAggregator, vectors: Vectors, context: Context
+) -> tuple[Vectors, Context]:
+    """Run a pre-aggregator, and return its output and the context for the next component."""
+    n, f = component.output_counts(len(vectors), context.f)
+    devices = context.devices if n == len(vectors) else None
+    output = component(vectors, context)
+    assert len(output) == n
+    # With weights, f counts samples and every row keeps its weight, so the context stays valid.
+    if context.weights is None:
+        context = replace(context, f=f, devices=devices)
+    return output, context
+
+
+def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Context]:
+    """Remove the rows with NaN or infinity, and lower f by their number or weight."""
+    dropped = non_finite_rows(vectors)
+    if not dropped:
+        return vectors, context
+
+    finite = np.delete(np.arange(len(vectors)), dropped)
+    devices = None
+    if context.devices is not None:
+        devices = tuple(context.devices[row] for row in finite)
+    weights = select_weights(context.weights, finite)
+    dropped_weight = context.count(vectors) - total_weight(weights, len(finite))
+    f = max(context.f - dropped_weight, 0)
+    return vectors[finite], replace(context, f=f, devices=devices, weights=weights)
+
+
+def non_finite_rows(vectors: Vectors) -> list[int]:
+    """The indices of the rows that contain NaN or infinity."""
+    # A row with a finite sum is finite. This decides most rows in one pass, without a copy.
+    sums = np.einsum("ij->i", vectors)
+    suspects = np.flatnonzero(~np.isfinite(sums)).tolist()
+    return [row for row in suspects if not np.isfinite(vectors[row]).all()]
+
+
+def _weights_objection(component: Any) -> str | None:
+    """Explain why a component cannot use weights, and how to fix that; None if it can."""
+    match component:
+        case MultiKrum(select=Integral()):
+            return "select counts vectors, not samples; remove it"
+        case TrimmedMean(trim=Integral()) | Phocas(trim=Integral()):
+            return "an integer trim counts vectors, not samples; use a fraction or remove it"
+        case Bulyan():
+            return "it selects one vector at a time; use multi-krum"
+        case MDA(exact=True) | SMEA():
+            return "it selects a subset of whole devices; use caf, or mda with exact = false"
+        case Bucketing():
+            return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
+
+    # A subclass that overrides `__call__` must declare `uses_weights` again.
+    is_declared = can_use_shortcut(component.__class__, method="__call__", shortcut="uses_weights")
+    uses_weights = is_declared and component.uses_weights
+    fix = "its class must use context.weights and set uses_weights = True"
+    return None if uses_weights else fix

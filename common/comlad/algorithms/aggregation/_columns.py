@@ -1,0 +1,309 @@
+"""Sort the columns of a matrix, for the coordinate-wise aggregators.
+
+A block has shape (n, w): it holds w coordinates of all n vectors. A block with few rows is sorted
+by a sorting network, which is a fixed sequence of comparisons. Each comparison takes the
+element-wise minimum and maximum of two rows, so it advances all w columns at once.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.aggregation._blocks import WIDE_BLOCK_COLUMNS, Floats, Vectors
+from comlad.algorithms.aggregation._copies import Weights, first_copies
+from comlad.algorithms.aggregation._protocol import ColumnReducer
+
+# Sorted columns: a float64 matrix of shape (n, w), or a list of its rows in float32 or float64.
+Columns = Floats | list[NDArray[np.floating]]
+
+# Up to this many vectors, a sorting network on whole rows is faster than sorting each column.
+_MAX_NETWORK_ROWS = 12
+_MAX_NETWORK_ROWS_FLOAT32 = 24
+# With more distinct rows than this, exploiting duplicates barely shortens the sorting network.
+MAX_DISTINCT_ROWS = 6
+
+
+class _Step(NamedTuple):
+    """One operation of a sorting network: the minimum or the maximum of two rows.
+
+    `first` and `second` identify the rows by their truth tables; see `_truth_tables`.
+    """
+
+    function: np.ufunc
+    first: int
+    second: int
+
+
+class _Comparison(NamedTuple):
+    """A comparator of a sorting network: row `low` gets the minimum, and row `high` the maximum."""
+
+    low: int
+    high: int
+    is_low_used: bool
+    is_high_used: bool
+
+
+@dataclass(frozen=True, slots=True)
+class SortedColumns:
+    """A `ColumnReducer` that sorts each column, and reduces its values to one number.
+
+    Args:
+        reduce: Maps the sorted and trimmed columns to one number per column, shape (w,).
+        trim: The number of values that are dropped at each end before `reduce`.
+        copies: If set, row i of a block stands for `copies[i]` equal rows. The block then has at
+            most `MAX_DISTINCT_ROWS` rows.
+    """
+
+    reduce: Callable[[Columns], Floats]
+    trim: int = 0
+    copies: tuple[int, ...] | None = None
+
+    def __call__(self, block: Vectors) -> Floats:
+        if self.copies is not None:
+            return self.reduce(_sort_copies(block, self.copies, self.trim))
+
+        max_rows = _MAX_NETWORK_ROWS_FLOAT32 if block.dtype == np.float32 else _MAX_NETWORK_ROWS
+        # The network is slow for narrow blocks, because each comparison takes two numpy calls.
+        if len(block) > max_rows or block.shape[1] < WIDE_BLOCK_COLUMNS:
+            return self.reduce(_sort(block, self.trim))
+        return self.reduce(_sort_by_network(block, self.trim))
+
+
+def trimmed_mean_reducer(trim: int, weights: Weights | None = None) -> ColumnReducer:
+    """Return a reducer that drops `trim` values at each end of a column and averages the rest.
+
+    With `weights`, shape (n,), row i counts as `weights[i]` values.
+    """
+    if weights is None:
+        return SortedColumns(column_means, trim)
+
+    def reduce(block: Vectors) -> Floats:
+        columns, column_weights = _sort_weighted(block, weights)
+        return _trimmed_means(columns, column_weights, trim)
+
+    return reduce
+
+
+def mean_around_reducer(trim: int, count: int, weights: Weights | None = None) -> ColumnReducer:
+    """Return a reducer that averages the `count` values nearest to a column's trimmed mean.
+
+    The trimmed mean drops `trim` values at each end. Ties go to the smaller value. With `weights`,
+    shape (n,), row i counts as `weights[i]` values.
+    """
+    if weights is None:
+        return SortedColumns(lambda columns: _means_of_nearest(columns, trim, count))
+
+    trimmed_mean = trimmed_mean_reducer(trim, weights)
+
+    def reduce(block: Vectors) -> Floats:
+        distances = np.abs(block - trimmed_mean(block))
+        # `lexsort` sorts by its last key first: by distance, and then by value. Shape (w, n).
+        nearest_first = np.lexsort((block.T, distances.T))
+        shares = first_copies(nearest_first, weights, count) / count
+        return np.asarray(np.einsum("ji,ij->j", shares, block))
+
+    return reduce
+
+
+def column_means(columns: Columns) -> Floats:
+    """The mean of each column in float64, shape (w,)."""
+    if len(columns) == 1:
+        return columns[0].astype(np.float64)
+    if len(columns) == 2:  # a median, which must stay finite even if the sum overflows
+        low, high = (row.astype(np.float64) for row in columns)
+        return 0.5 * low + 0.5 * high
+
+    if isinstance(columns, list):
+        total = columns[0].astype(np.float64)
+        for row in columns[1:]:
+            total += row
+    else:  # for short columns, einsum is several times faster than mean
+        total = np.einsum("ij->j", columns)
+    return total / len(columns)
+
+
+def _means_of_nearest(columns: Columns, trim: int, count: int) -> Floats:
+    """Average the `count` values of each sorted column that are nearest to its trimmed mean."""
+    centers = column_means(columns[trim : len(columns) - trim])
+    columns = np.asarray(columns, np.float64)
+
+    # The nearest values are consecutive. So of two values that are `count` places apart, only the
+    # nearer one can be included.
+    excluded_count = len(columns) - count
+    lower = columns[:excluded_count]
+    upper = columns[count:]
+    is_lower_nearer = centers - lower <= upper - centers
+    if count < excluded_count:  # the pairs overlap, so a value must win both of its comparisons
+        included = np.ones(columns.shape, dtype=bool)
+        included[:excluded_count] &= is_lower_nearer
+        included[count:] &= ~is_lower_nearer
+        return np.asarray(np.einsum("ij->j", np.where(included, columns, 0)) / count)
+
+    # At least half of the values are included: one of each pair, and all unpaired values.
+    nearer = np.where(is_lower_nearer, lower, upper)
+    total: Floats = np.einsum("ij->j", columns[excluded_count:count]) + np.einsum("ij->j", nearer)
+    return total / count
+
+
+def _trimmed_means(columns: Vectors, weights: Weights, trim: int) -> Floats:
+    """Compute the weighted mean of each sorted column after trimming the weight `trim` at each end.
+
+    Both arrays have shape (n, w). `weights` is overwritten.
+    """
+    total = int(weights[:, :1].sum())  # the same in every column
+    kept_total = total - 2 * trim
+
+    # Accumulate the weights down each column, starting at −trim.
+    weights[0] -= trim
+    for previous, row in pairwise(weights):  # several times faster than cumsum along this axis
+        np.add(row, previous, out=row)
+
+    # Clipping removes both trimmed ends. The differences are then the weights that remain.
+    kept = weights.clip(0, kept_total, out=weights)
+    kept[1:] -= kept[:-1]
+    return np.asarray(np.einsum("ij,ij->j", kept / kept_total, columns))
+
+
+def _sort_weighted(block: Vectors, weights: Weights) -> tuple[Vectors, Weights]:
+    """Sort each column, and return the values and their weights, both of shape (n, w)."""
+    # Sorting integer keys is faster than argsort. The keys have the same order as the values, and
+    # each key stores its row index in the lowest bits. Two float64 values can end up swapped only
+    # if they differ in those bits alone.
+    n, width = block.shape
+    row_mask = (1 << (n - 1).bit_length()) - 1
+    keys = block.astype(np.float64).view(np.int64)
+    keys ^= (keys >> 63) & (2**63 - 1)  # reverses the order of the negative values
+    keys &= ~row_mask
+    keys |= np.arange(n)[:, None]
+
+    if n > _MAX_NETWORK_ROWS or width < WIDE_BLOCK_COLUMNS:
+        keys.sort(axis=0)
+    else:
+        keys = np.stack(_sort_by_network(keys, trim=0))
+
+    rows = np.bitwise_and(keys, row_mask, out=keys)
+    flat_indices = rows * width
+    flat_indices += np.arange(width)
+    return block.take(flat_indices), weights.take(rows)
+
+
+def _sort(block: Vectors, trim: int) -> Floats:
+    """Sort each column with numpy, and drop `trim` rows at each end."""
+    # Transpose, because sorting along the contiguous axis is several times faster. For 100 vectors,
+    # np.partition takes 8 times as long, and a sorting network 4 times as long.
+    columns = block.T.copy()
+    columns.sort(axis=1)
+    return columns[:, trim : len(block) - trim].T.astype(np.float64, copy=False)
+
+
+def _sort_by_network(block: NDArray[Any], trim: int) -> list[NDArray[Any]]:
+    """Sort each column and drop `trim` rows at each end."""
+    rows = list(block)
+    # Computing the unused outputs too would make the median 15% to 50% slower.
+    for low, high, is_low_used, is_high_used in _needed_comparisons(len(rows), trim):
+        first = rows[low]
+        second = rows[high]
+        if is_low_used:
+            rows[low] = np.minimum(first, second)
+        if is_high_used:
+            rows[high] = np.maximum(first, second)
+    return rows[trim : len(rows) - trim]
+
+
+def _sort_copies(block: NDArray[Any], copies: tuple[int, ...], trim: int) -> list[NDArray[Any]]:
+    """Sort each column as if row i were repeated `copies[i]` times, and trim both ends.
+
+    The returned rows may share memory with each other and with the block.
+    """
+    steps, results = _steps_for_repeated_rows(copies, trim)
+    rows = dict(zip(_truth_tables(len(block)), block, strict=True))
+    for result, (function, first, second) in steps.items():
+        rows[result] = function(rows[first], rows[second])
+    return [rows[result] for result in results]
+
+
+@lru_cache(maxsize=2**8)
+def _steps_for_repeated_rows(
+    copies: tuple[int, ...], trim: int
+) -> tuple[dict[int, _Step], list[int]]:
+    """Simplify the sorting network for an input in which row i is repeated `copies[i]` times.
+
+    Every intermediate row is identified by its truth table: its values for all inputs of zeros and
+    ones. Two min/max expressions that agree on zeros and ones agree on all numbers (Knuth, TAOCP 3,
+    5.3.4, Theorem Z), so each distinct table needs to be computed only once.
+
+    Returns:
+        A dictionary that maps a truth table to the step that computes it, in execution order, and
+        the truth tables of the sorted and trimmed rows.
+    """
+    inputs = _truth_tables(len(copies))
+    rows = []
+    for table, count in zip(inputs, copies, strict=True):
+        rows.extend([table] * count)
+
+    steps: dict[int, _Step] = {}
+    for low, high in _network(len(rows)):
+        first = rows[low]
+        second = rows[high]
+        rows[low] = first & second  # the truth table of their minimum
+        rows[high] = first | second  # the truth table of their maximum
+        steps.setdefault(rows[low], _Step(np.minimum, first, second))
+        steps.setdefault(rows[high], _Step(np.maximum, first, second))
+    results = rows[trim : len(rows) - trim]
+
+    # Walk backward to find the steps on which the results depend.
+    used = set(results).difference(inputs)
+    for result, step in reversed(steps.items()):
+        if result in used:
+            used |= {step.first, step.second}.difference(inputs)
+    used_steps = {result: step for result, step in steps.items() if result in used}
+    return used_steps, results
+
+
+@cache
+def _truth_tables(n: int) -> list[int]:
+    """Return the truth table of each of n input rows, as a bitmask with 2^n bits.
+
+    Bit c of table i is the value of row i in input number c, which is the i-th binary digit of c.
+    The minimum of two rows is then the AND of their tables, and the maximum is the OR.
+    """
+    tables = []
+    for row in range(n):
+        columns_with_one = [column for column in range(2**n) if (column >> row) & 1]
+        tables.append(sum(1 << column for column in columns_with_one))
+    return tables
+
+
+@cache
+def _needed_comparisons(n: int, trim: int) -> tuple[_Comparison, ...]:
+    """The comparisons that affect the untrimmed rows, with a flag for each output that is used."""
+    used = set(range(trim, n - trim))
+    steps = []
+    for low, high in reversed(_network(n)):
+        if low in used or high in used:
+            steps.append(_Comparison(low, high, is_low_used=low in used, is_high_used=high in used))
+            used |= {low, high}
+    return tuple(reversed(steps))
+
+
+@cache
+def _network(n: int) -> tuple[tuple[int, int], ...]:
+    """The pairs of rows that Batcher's odd-even merge sort compares (AFIPS 1968)."""
+    pairs = []
+    for level in range((n - 1).bit_length()):
+        size = 2**level  # the length of the sorted runs that are merged in pairs
+        for shift in range(level + 1):
+            gap = size >> shift
+            offset = gap % size
+            for low in range(offset, n - gap):
+                high = low + gap
+                in_same_merge = low // (2 * size) == high // (2 * size)
+                in_even_segment = (low - offset) // gap % 2 == 0
+                if in_same_merge and in_even_segment:
+                    pairs.append((low, high))
+    return tuple(pairs)

@@ -1,0 +1,281 @@
+"""The interfaces of aggregators and pre-aggregators.
+
+n is the number of vectors, Q is their dimension, and f of them may be Byzantine. If the vectors
+have weights, the total weight W takes the place of n, and the Byzantine weight F that of f.
+"""
+
+from collections.abc import Callable, Mapping, Sized
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple, Protocol, runtime_checkable
+
+import numpy as np
+from numpy.random import Generator
+from numpy.typing import ArrayLike, NDArray
+
+from comlad.algorithms.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
+from comlad.algorithms.aggregation._copies import first_copies, total_weight
+from comlad.config import Validated
+from comlad.errors import ConfigError
+
+# The state of each device by ID: a float64 number, or a read-only float64 array.
+States = Mapping[int, Floats]
+# The states that an aggregator changes. All states of a run must have the same shape.
+NewStates = Mapping[int, ArrayLike]
+
+
+def _no_validation_loss(aggregate: Floats) -> float:
+    message = "context.validation_loss requires uses_validation = True in the aggregator's class"
+    raise ConfigError(message, key="aggregator", code="missing")
+
+
+# Maps a block of columns of a rule's input, shape (n, w), to coefficients of the same shape.
+ColumnCoefficients = Callable[[Floats], Floats]
+
+
+class Report(NamedTuple):
+    """The arguments of one call of `Context.report_coefficients`."""
+
+    coefficients: Floats | ColumnCoefficients
+    previous: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Context:
+    """The inputs of an aggregator other than the vectors.
+
+    Args:
+        f: The number of vectors that may be Byzantine; with weights, their total weight F.
+        generator: The source of `rng`: a generator, or a function that lazily creates one and
+            returns the same object on every call.
+        devices: The device ID of each row; None after rows have been merged.
+        previous: The previous aggregate, shape (Q,). None in the first step, or if no component
+            sets `uses_previous`.
+        weights: The number of samples behind each row, shape (n,); a row with weight w counts as w
+            copies. None unless every component sets `uses_weights`.
+        reports: Collects the calls of `report_coefficients`; None unless influence is measured.
+        states: The state that the aggregator last returned for each device, if it sets
+            `uses_state`. A new device has no entry, and an absent device keeps its entry.
+        validation_loss: Maps a candidate aggregate, shape (Q,), to the validation loss of the model
+            after the server's step with that aggregate. The result is infinite instead of NaN. It
+            requires `uses_validation`.
+    """
+
+    f: int
+    generator: Generator | Callable[[], Generator]
+    devices: tuple[int, ...] | None = None
+    previous: Floats | None = None
+    weights: NDArray[np.int64] | None = None
+    reports: list[Report] | None = None
+    states: States = field(default_factory=dict)
+    validation_loss: Callable[[Floats], float] = _no_validation_loss
+
+    @property
+    def rng(self) -> Generator:
+        """The random generator of this round, for breaking ties and grouping vectors."""
+        return self.generator() if callable(self.generator) else self.generator
+
+    def count(self, vectors: Sized) -> int:
+        """The number of vectors n; with weights, the total weight W."""
+        return total_weight(self.weights, len(vectors))
+
+    def ascending(self, scores: Floats) -> NDArray[np.intp]:
+        """Return the row indices sorted by ascending score, with ties in random order."""
+        order = self.rng.permutation(len(scores))
+        return order[np.argsort(scores[order], kind="stable")]
+
+    def report_coefficients(
+        self, coefficients: ArrayLike | ColumnCoefficients, *, previous: float = 0.0
+    ) -> None:
+        """State how a component has combined its n vectors, so that their influence can be shown.
+
+        This is optional. The influence is left out unless the coefficients of all components
+        reproduce the aggregate.
+
+        Args:
+            coefficients: For an aggregator that returns Σ c_i x_i, the c_i, shape (n,). If they
+                differ between coordinates, a function that maps any w columns of the vectors to
+                their coefficients, both of shape (n, w). For a pre-aggregator, the factor of each
+                vector, shape (n,), or the matrix that mixes the vectors, shape (n', n).
+            previous: The coefficient of the previous aggregate, if an aggregator adds it.
+        """
+        if self.reports is None:
+            return
+        reported = coefficients if callable(coefficients) else np.array(coefficients, np.float64)
+        self.reports.append(Report(reported, previous))
+
+    def combine(
+        self, coefficients: Floats, vectors: Vectors, rows: NDArray[np.intp] | None = None
+    ) -> Floats:
+        """Return Σ c_i x_i in float64, shape (Q,), and report the coefficients c_i.
+
+        If `rows` is given, `coefficients[k]` belongs to row `rows[k]`, and other rows are dropped.
+        """
+        if rows is not None:
+            coefficients = np.bincount(rows, coefficients, len(vectors)).astype(np.float64)
+        self.report_coefficients(coefficients)
+        return weighted_sum(coefficients, vectors)
+
+    def select(self, row: int, vectors: Vectors) -> Floats:
+        """Return one vector as the aggregate, in float64, and report its coefficient of 1."""
+        self.report_coefficients(np.arange(len(vectors)) == row)
+        return np.array(vectors[row], np.float64)
+
+    def mean_of_first(self, vectors: Vectors, order: NDArray[np.intp], count: int) -> Floats:
+        """Return the mean of the first `count` vectors, or samples, in `order`, and report it."""
+        if self.weights is None:
+            return self.combine(np.full(count, 1 / count), vectors, rows=order[:count])
+        return self.combine(first_copies(order, self.weights, count) / count, vectors)
+
+    def without_equal_weights(self) -> "Context":
+        """Return an equivalent context without weights if all rows have the same weight w.
+
+        The new context has f = ⌊F/w⌋. If the weights differ or are None, `self` is returned.
+        """
+        if self.weights is None or (self.weights != self.weights[0]).any():
+            return self
+        return replace(self, f=self.f // int(self.weights[0]), weights=None)
+
+
+# Maps a block of columns of the input, shape (n, w), to a new array of shape (n', w).
+ColumnTransform = Callable[[NDArray[np.floating]], NDArray[np.floating]]
+# Aggregates a block of columns, shape (n, w), into shape (w,); may run in several threads at once.
+ColumnReducer = Callable[[NDArray[np.floating]], Floats]
+
+
+class Aggregator(Protocol):
+    """An aggregator: a frozen dataclass whose fields are its parameters.
+
+    These members are optional:
+
+    - `uses_previous = True`: the server passes the last aggregate as `context.previous`.
+    - `uses_weights = True`: the aggregator uses `context.weights`; `shortfall` receives W and F.
+    - `uses_state = True`: `__call__` reads `context.states`, and returns the aggregate together
+      with the new state of any devices by ID. The states are checkpointed.
+    - `uses_validation = True`: the aggregator calls `context.validation_loss`.
+    - `removed_count(n, f)`: the number of outliers that it removes; fewer than f cause a warning.
+    - `column_reducer(n, f)`: a `ColumnReducer`, if it treats each coordinate independently.
+    - `column_coefficients(block, context)`: replaces `context.report_coefficients` for such an
+      aggregator, whose `__call__` may be bypassed.
+    """
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        """Return an error message if n vectors are too few for f Byzantine ones, otherwise None.
+
+        It is called in every round, so it must be fast and must not raise.
+        """
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> Floats | Any:
+        """Aggregate finite float32 or float64 vectors, shape (n, Q), into float64 of shape (Q,).
+
+        The rows are sorted by device ID and must not be modified. `Aggregation` calls this method
+        only if `shortfall` has returned None. With `uses_state`, the result is a tuple of the
+        aggregate and the `NewStates`.
+        """
+
+
+class PreAggregator(Protocol):
+    """A transformation of the vectors before the aggregator; also a frozen dataclass.
+
+    These members are optional, as are `uses_previous` and `uses_weights` (see `Aggregator`):
+
+    - `kappa_before(kappa, n, f)`: returns the robustness coefficient of this pre-aggregator
+      followed by an aggregator whose own coefficient is `kappa`; see `CertifiedAggregator`.
+    - `column_transform(vectors, context)`: returns a `ColumnTransform` for these vectors, so that
+      the whole output is never stored. It may skip random draws, because it is used only before a
+      coordinate-wise aggregator, which needs no random numbers.
+    """
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        """Return an error message if n vectors are too few for f Byzantine ones, otherwise None."""
+
+    def output_counts(self, n: int, f: int) -> tuple[int, int]:
+        """The number of output vectors, and how many of them may be Byzantine.
+
+        If there are n outputs, each row must still belong to the same device. With weights, there
+        must be n outputs, and each row keeps its weight.
+        """
+
+    def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.floating]:
+        """Transform vectors of shape (n, Q) into n' vectors with the same dimension and dtype.
+
+        n' is the first result of `output_counts`.
+        """
+
+
+@runtime_checkable
+class CertifiedAggregator(Protocol):
+    """An aggregator with a proven robustness coefficient κ (Allouah et al., AISTATS 2023).
+
+    It is (f, κ)-robust (Definition 2) if every set of n − f vectors, with mean x̄, satisfies
+    ‖aggregate − x̄‖² ≤ κ · (mean of ‖x_i − x̄‖² over the set).
+    """
+
+    def kappa(self, n: int, f: int) -> float:
+        """Return κ for n vectors, f of which may be Byzantine; infinite if no bound is proven."""
+
+
+@runtime_checkable
+class UsesTrustedDevice(Protocol):
+    """An aggregator that assumes that a given device is honest."""
+
+    @property
+    def trusted(self) -> int:
+        """The ID of the trusted device."""
+
+
+@runtime_checkable
+class SparseAggregator(Protocol):
+    """A coordinate-wise aggregator that handles sparse vectors without a dense matrix.
+
+    It may be called for one range of coordinates at a time.
+    """
+
+    def aggregate_sparse(
+        self, indices: Indices, values: Floats, n: int, dimension: int, context: Context
+    ) -> Floats:
+        """Aggregate n sparse vectors into a dense one, shape (`dimension`,).
+
+        The caller has already checked that `shortfall` returns None.
+
+        Args:
+            indices: The coordinates of the values, concatenated over all vectors.
+            values: The values at those coordinates. All other coordinates of a vector are zero.
+            n: The number of vectors; with weights, their total weight W.
+            dimension: The number of coordinates in this call.
+            context: Its `weights` have one entry per value, not per vector. Its `previous` covers
+                only the coordinates of this call.
+        """
+
+
+class Component(Validated):
+    """The base class of built-in aggregators and pre-aggregators; by default, any n ≥ 1 works."""
+
+    __slots__ = ()
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if n >= 1 else self._unmet("n ≥ 1", n, f)
+
+    def _unmet(self, requirement: str, n: int, f: int) -> str:
+        """The `shortfall` message for a requirement such as "n > 2f"."""
+        return f"{type(self).__name__} requires {requirement}, but n = {n} and f = {f}"
+
+    def _checked_count(self, vectors: Sized, context: Context) -> int:
+        """Return n, or W with weights; raise ConfigError if it is too small for `context.f`."""
+        n = context.count(vectors)
+        require_enough(self.shortfall(n, context.f))
+        return n
+
+
+class NeedsHonestMajority(Component):
+    """The base class of components that require n > 2f."""
+
+    __slots__ = ()
+
+    def shortfall(self, n: int, f: int) -> str | None:
+        return None if 0 <= 2 * f < n else self._unmet("n > 2f", n, f)
+
+
+def require_enough(shortfall: str | None) -> None:
+    """Raise ConfigError with the reason that a `shortfall` method returned, if there is one."""
+    if shortfall is not None:
+        raise ConfigError(shortfall, code="too-few-replies")

@@ -1,0 +1,332 @@
+"""Turn sample counts into aggregation weights and into F, the weight that may be Byzantine.
+
+A device *reports* its number of samples, and a Byzantine device can report any number. The operator
+can limit the weights in two ways. A *certified* count is an upper limit that the operator sets for
+one device. A *cap* limits the fraction of the total weight W that any device can have.
+"""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from numbers import Integral, Real
+from typing import Any
+
+import numpy as np
+
+from comlad.algorithms.aggregation._aggregation import Aggregation
+from comlad.algorithms.aggregation._coordinate_wise import Mean
+from comlad.algorithms.aggregation._copies import Weights, tolerated_count
+from comlad.config import require
+from comlad.errors import ConfigError
+
+# The description of a valid sample count, for error messages.
+SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
+
+_LIMIT_ADVICE = "set `samples` to certified counts, or set `cap` to limit each weight"
+_MAX_SIMILAR_WARNINGS = 10  # the maximum number of devices that get the same warning
+
+
+@dataclass(frozen=True, slots=True)
+class Weighting:
+    """The weights of all devices by ID or name, including the devices that do not reply.
+
+    Args:
+        weights: The weight of each device.
+        tolerate: The fraction of the samples (a float), or the number of devices (an int), that may
+            be Byzantine. An int tolerates that many devices even if they are the heaviest.
+        overstated: Maps each device that reports more samples than it is certified for to the pair
+            (reported count, certified count).
+        noun: The word for a device in messages.
+        is_unbounded: True if a device can obtain any weight by reporting it.
+        capped: Maps each device whose weight the cap has lowered to its weight before the cap.
+        has_default_cap: True if the cap was derived from `tolerate` instead of set by the user.
+    """
+
+    weights: Mapping[Any, int]
+    tolerate: int | float
+    overstated: Mapping[Any, tuple[int, int]]
+    noun: str
+    is_unbounded: bool
+    capped: Mapping[Any, int]
+    has_default_cap: bool
+
+    @classmethod
+    def from_counts(
+        cls,
+        reported: Mapping[Any, int],
+        tolerate: int | float,
+        certified: Mapping[Any, int] | None = None,
+        cap: float | None = None,
+        *,
+        noun: str = "device",
+        are_trusted: bool = False,
+        caps_by_default: bool = False,
+    ) -> "Weighting":
+        """Weight each device by the minimum of its reported and its certified sample count.
+
+        Args:
+            reported: The sample count that each device reports, by ID or name.
+            tolerate: The fraction of the samples, or the number of devices, that may be Byzantine.
+            certified: Upper limits on the counts. A certified device that reports no count is
+                weighted by its limit.
+            cap: The maximum fraction of the weight for one device (Portnoy, Tirosh and Hendler,
+                arXiv 2004.04986).
+            noun: The word for a device in messages.
+            are_trusted: True if the caller has counted the samples itself, so that the counts can
+                be trusted.
+            caps_by_default: Apply `_default_cap` if `tolerate` is a positive number of devices,
+                and nothing else limits the counts.
+        """
+        certified = certified or {}
+        overstated = {}
+        for device, certified_count in certified.items():
+            if reported.get(device, 0) > certified_count:
+                overstated[device] = (reported[device], certified_count)
+
+        weights = dict(certified)
+        for device, count in reported.items():
+            if device not in overstated:
+                weights[device] = count
+
+        are_verified = are_trusted or bool(certified)
+        tolerates_devices = isinstance(tolerate, Integral) and tolerate > 0
+        has_default_cap = caps_by_default and tolerates_devices and not are_verified and cap is None
+        if has_default_cap and weights:
+            cap = _default_cap(int(tolerate), len(weights))
+
+        capped = {}
+        if cap is not None and weights:
+            limit = _weight_limit(weights.values(), cap)
+            capped = {device: weight for device, weight in weights.items() if weight > limit}
+            weights = {device: min(weight, limit) for device, weight in weights.items()}
+
+        is_uncapped = not has_default_cap and cap in (None, 1)
+        return cls(
+            weights=dict(sorted(weights.items())),
+            tolerate=tolerate,
+            overstated=overstated,
+            noun=noun,
+            is_unbounded=is_uncapped and not are_verified,
+            capped=dict(sorted(capped.items())),
+            has_default_cap=has_default_cap,
+        )
+
+    @property
+    def total(self) -> int:
+        """W, the sum of all weights."""
+        return sum(self.weights.values())
+
+    def byzantine_weight(self, faulty: Iterable[Any] = ()) -> int:
+        """Return the weight F that may be Byzantine.
+
+        The devices in `faulty` are already known to be Byzantine, so their weights are subtracted.
+        """
+        if isinstance(self.tolerate, Integral):
+            descending = sorted(self.weights.values(), reverse=True)
+            weight = sum(descending[: int(self.tolerate)])
+        else:
+            weight = tolerated_count(self.tolerate, self.total)
+        faulty_weight = sum(self.weights.get(device, 0) for device in faulty)
+        return max(weight - faulty_weight, 0)
+
+    def restricted_to(self, devices: Iterable[Any], tolerate: int | float) -> "Weighting":
+        """Restrict the weights to the devices of one round, of which `tolerate` may be Byzantine.
+
+        The default cap applies again, because a small share of all devices' weight can be the
+        majority of a draw.
+        """
+        weights = {device: self.weights[device] for device in devices if device in self.weights}
+        if self.has_default_cap and tolerate and weights:
+            limit = _weight_limit(weights.values(), _default_cap(int(tolerate), len(weights)))
+            weights = {device: min(weight, limit) for device, weight in weights.items()}
+        return replace(self, weights=weights, tolerate=tolerate)
+
+    def weights_of(self, devices: Iterable[Any]) -> Weights:
+        """Return an array of the given devices' weights, in the same order, for a `Context`.
+
+        Raises:
+            ConfigError: The sum of these weights does not fit in an int64.
+        """
+        weights = [self.weights[device] for device in devices]
+        total = sum(weights)
+        require(total < 2**63, "the total weight", total, "must be below 2^63")
+        return np.array(weights, np.int64)
+
+    def shortfall(self, aggregation: Aggregation, key: str) -> str | None:
+        """Return an error message if these weights cannot be aggregated robustly, otherwise None.
+
+        `key` is the name under which the user sets `tolerate`.
+        """
+        total = self.total
+        byzantine_weight = self.byzantine_weight()
+        noun = self.noun
+        if total >= 2**63:
+            return f"the {noun}s report {total:,} samples in total, but the limit is 2^63 − 1"
+        if 2 * byzantine_weight < total or total == 0 or not aggregation.uses_f:
+            return None
+
+        # A fraction is always below half, so `tolerate` is a number of devices here.
+        count = int(self.tolerate)
+        largest_first = sorted(self.weights, key=lambda device: self.weights[device], reverse=True)
+        if count == 1:
+            subject = f"{noun} {largest_first[0]} has"
+        else:
+            subject = f"the {count} largest {noun}s have"
+        return (
+            f"{key} = {count} requires an honest majority of the samples, but {subject} "
+            f"{self._percent(byzantine_weight)} of the samples; {self._advice(key, count)}"
+        )
+
+    def _advice(self, key: str, count: int) -> str:
+        """Suggest settings for the case that the `count` largest devices have half the samples."""
+        descending = sorted(self.weights.values(), reverse=True)
+        # The `count` largest devices cannot be tolerated. Suggest the fraction of the samples that
+        # the next `count` devices hold, which tolerates any `count` of the remaining devices.
+        next_largest = sum(descending[count : 2 * count])
+        percent = (100 * next_largest + self.total - 1) // self.total  # rounded up
+        share = percent / 100
+        if 0 < share < 0.5:
+            others = f"other {self.noun}" if count == 1 else f"{count} other {self.noun}s"
+            advice = f"set {key} = {share} to tolerate any {others}"
+        else:
+            advice = f"set {key} to a fraction of the samples"
+
+        n = len(self.weights)
+        if 2 * count < n:
+            advice += f", or turn weights off to tolerate any {count} of the {n}"
+        if self.is_unbounded:  # a lower tolerance would let a false sample count take over the run
+            precaution = f"if a sample count may be false, {_LIMIT_ADVICE}"
+            advice = f"{precaution}. Only if all are true, {advice}"
+        return advice
+
+    def check(self, aggregation: Aggregation, key: str) -> None:
+        """Raise ConfigError if these weights cannot be aggregated robustly.
+
+        `key` is the name under which the user sets `tolerate`.
+        """
+        reason = self.shortfall(aggregation, key)
+        if reason is not None:
+            dotted_key = key.removeprefix("[").replace("] ", ".")  # "[a] b" becomes "a.b"
+            raise ConfigError(reason, key=dotted_key)
+
+    def unprotected(self, aggregation: Aggregation) -> list[Any]:
+        """Return the devices that are so heavy that the aggregator cannot defend against them.
+
+        The limit is the weight that the aggregator tolerates: F, or the weight that a parameter
+        such as `trim` removes. If it has no such limit, a device with at least half of the total is
+        too heavy.
+        """
+        limit = self._tolerated_weight(aggregation)
+        if limit is None:
+            limit = (self.total - 1) // 2
+        return [device for device, weight in self.weights.items() if weight > limit]
+
+    def warnings(self, aggregation: Aggregation) -> list[str]:
+        """Warn about devices that overstate their samples, are capped, or remain too large."""
+        overstated = [
+            f"{self.noun} {device} reports {reported:,} samples "
+            f"but is certified for only {certified:,}"
+            for device, (reported, certified) in self.overstated.items()
+        ]
+        limit_warnings = _truncated(overstated) + _truncated(self._cap_warnings())
+        # The plain mean promises no robustness, so there is no point in warning about its limits.
+        if aggregation == Aggregation(Mean()) or not self.weights:
+            return limit_warnings
+
+        general = []
+        if warning := aggregation.warning(self.total, self.byzantine_weight(), "samples"):
+            general.append(warning)
+        if self.is_unbounded:
+            general.append(
+                f"any {self.noun} can overstate its samples to gain weight; {_LIMIT_ADVICE}"
+            )
+
+        tolerated = self._tolerated_weight(aggregation)
+        if tolerated is None:
+            comparison = "which is at least half"
+        else:
+            comparison = f"more than the {self._percent(tolerated)} that may be Byzantine"
+        unprotected = [
+            f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
+            f"{comparison}; the aggregator cannot defend against it"
+            for device in self.unprotected(aggregation)
+        ]
+        return general + limit_warnings + _truncated(unprotected)
+
+    def _cap_warnings(self) -> list[str]:
+        """Name the devices that lose weight although the user has not set a cap."""
+        if not self.has_default_cap:
+            return []
+        cap = _default_cap(int(self.tolerate), max(len(self.weights), 1))
+        return [
+            f"{self.noun} {device} reports {count:,} samples, but its weight is capped at "
+            f"{100 * cap:.3g} % of the total because the counts are unverified; "
+            "to lift the cap, set devices.samples to verified counts"
+            for device, count in self.capped.items()
+        ]
+
+    def _tolerated_weight(self, aggregation: Aggregation) -> int | None:
+        """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
+        if aggregation.uses_f:
+            return self.byzantine_weight() if self.tolerate else None
+        removed_count = getattr(aggregation.rule, "removed_count", None)
+        if removed_count is None:
+            return None
+        return int(removed_count(self.total, self.byzantine_weight()))
+
+    def _percent(self, weight: int) -> str:
+        return f"{100 * weight / max(self.total, 1):.3g} %"
+
+
+def check_byzantine_bound(key: str, value: Any) -> None:
+    """Raise ConfigError unless `value` is a valid f: a count, or a fraction below 0.5.
+
+    `key` is the name of the setting in the error message.
+    """
+    is_count = isinstance(value, Integral)
+    is_fraction = isinstance(value, Real) and value < 0.5
+    is_valid = (is_count or is_fraction) and value >= 0
+    require(is_valid, key, value, "must be a non-negative integer or a fraction below 0.5")
+
+
+def is_sample_count(value: Any) -> bool:
+    """Return True if the value is a whole number from 1 to 2^53, of any numeric type."""
+    is_number = isinstance(value, Real) and not isinstance(value, bool)
+    return bool(is_number and 1 <= value <= 2**53 and value % 1 == 0)
+
+
+def _default_cap(f: int, n: int) -> float:
+    """Return the cap under which any f devices hold less than a third of the weight, if n > 3f.
+
+    Those f devices can then neither outweigh the others nor block a round by staying silent. `n`
+    counts only the devices that have reported a count. If n ≤ 3f + 1, the cap makes all weights
+    equal.
+    """
+    return 1 / min(3 * f + 1, n)
+
+
+def _weight_limit(weights: Collection[int], cap: float) -> int:
+    """Return the largest weight t that a device may keep under the cap.
+
+    Lowering the weights w_i to t also lowers their total, so t is the largest integer with
+    t ≤ cap · Σ min(w_i, t). The result is 1 if there are too few devices for any t to satisfy this.
+    """
+
+    def exceeds_cap(limit: int) -> bool:
+        capped_total = sum(min(weight, limit) for weight in weights)
+        return limit > tolerated_count(float(cap), capped_total)
+
+    # The valid limits are 1, 2, …, t, so t equals their number. Bisection finds the first
+    # limit for which `exceeds_cap` is True.
+    limits = range(1, max(weights) + 1)
+    valid_limit_count = bisect_left(limits, True, key=exceeds_cap)
+    return max(valid_limit_count, 1)
+
+
+def _truncated(warnings: list[str]) -> list[str]:
+    """Replace all but the first `_MAX_SIMILAR_WARNINGS` warnings with a note."""
+    shown = warnings[:_MAX_SIMILAR_WARNINGS]
+    hidden = len(warnings) - len(shown)
+    if hidden:
+        shown.append(f"{hidden} similar warnings are not shown")
+    return shown

@@ -1,0 +1,135 @@
+"""Attacks: the messages that Byzantine devices send.
+
+Read `_protocol.py` first: an `Attack` maps a device's `View` of a round to its message.
+`_reversed.py` has the simplest examples. The built-in attacks are selected by kind from `ATTACKS`.
+
+When an experiment is loaded, four parameters of an attack are filled in from its other settings.
+This happens only if the file does not set the parameter, and its default is None or missing:
+
+- `f` becomes the number of Byzantine devices.
+- `tolerate` becomes the number of Byzantine devices that the aggregator expects.
+- `aggregator` becomes the aggregator of the experiment.
+- `trigger`, the input pattern of a backdoor, becomes the setting `evaluation.trigger`.
+
+If the attack has a trigger, the run also reports the metric `attack_success_rate`.
+"""
+
+from comlad.algorithms.attacks._adaptive import (
+    ClassSwap,
+    Lone,
+    ModelNegation,
+    PartialCorruption,
+    QuantizerRange,
+    SelectiveOmission,
+    WrongTask,
+)
+from comlad.algorithms.attacks._attack import AttackState, attack
+from comlad.algorithms.attacks._faults import (
+    BitFlip,
+    Constant,
+    Crash,
+    Gaussian,
+    NonFinite,
+    Replay,
+    Straggler,
+    Zero,
+)
+from comlad.algorithms.attacks._filter import Filter, closing_attack
+from comlad.algorithms.attacks._hiding import ALittleIsEnough, Mimic, MinMax, MinSum, Oldest
+from comlad.algorithms.attacks._honest_vectors import HonestVectors
+from comlad.algorithms.attacks._optimal import (
+    Oppose,
+    OptimalALittleIsEnough,
+    OptimalBackdoor,
+    OptimalInnerProductManipulation,
+    Shift,
+)
+from comlad.algorithms.attacks._poisoning import (
+    Backdoor,
+    BoundedBackdoor,
+    DistributedBackdoor,
+    LabelFlip,
+    ModelReplacement,
+    ToleranceBackdoor,
+)
+from comlad.algorithms.attacks._protocol import (
+    Attack,
+    ChecksDevices,
+    PoisonsData,
+    ReportsNoEffect,
+    Schedule,
+    StatefulAttack,
+    View,
+)
+from comlad.algorithms.attacks._reversed import (
+    FallOfEmpires,
+    GradientAscent,
+    InnerProductManipulation,
+    NormHiding,
+    SignFlip,
+)
+from comlad.algorithms.attacks._uplink import Uplink
+from comlad.config import Registry
+
+__all__ = [
+    "ATTACKS",
+    "Attack",
+    "AttackState",
+    "ChecksDevices",
+    "Filter",
+    "HonestVectors",
+    "Oppose",
+    "PoisonsData",
+    "ReportsNoEffect",
+    "Schedule",
+    "Shift",
+    "StatefulAttack",
+    "Uplink",
+    "View",
+    "attack",
+    "closing_attack",
+]
+
+ATTACKS: Registry[Attack] = Registry(
+    "attacks",
+    Attack,
+    {
+        "alie": ALittleIsEnough,
+        "backdoor": Backdoor,
+        "bit-flip": BitFlip,
+        "bounded-backdoor": BoundedBackdoor,
+        "class-swap": ClassSwap,
+        "constant": Constant,
+        "crash": Crash,
+        "distributed-backdoor": DistributedBackdoor,
+        "filter": Filter,
+        "foe": FallOfEmpires,
+        "gaussian": Gaussian,
+        "gradient-ascent": GradientAscent,
+        "ipm": InnerProductManipulation,
+        "label-flip": LabelFlip,
+        "lone": Lone,
+        "mimic": Mimic,
+        "min-max": MinMax,
+        "min-sum": MinSum,
+        "model-negation": ModelNegation,
+        "model-replacement": ModelReplacement,
+        "non-finite": NonFinite,
+        "norm-hiding": NormHiding,
+        "oldest": Oldest,
+        "oppose": Oppose,
+        "opt-alie": OptimalALittleIsEnough,
+        "opt-backdoor": OptimalBackdoor,
+        "opt-ipm": OptimalInnerProductManipulation,
+        "partial-corruption": PartialCorruption,
+        "quantizer-range": QuantizerRange,
+        "replay": Replay,
+        "selective-omission": SelectiveOmission,
+        "shift": Shift,
+        "sign-flip": SignFlip,
+        "straggler": Straggler,
+        "tolerance-backdoor": ToleranceBackdoor,
+        "wrong-task": WrongTask,
+        "zero": Zero,
+    },
+)

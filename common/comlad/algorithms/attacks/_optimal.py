@@ -1,0 +1,418 @@
+"""Attacks that simulate the server, and send the most damaging of their candidates.
+
+A candidate is judged by the aggregate that it produces after error feedback and compression.
+
+There are n devices, f of which are Byzantine and send the same vector. M and σ are the
+coordinate-wise mean and standard deviation of the honest vectors. ByzFL is a library of robust
+aggregators and attacks, from which the line search is taken.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+from numpy.random import Generator, Philox
+
+from comlad.algorithms.aggregation import Aggregation, Context
+from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
+from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
+from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.config import (
+    FiniteFloat,
+    Fraction,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt,
+    Validated,
+    error_context,
+    require,
+)
+from comlad.errors import ConfigError
+
+# The line search of `maximize` starts with this step, as in ByzFL.
+_FIRST_STEP = 10.0
+# Once a step has failed, each later step is this fraction of the previous one, as in ByzFL.
+_STEP_CONTRACTION = 0.8
+# `Oppose` tries these distances from the honest mean, in units of the honest vectors' spread ‖σ‖.
+# The largest one saturates a coordinate-wise rule.
+_OPPOSE_DISTANCES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 100.0)
+# With `adapt = true`, the `Shift` attack tries these multiples of its `size`.
+_SHIFT_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)
+
+
+# This class has no slots: `OptimalBackdoor` also inherits from `Backdoor`, and Python does not
+# allow two base classes with slots.
+@dataclass(frozen=True)
+class _KnowsAggregator(Validated):
+    """An attack that knows the honest vectors and the server's aggregator.
+
+    Args:
+        aggregator: The aggregator to attack, as a table (default in an experiment file:
+            [aggregator]).
+        f: The number of Byzantine devices (default in an experiment file: the number in the run).
+        tolerate: The number of Byzantine devices that the aggregator expects. In an experiment
+            file, the default is `devices.tolerate`; elsewhere, it is f.
+    """
+
+    aggregator: Aggregation
+    f: NonNegativeInt
+    tolerate: NonNegativeInt | None = None
+
+    uses_honest_vectors = True
+    uses_uplink = True
+
+
+@dataclass(frozen=True, slots=True)
+class _Search(_KnowsAggregator, ABC):
+    """An attack in which all attackers send the result of one search."""
+
+    @abstractmethod
+    def _most_damaging(self, view: View) -> Vector:
+        """Return the vector that the attackers send in this round, shape (width,)."""
+
+    def check(self, devices: int) -> None:
+        require(2 * self.f < devices, "f", self.f, f"must be under half of the {devices} devices")
+        with error_context("aggregator"):
+            tolerate = self.f if self.tolerate is None else self.tolerate
+            self.aggregator.check_run(devices, tolerate)
+
+    def no_effect(self, devices: int, rounds: int) -> str | None:
+        # With f = 0, the simulation contains no attacker, so every candidate has the same effect.
+        if self.f == 0:
+            return "f = 0 searches without any Byzantine vector; use at least 1"
+        return None
+
+    def __call__(self, view: View) -> Vector:
+        return view.uplink.honest.cached(self, lambda: self._most_damaging(view))
+
+
+@dataclass(frozen=True, slots=True)
+class _OptimalAttack(_Search):
+    """A line search for the factor τ that moves the aggregate farthest from the honest mean.
+
+    Args:
+        evaluations: The number of values of τ to try.
+    """
+
+    evaluations: PositiveInt = 20
+
+    @abstractmethod
+    def vector(self, honest: HonestVectors, tau: float) -> Vector:
+        """Return the vector that the attackers send for the factor τ, shape (width,)."""
+
+    def no_effect(self, devices: int, rounds: int) -> str | None:
+        reason = _Search.no_effect(self, devices, rounds)
+        if reason is None and self.evaluations == 1:
+            return "evaluations = 1 tries only the factor 0; use at least 2"
+        return reason
+
+    def _most_damaging(self, view: View) -> Vector:
+        honest = view.honest_vectors
+        effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
+
+        def squared_error(tau: float) -> float:
+            difference = effect(self.vector(honest, tau))
+            return float(difference @ difference)
+
+        best_tau = maximize(squared_error, self.evaluations)
+        return self.vector(honest, best_tau)
+
+
+@dataclass(frozen=True, slots=True)
+class OptimalALittleIsEnough(_OptimalAttack):
+    """Optimal ALIE: M + τ σ with the τ that does the most damage to the server's aggregator.
+
+    Opt-ALIE from the ByzFL library, following Allouah et al., AISTATS 2023. M and σ are the mean
+    and standard deviation of the honest vectors. The attacker simulates the aggregator on the
+    honest vectors plus f copies of M + τ σ. A line search finds the τ ≥ 0 that moves the aggregate
+    farthest from the honest mean. Unlike in ByzFL, all vectors first pass through the run's error
+    feedback and compression. The search ignores validation and any state of the aggregator.
+
+    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
+
+    Args:
+        direction: "plus" for M + τ σ, "minus" for M − τ σ.
+    """
+
+    direction: Literal["minus", "plus"] = "plus"
+
+    def vector(self, honest: HonestVectors, tau: float) -> Vector:
+        signed_tau = tau if self.direction == "plus" else -tau
+        return honest.mean + signed_tau * honest.deviation
+
+
+@dataclass(frozen=True, slots=True)
+class OptimalInnerProductManipulation(_OptimalAttack):
+    """Optimal IPM: −τ M with the τ that does the most damage to the server's aggregator.
+
+    Opt-IPM from the ByzFL library, following Allouah et al., AISTATS 2023. It runs the search of
+    `opt-alie` with −τ M in place of M + τ σ.
+
+    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
+    """
+
+    def vector(self, honest: HonestVectors, tau: float) -> Vector:
+        return -tau * honest.mean
+
+
+@dataclass(frozen=True, slots=True)
+class Oppose(_Search):
+    """Vote against the true gradient in every coordinate, as strongly as the aggregator allows.
+
+    This attack is comlad's own. The attackers estimate the gradient g of the whole loss from fresh
+    samples of every subset, so they know it better than any honest device. They then shift the
+    honest mean M along −sign(g). They try several distances, and send the candidate that moves the
+    aggregate farthest in that direction, after error feedback and compression.
+
+    If all devices share a mask, only its coordinates are shifted. With local steps, g is still the
+    gradient at the global model.
+
+    Attacker knowledge: the data of all subsets, the vectors of all honest devices, the aggregator
+    and its f.
+
+    Args:
+        batch_size: The number of samples per subset from which g is estimated.
+    """
+
+    batch_size: PositiveInt = 60
+
+    uses_gradients = True
+
+    def _most_damaging(self, view: View) -> Vector:
+        honest = view.honest_vectors
+        columns = view.uplink.columns
+        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the gradient to fill them.
+        gradient = np.resize(self.gradient(view), len(honest.mean))
+
+        signs = np.zeros_like(honest.mean, subok=False)
+        signs[columns] = -np.sign(gradient[columns])
+        spread = float(np.linalg.norm(honest.deviation[columns]))
+        if spread == 0:  # the honest devices agree, for example with load N
+            spread = float(np.linalg.norm(honest.mean[columns]))
+
+        effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
+        shift = spread * unit(signs)
+        candidates = (honest.mean + distance * shift for distance in _OPPOSE_DISTANCES)
+        return max(candidates, key=lambda vector: float(effect(vector) @ signs))
+
+    def gradient(self, view: View) -> Vector:
+        """Estimate the gradient of the mean loss at the global model, shape (Q,)."""
+        objective = without_local_steps(view.full_objective)
+        gradients = subset_gradients(view, objective, view.model, self.batch_size)
+        return np.asarray(gradients.mean(axis=0))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OptimalBackdoor(_KnowsAggregator, Backdoor):
+    """An adaptive backdoor, which hides the poisoned update p among the honest vectors.
+
+    This attack is comlad's own. The attacker wants the aggregate to be M + p, where M is the honest
+    mean. In every round, it simulates the aggregator on f copies of each of six candidates,
+    after error feedback and compression. It sends the candidate that comes closest to that goal.
+
+    One candidate is M + (n/f) p, which reaches the goal exactly against the plain mean. Three are
+    M + r p/‖p‖, where r is 0.5, 1 or 2 times the median distance of the honest vectors from M. Two
+    are M + z σ sign(p), where z is 0.7 or 3 and σ is the standard deviation of the honest vectors
+    (as in `alie`).
+
+    Attacker knowledge: the vectors of all honest devices, the aggregator and its f.
+    """
+
+    # By default, poison all samples: M already supplies the progress on clean data.
+    fraction: Fraction = 1.0
+
+    def __call__(self, view: View) -> Vector:
+        honest = view.honest_vectors
+        # This device trains on poisoned data, so its "honest" vector is the poisoned update p.
+        poisoned = view.honest
+        f = max(self.f, 1)
+        n = len(honest) + f
+        effect = aggregator_effect(view, self.aggregator, f=f, tolerate=self.tolerate)
+
+        # Scale p to the median distance of the honest vectors from their mean.
+        squared_norm = (poisoned @ poisoned) or 1
+        inlier = poisoned * np.sqrt(np.median(honest.squared_distances) / squared_norm)
+        shifts = [poisoned * n / f, inlier / 2, inlier, inlier * 2]
+        for z in (0.7, 3):
+            shifts.append(z * honest.deviation * np.sign(poisoned))
+
+        def distance_from_goal(vector: Vector) -> float:
+            return float(np.linalg.norm(effect(vector) - poisoned))
+
+        candidates = [honest.mean + shift for shift in shifts]
+        return min(candidates, key=distance_from_goal)
+
+
+def aggregator_effect(
+    view: View, aggregator: Aggregation, f: int, tolerate: int | None
+) -> Callable[[Vector], Vector]:
+    """Return a function that simulates the server for a vector that all attackers send.
+
+    That function returns the aggregate minus the mean of the honest rows, shape (width,). It
+    includes error feedback and compression, but ignores validation samples, sample weights and any
+    state of the aggregator.
+
+    Args:
+        view: The attacker's view, which provides the uplink.
+        aggregator: The aggregator to simulate.
+        f: The number of copies of the attackers' vector. More copies are used if the aggregator
+            would otherwise have too few vectors.
+        tolerate: The number of Byzantine devices that the aggregator expects; None means f.
+    """
+    uplink = view.uplink
+    honest = uplink.honest
+    honest_count, column_count = honest.vectors.shape
+    if tolerate is None:
+        tolerate = f
+    # If a round samples more than f attackers, the honest vectors and f copies can be too few for
+    # the aggregator. Add copies until they are enough, or until all devices are accounted for.
+    copies = f
+    while honest_count + copies < view.device_count:
+        if not aggregator.shortfall(honest_count + copies, tolerate):
+            break
+        copies += 1
+
+    rows = np.empty((honest_count + copies, column_count))
+    rows[:honest_count] = honest.vectors
+
+    # Keep the real IDs of the honest devices, because an aggregator may trust one of them.
+    honest_ids = honest.devices or range(honest_count)
+    taken_ids = set(honest_ids)
+    unused_ids = [device for device in range(len(rows)) if device not in taken_ids]
+    devices = (*honest_ids, *unused_ids[:copies])
+
+    def effect(vector: Vector) -> Vector:
+        rows[honest_count:] = uplink.deliver(vector, copies)
+        # Every candidate gets the same random draws, so that their effects are comparable.
+        rng = Generator(Philox(view.round))
+        # The attacker lacks the server's validation samples, so all candidates look equally good.
+        context = Context(f=tolerate, generator=rng, devices=devices, validation_loss=lambda _: 0.0)
+        difference = np.zeros(len(vector))
+        difference[uplink.columns] = aggregator(rows, context) - honest.mean
+        return difference
+
+    return effect
+
+
+def maximize(function: Callable[[float], float], evaluations: int) -> float:
+    """Approximate the argmax of a function on [0, ∞) with ByzFL's line search.
+
+    The search starts at 0 and takes steps of 10, 20, 40, … while the value increases. After that it
+    keeps probing one step beyond the best point, shrinking the step by 0.8 each time.
+
+    `evaluations` is the number of times that the function is called.
+    """
+    best = 0.0
+    best_value = function(best)
+    step = _FIRST_STEP
+    is_growing = True
+    for _ in range(evaluations - 1):
+        value = function(best + step)
+        if value > best_value:
+            best += step
+            best_value = value
+        else:
+            is_growing = False
+        step *= 2 if is_growing else _STEP_CONTRACTION
+    return best
+
+
+@dataclass(frozen=True, slots=True)
+class Shift(Validated):
+    """The honest mean, shifted by a chosen distance in a mixture of directions.
+
+    The attack sends M + size · r · p/‖p‖. M and σ are the mean and standard deviation of the honest
+    vectors c_j, and r² is the mean of ‖c_j − M‖². With size 1, the vector is therefore as far from
+    M as a typical honest one. The direction p is a weighted sum of six unit vectors, and the
+    parameters `mean` through `noise` below are their weights.
+
+    This family of attacks is comlad's own. The [search] table of a study file can tune the
+    parameters for the most damage.
+
+    Attacker knowledge: the vectors of all honest devices; with `adapt`, also the aggregator.
+
+    Args:
+        size: The distance from M, in units of r.
+        mean: The weight of −M, as in `ipm`.
+        deviation: The weight of −σ, as in `alie`.
+        own: The weight of the device's negated honest vector, as in `sign-flip`.
+        model: The weight of the model x_t, which makes each step shrink the model.
+        shortest: The weight of c_j − M for the c_j with the smallest norm.
+        noise: The weight of σ times Gaussian noise. The noise is fixed, so its effect accumulates.
+        signs: If true, replace p with sign(p) σ, which targets coordinate-wise aggregators.
+        adapt: If true, try six multiples of `size` from 0.5 to 10 in every round, and send the one
+            that moves the aggregate farthest along p, after error feedback and compression.
+        aggregator: The aggregator for `adapt` (default in an experiment file: [aggregator]).
+        tolerate: The number of Byzantine devices that the aggregator expects (default: the number
+            in the run).
+    """
+
+    size: PositiveFloat = 1.0
+    mean: FiniteFloat = 1.0
+    deviation: FiniteFloat = 0.0
+    own: FiniteFloat = 0.0
+    model: FiniteFloat = 0.0
+    shortest: FiniteFloat = 0.0
+    noise: FiniteFloat = 0.0
+    signs: bool = False
+    adapt: bool = False
+    aggregator: Aggregation | None = None
+    tolerate: NonNegativeInt | None = None
+
+    # The fields with these names are mixing weights, not vectors.
+    DIRECTIONS = ("mean", "deviation", "own", "model", "shortest", "noise")
+    uses_honest_vectors = True
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        if not any(getattr(self, name) for name in self.DIRECTIONS):
+            raise ConfigError(f"one of {', '.join(self.DIRECTIONS)} must be nonzero", key="mean")
+        if self.adapt and self.aggregator is None:
+            raise ConfigError("adapt requires `aggregator`", key="adapt", code="conflict")
+
+    @property
+    def uses_uplink(self) -> bool:
+        return self.adapt
+
+    def __call__(self, view: View) -> Vector:
+        if self.own:  # each Byzantine device then sends a different vector
+            return self._vector(view)
+        known = view.uplink.honest if self.adapt else view.honest_vectors
+        return known.cached(self, lambda: self._vector(view))
+
+    def _vector(self, view: View) -> Vector:
+        honest = view.honest_vectors
+        p = self._direction(view)
+        r = float(np.sqrt(honest.squared_distances.mean()))
+        shift = self.size * r * unit(p)
+        if not self.adapt:
+            return honest.mean + shift
+
+        assert self.aggregator is not None
+        n = view.participants or view.device_count
+        effect = aggregator_effect(view, self.aggregator, f=n - len(honest), tolerate=self.tolerate)
+        candidates = (honest.mean + factor * shift for factor in _SHIFT_SIZE_FACTORS)
+        return max(candidates, key=lambda vector: float(effect(vector) @ p))
+
+    def _direction(self, view: View) -> Vector:
+        """Compute the direction p, shape (width,). It is not normalized."""
+        honest = view.honest_vectors
+        p = -self.mean * unit(honest.mean)
+        if self.deviation:
+            p -= self.deviation * unit(honest.deviation)
+        if self.own:
+            p -= self.own * unit(view.honest)
+        if self.model:
+            # A complex-valued code sends 2Q numbers, so `np.resize` repeats the model to fill them.
+            repeated_model = np.resize(view.model, len(p))
+            p += self.model * unit(repeated_model)
+        if self.shortest:
+            shortest_vector = honest[int(honest.norms.argmin())]
+            p += self.shortest * unit(shortest_vector - honest.mean)
+        if self.noise:
+            rng = Generator(Philox(0))  # the same noise in every round
+            p += self.noise * unit(honest.deviation * rng.normal(size=len(p)))
+        return np.sign(p) * honest.deviation if self.signs else p

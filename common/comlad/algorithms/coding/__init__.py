@@ -1,0 +1,48 @@
+"""Gradient codes, which assign data subsets to devices and combine their gradients.
+
+With a gradient code, several devices compute the gradient of each subset. This redundancy has two
+uses. In LAD (Li, Allouah, Guerraoui, Skoglund and Xiao, arXiv 2603.28780), it makes the honest
+vectors more similar, which helps a robust aggregator. In DRACO (Chen, Wang, Charles and
+Papailiopoulos, ICML 2018), it lets the server decode the exact mean despite Byzantine devices.
+
+Read `_protocol.py` first for the interfaces, then `_cyclic.py` for the simplest code.
+"""
+
+from comlad.algorithms.coding._cyclic import (
+    Cyclic,
+    draw_round,
+    is_coded,
+    possible_subsets,
+    task_mode,
+)
+from comlad.algorithms.coding._draco import DracoCyclic, DracoRepetition
+from comlad.algorithms.coding._protocol import (
+    Coding,
+    DecodableCoding,
+    DecodingResult,
+    ReceivedVectors,
+    coded_dtype,
+)
+from comlad.config import Registry
+
+__all__ = [
+    "CODINGS",
+    "Coding",
+    "Cyclic",
+    "DecodableCoding",
+    "DecodingResult",
+    "DracoCyclic",
+    "DracoRepetition",
+    "ReceivedVectors",
+    "coded_dtype",
+    "draw_round",
+    "is_coded",
+    "possible_subsets",
+    "task_mode",
+]
+
+CODINGS: Registry[Coding] = Registry(
+    "codings",
+    Coding,
+    {"cyclic": Cyclic, "draco-cyclic": DracoCyclic, "draco-repetition": DracoRepetition},
+)

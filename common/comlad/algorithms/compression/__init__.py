@@ -1,0 +1,121 @@
+"""Compressors C(·) for the updates that devices send, and their wire formats.
+
+Read `_protocol.py` first: a `Compressor` turns a vector into a `Payload`, and checks and decodes
+the bytes of a payload on the server. Quantizers shorten every value, sparsifiers drop coordinates,
+and `_chain.py` combines the two. The built-in compressors are selected by kind from `COMPRESSORS`.
+
+The modules of this package write g for the vector to compress, Q for its dimension, and g_q for its
+coordinate q. Two constants bound the error of a compressor:
+
+- An unbiased compressor has the *variance bound* δ if E‖C(g) − g‖² ≤ δ‖g‖².
+- A contractive compressor has the *contraction factor* α > 0 if E‖C(g) − g‖² ≤ (1 − α)‖g‖².
+"""
+
+from comlad.algorithms.compression._blockwise import decodes_in_blocks, encode_blocks, read_encoded
+from comlad.algorithms.compression._chain import (
+    PayloadSize,
+    chain_compressors,
+    chain_stages,
+    expected_size,
+    keep_for_bits,
+    stages_with_integer_keep,
+)
+from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
+from comlad.algorithms.compression._float_types import Identity, Natural
+from comlad.algorithms.compression._lazy import compressor_input, lazy_decoded
+from comlad.algorithms.compression._overlap import stage_overlaps
+from comlad.algorithms.compression._protocol import (
+    NO_ATTACHMENTS,
+    SAMPLES_BYTES,
+    Attachments,
+    Buffer,
+    Compressor,
+    Draws,
+    HasErrorBounds,
+    Payload,
+    Sparsifier,
+    SupportsMask,
+    compress_all,
+    mask_for,
+    mask_scope,
+    matches_its_bytes,
+    preserved_structure,
+    read_all,
+)
+from comlad.algorithms.compression._quantizers import (
+    Qsgd,
+    ScaledSign,
+    StochasticQuantization,
+    TernGrad,
+)
+from comlad.algorithms.compression._random_sparsification import RandomSparsification, RoundRobin
+from comlad.algorithms.compression._rice import (
+    decode_indices,
+    encode_indices,
+    max_index_bytes,
+    mean_index_bytes,
+)
+from comlad.algorithms.compression._sparsity import TopK
+from comlad.config import Registry
+
+__all__ = [
+    "COMPRESSORS",
+    "NO_ATTACHMENTS",
+    "SAMPLES_BYTES",
+    "Attachments",
+    "Buffer",
+    "ChunkQuantization",
+    "Compressor",
+    "Draws",
+    "HasErrorBounds",
+    "Identity",
+    "Payload",
+    "PayloadSize",
+    "Qsgd",
+    "RandomSparsification",
+    "RoundRobin",
+    "ScaledSign",
+    "Sparsifier",
+    "StochasticQuantization",
+    "SupportsMask",
+    "TernGrad",
+    "TopK",
+    "chain_compressors",
+    "chain_stages",
+    "compress_all",
+    "compressor_input",
+    "decode_indices",
+    "decodes_in_blocks",
+    "encode_blocks",
+    "encode_indices",
+    "expected_size",
+    "keep_for_bits",
+    "lazy_decoded",
+    "mask_for",
+    "mask_scope",
+    "matches_its_bytes",
+    "max_index_bytes",
+    "mean_index_bytes",
+    "preserved_structure",
+    "read_all",
+    "read_encoded",
+    "stage_overlaps",
+    "stages_with_integer_keep",
+]
+
+COMPRESSORS: Registry[Compressor] = Registry(
+    "compressors",
+    Compressor,
+    {
+        "identity": Identity,
+        "chunk-quantization": ChunkQuantization,
+        "natural": Natural,
+        "qsgd": Qsgd,
+        "random-sparsification": RandomSparsification,
+        "scaled-sign": ScaledSign,
+        "stochastic-quantization": StochasticQuantization,
+        "terngrad": TernGrad,
+        "top-k": TopK,
+        "round-robin": RoundRobin,
+    },
+)

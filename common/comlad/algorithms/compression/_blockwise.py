@@ -1,0 +1,139 @@
+"""Encode and decode a long vector one block at a time.
+
+Some formats are *separable*: the bytes of a block can be cut out of a payload, and then form a
+valid payload for that block alone. The bytes and the numbers are the same as for the whole vector.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression._chain import Chain
+from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
+from comlad.algorithms.compression._float_types import Identity
+from comlad.algorithms.compression._protocol import (
+    Buffer,
+    Compressor,
+    Draws,
+    Indices,
+    Message,
+    Payload,
+    read_all,
+    wrong_size,
+)
+from comlad.algorithms.compression._sparsity import read_all_indices
+from comlad.arrays.blocks import blocks
+from comlad.arrays.memory import release
+
+# Each call of a quantizer has a fixed cost, which is negligible for blocks of this size.
+_BLOCK_VALUES = 2**17
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class EncodedValues:
+    """The `length` values of a payload in a separable format, which are decoded when sliced.
+
+    Slicing raises MessageError if the bytes of that slice are malformed.
+    """
+
+    quantizer: Compressor
+    data: memoryview
+    length: int
+
+    def __len__(self) -> int:
+        return self.length
+
+    def __getitem__(self, key: slice) -> NDArray[np.float32]:
+        start, stop, _ = key.indices(self.length)
+        if start >= stop:
+            return np.empty(0, np.float32)
+
+        # Decode whole chunks, and drop the values outside the slice.
+        unit = _unit(self.quantizer)
+        block = slice(start - start % unit, min(stop + -stop % unit, self.length))
+        ranges = _byte_ranges(self.quantizer, self.length, block)
+        data = b"".join(self.data[part] for part in ranges)
+        release(self.data)
+        values = self.quantizer.read(data, b"", block.stop - block.start, None).values
+        return values[start - block.start : stop - block.start]
+
+
+def decodes_in_blocks(compressor: Compressor) -> bool:
+    """Return True if `read_encoded` leaves the values of this compressor encoded."""
+    quantizer = compressor.second if type(compressor) is Chain else compressor
+    # A subclass may have a different format. Native floats need no decoding.
+    return type(quantizer) is ChunkQuantization or quantizer == Identity("bfloat16")
+
+
+def read_encoded(
+    compressor: Compressor, message: Message, dimension: int, mask: Indices | None
+) -> Payload:
+    """Read a message, but return its values as `EncodedValues` if the format allows that.
+
+    The caller must read all values once, because their bytes are checked only then.
+
+    Raises:
+        MessageError: The message has the wrong size, or its indices are malformed.
+    """
+    if not decodes_in_blocks(compressor):
+        return read_all(compressor, [message], dimension, [mask])[0]
+
+    value_bytes, index_bytes = message
+    quantizer = compressor
+    count = dimension
+    indices = None
+    if isinstance(compressor, Chain):
+        quantizer = compressor.second
+        count = compressor.first.kept_count(dimension)
+        [indices] = read_all_indices(compressor.first, [index_bytes], dimension, [mask])
+    elif index_bytes:
+        raise wrong_size("indices", len(index_bytes), 0)
+    if len(value_bytes) != quantizer.max_bytes(count):
+        raise wrong_size("values", len(value_bytes), quantizer.max_bytes(count))
+
+    values: Any = EncodedValues(quantizer, memoryview(value_bytes), count)
+    return Payload(values, value_bytes, indices=indices, index_bytes=index_bytes)
+
+
+def encode_blocks(
+    quantizer: Compressor,
+    values_of: Callable[[slice], NDArray[Any]],
+    length: int,
+    draws: Draws,
+    out: memoryview,
+) -> Iterator[tuple[slice, NDArray[Any]]]:
+    """Quantize a vector that is never in memory as a whole.
+
+    Args:
+        quantizer: `ChunkQuantization`, or `Identity` with any type but float16.
+        values_of: Returns the vector's values in a block.
+        length: The length of the vector.
+        draws: The randomness for the whole vector.
+        out: Receives the `quantizer.max_bytes(length)` value bytes of the payload.
+
+    Yields:
+        Each block, and its values as the receiver decodes them.
+    """
+    for block in blocks(length, _BLOCK_VALUES, multiple_of=_unit(quantizer)):
+        payload = quantizer.compress(values_of(block), draws)
+        unwritten: Buffer = memoryview(payload.value_bytes)
+        for part in _byte_ranges(quantizer, length, block):
+            size = part.stop - part.start
+            out[part] = unwritten[:size]
+            unwritten = unwritten[size:]
+        yield block, payload.values
+
+
+def _unit(quantizer: Compressor) -> int:
+    """The number of values that share their scales, and that no block may split."""
+    return quantizer.chunk if isinstance(quantizer, ChunkQuantization) else 1
+
+
+def _byte_ranges(quantizer: Compressor, length: int, block: slice) -> list[slice]:
+    """The parts of a payload of `length` values that together form the payload of a block."""
+    if isinstance(quantizer, ChunkQuantization):
+        return quantizer.byte_ranges(length, block)
+    return [slice(quantizer.max_bytes(block.start), quantizer.max_bytes(block.stop))]

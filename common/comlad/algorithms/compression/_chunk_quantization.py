@@ -1,0 +1,297 @@
+"""Quantization to a few bits, with scales for each chunk of the vector.
+
+A vector g is split into chunks of c values. Each value is encoded as a sign and a level j, and
+decodes to ±(a + j s), where the offset a and the step s are the *scales* of its chunk. A payload
+holds the scales of all chunks, followed by the packed codes of all values. The contraction factor α
+satisfies ‖C(g) − g‖² ≤ (1 − α)‖g‖².
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, ClassVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression._protocol import (
+    Buffer,
+    Draws,
+    Payload,
+    Preserved,
+    malformed,
+    not_finite,
+)
+from comlad.algorithms.compression._quantizers import Quantizer, ceil_div, require_zero_padding
+from comlad.arrays.memory import recycled
+from comlad.config import require
+
+_Floats = NDArray[np.float32]
+_Bytes = NDArray[np.uint8]
+
+# The number of values processed per step, so that temporaries stay in the CPU cache.
+_BLOCK_VALUES = 2**16
+# Infinity as a bfloat16 bit pattern. NaN and all negative numbers have larger bit patterns.
+_INFINITY_CODE = 0x7F80
+# Rounding the scales to bfloat16 can reduce the contraction factor α by this factor.
+_SCALE_ROUNDING = 0.98
+# Below this root mean square, the squares of a chunk's values can underflow in float32.
+_MIN_FLOAT32_RMS = 1e-18
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkQuantization(Quantizer):
+    """Deterministic chunk-wise quantization to 1, 2, 4 or 8 bits (as in arXiv 2508.15706).
+
+    Each value is rounded to ±(a + j s), where j is an integer from 0 to J = 2^(`bits` − 1) − 1.
+    Each chunk of c values has its own offset a and step s:
+
+    - 1 bit: a is the mean magnitude, as in scaled-sign;
+    - 2 bits: a and a + s are the means of the magnitudes below and above their root mean square;
+    - 4 and 8 bits: a and a + J s are the smallest and largest magnitudes; j is rounded to nearest.
+
+    Biased; needs error feedback. The contraction constant α is 1/c for 1 and 2 bits, and
+    1/(1 + (c − 1)/(2J)²) otherwise, reduced by 2% because a and s are rounded. For normally
+    distributed values, the squared error is far below this worst case: 36%, 12%, 1.6% and 0.005% of
+    ‖g‖² for 1, 2, 4 and 8 bits.
+
+    a and s are sent as bfloat16, because float16 would round updates below 3e-8 to zero. The bound
+    α holds for chunks whose largest magnitude is between 1e-33 and 1e33.
+
+    Args:
+        bits: Bits per value: 1, 2, 4 or 8.
+        chunk: The chunk size c, a multiple of 8 up to 65,536. The scales add 32 bits per chunk,
+            or 16 with `bits` = 1.
+    """
+
+    preserves: ClassVar[Preserved] = "equality"
+
+    bits: int = 2
+    chunk: int = 256
+
+    def __post_init__(self) -> None:
+        require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")
+        is_valid = 0 < self.chunk <= _BLOCK_VALUES and self.chunk % 8 == 0
+        require(is_valid, "chunk", self.chunk, f"must be a multiple of 8 from 8 to {_BLOCK_VALUES}")
+
+    @np.errstate(all="ignore")  # the server rejects non-finite scales
+    def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
+        data = np.empty(self.max_bytes(len(vector)), np.uint8)
+        for chunks, scales, packed in self._blocks(vector, data):
+            floats = chunks.astype(np.float32, copy=False)
+            # Start each code with its sign bit.
+            codes = (floats < 0).view(np.uint8)
+            if self.bits == 1:
+                mean_magnitudes = np.einsum("ij->i", np.abs(floats)) / floats.shape[1]
+                _write_scale(mean_magnitudes, out=scales[:, 0])
+            else:
+                codes *= np.uint8(self._top_level + 1)  # moves the sign above the bits of the level
+                codes |= self._quantize_magnitudes(np.abs(floats), scales)
+            packed[:] = _pack(codes.reshape(-1), self.bits)
+        return Payload(self._decode(data, len(vector)), data.tobytes())
+
+    def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
+        octets = np.frombuffer(data, np.uint8)
+        scale_codes = octets[: self._scale_bytes(dimension)].view("<u2")
+        largest_code = scale_codes.max(keepdims=True, initial=0)
+        if largest_code[0] >= _INFINITY_CODE:  # a scale is infinite, NaN or negative
+            scale = _from_bfloat16(largest_code)[0]
+            if not np.isfinite(scale):
+                raise not_finite("a scale", scale)
+            raise malformed(f"a scale must not be negative, but is {scale}")
+
+        require_zero_padding(data, dimension * self.bits)
+        return self._decode(octets, dimension)
+
+    def _bits(self, dimension: int) -> int:
+        return 8 * self._scale_bytes(dimension) + dimension * self.bits
+
+    def alpha(self, dimension: int) -> float:
+        chunk = min(self.chunk, dimension)
+        if self.bits <= 2:
+            return _SCALE_ROUNDING / chunk
+        return _SCALE_ROUNDING / (1 + (chunk - 1) / (2 * self._top_level) ** 2)
+
+    def scales(self, values: Buffer, dimension: int) -> _Floats:
+        """Decode the scales from the value bytes of a valid payload, with one row per chunk.
+
+        The two columns are the offset a and the step s. With 1 bit, there is only the column for a.
+        """
+        codes = np.frombuffer(values, "<u2", count=self._scale_bytes(dimension) // 2)
+        chunk_count = ceil_div(dimension, self.chunk)
+        return _from_bfloat16(codes).reshape(chunk_count, -1)
+
+    def byte_ranges(self, dimension: int, block: slice) -> list[slice]:
+        """The positions of the scales and of the codes of a block of whole chunks in a payload."""
+        scales = slice(self._scale_bytes(block.start), self._scale_bytes(block.stop))
+        first_code = self._scale_bytes(dimension)
+        start = first_code + block.start * self.bits // 8
+        stop = first_code + ceil_div(block.stop * self.bits, 8)
+        return [scales, slice(start, stop)]
+
+    @property
+    def _top_level(self) -> int:
+        """The highest level, J."""
+        return (1 << (self.bits - 1)) - 1
+
+    def _scale_bytes(self, dimension: int) -> int:
+        """Return the number of bytes that the scales of the first `dimension` values take."""
+        bytes_per_chunk = 2 if self.bits == 1 else 4
+        return ceil_div(dimension, self.chunk) * bytes_per_chunk
+
+    def _blocks(
+        self, vector: NDArray[Any], data: _Bytes
+    ) -> Iterator[tuple[NDArray[Any], NDArray[np.uint16], _Bytes]]:
+        """Walk through a vector and its payload bytes `data` together, a few chunks at a time.
+
+        Yields:
+            Three views: m chunks of the vector, shape (m, c); their bfloat16 scales in `data`,
+            shape (m, 1) or (m, 2); and the bytes of their packed codes in `data`.
+        """
+        codes = data[self._scale_bytes(len(vector)) :]
+        for start, chunks in chunk_rows(vector, self.chunk):
+            end = start + chunks.size
+            scales = data[self._scale_bytes(start) : self._scale_bytes(end)].view("<u2")
+            packed = codes[start * self.bits // 8 : ceil_div(end * self.bits, 8)]
+            yield chunks, scales.reshape(len(chunks), -1), packed
+
+    def _quantize_magnitudes(self, magnitudes: _Floats, scales: NDArray[np.uint16]) -> _Bytes:
+        """Choose the scales of each chunk, and return the level j of each value.
+
+        Args:
+            magnitudes: The absolute values, with one chunk per row. They may be overwritten.
+            scales: Receives the offset a and the step s of each chunk as bfloat16, shape (m, 2).
+        """
+        if self.bits == 2:
+            is_large, small_mean, large_mean = _two_means(magnitudes)
+            offset = _write_scale(small_mean, out=scales[:, 0])
+            _write_scale(large_mean - offset, out=scales[:, 1])
+            return is_large.view(np.uint8)
+
+        offset = _write_scale(magnitudes.min(axis=1), out=scales[:, 0])
+        spread = magnitudes.max(axis=1) - offset
+        step = _write_scale(spread / self._top_level, out=scales[:, 1])
+
+        levels = magnitudes  # computed in place
+        levels -= offset[:, None]
+        nonzero_step = np.where(step > 0, step, np.float32(1))  # avoids a division by zero
+        levels /= nonzero_step[:, None]
+        np.rint(levels, out=levels)
+        levels.clip(0, self._top_level, out=levels)
+        return levels.astype(np.uint8)
+
+    @np.errstate(all="ignore")  # the server rejects non-finite values
+    def _decode(self, data: _Bytes, dimension: int) -> _Floats:
+        """Decode the bytes of a payload into the vector of values ±a ± j s.
+
+        Both products are exact in float32. A client that uses fused multiply-add instructions
+        therefore computes the same bits.
+        """
+        vector = recycled(dimension, np.float32)
+        sign_table, level_table = _decoding_tables(self.bits)
+        for chunks, scale_codes, packed in self._blocks(vector, data):
+            scales = _from_bfloat16(scale_codes)
+            octets = packed.astype(np.intp)
+            offsets = scales[:, :1]
+            # `chunks` is a view of `vector`, so this writes the result.
+            np.multiply(_look_up(sign_table, octets, like=chunks), offsets, out=chunks)
+            if self.bits > 1:
+                steps = _look_up(level_table, octets, like=chunks)
+                steps *= scales[:, 1:]
+                np.add(chunks, steps, out=chunks)
+        return vector
+
+
+def chunk_rows(vector: NDArray[Any], chunk: int) -> Iterator[tuple[int, NDArray[Any]]]:
+    """Yield views of a vector as matrices with one chunk per row, a few chunks at a time.
+
+    Each item is a pair: the index in the vector at which the matrix starts, and the matrix. If the
+    last chunk is shorter than `chunk`, it forms a matrix of its own.
+    """
+    full_chunks_end = len(vector) - len(vector) % chunk
+    block_size = max(_BLOCK_VALUES // chunk, 1) * chunk
+    for start in range(0, full_chunks_end, block_size):
+        end = min(start + block_size, full_chunks_end)
+        yield start, vector[start:end].reshape(-1, chunk)
+    if full_chunks_end < len(vector):
+        yield full_chunks_end, vector[full_chunks_end:].reshape(1, -1)
+
+
+def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats]:
+    """Split each row at its root mean square, and average the values on each side.
+
+    Returns:
+        A mask of the values above the root mean square, the mean of each row's small values, and
+        the mean of its large values. If a row has no large values, the two means are equal.
+    """
+    # einsum adds short rows three times as fast as sum.
+    length = magnitudes.shape[1]
+    rms = np.sqrt(np.einsum("ij,ij->i", magnitudes, magnitudes) / length)
+    needs_float64 = (rms < _MIN_FLOAT32_RMS) | (rms == np.inf)
+    if needs_float64.any():
+        squares = np.square(magnitudes[needs_float64], dtype=np.float64)
+        rms[needs_float64] = np.sqrt(squares.mean(axis=1))
+
+    is_large = magnitudes > rms[:, None]
+    weights = is_large.astype(np.float32)
+    large_count = np.einsum("ij->i", weights)
+    large_mean = np.einsum("ij,ij->i", weights, magnitudes) / np.maximum(large_count, 1)
+
+    np.subtract(1, weights, out=weights)  # now selects the small magnitudes
+    small_count = length - large_count
+    small_mean = np.einsum("ij,ij->i", weights, magnitudes) / np.maximum(small_count, 1)
+    return is_large, small_mean, np.maximum(small_mean, large_mean)
+
+
+def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:
+    """Write scales as bfloat16, rounded toward zero, and return the rounded scales."""
+    out[:] = scale.view(np.uint32) >> 16  # a bfloat16 is the upper half of a float32
+    return _from_bfloat16(out)
+
+
+def _from_bfloat16(scales: NDArray[np.uint16]) -> _Floats:
+    """Convert bfloat16 codes to float32."""
+    return (scales.astype(np.uint32) << 16).view(np.float32)
+
+
+def _pack(codes: _Bytes, width: int) -> NDArray[Any]:
+    """Pack codes of `width` bits like `pack_codes`, but ten times as fast.
+
+    `width` must be 1, 2, 4 or 8. Each element of the result holds the value of one byte.
+    """
+    if width == 1:
+        return np.packbits(codes, bitorder="little")
+
+    codes_per_byte = 8 // width
+    padding = -len(codes) % codes_per_byte
+    if padding:
+        codes = np.append(codes, np.zeros(padding, np.uint8))
+
+    # Each byte of a word holds one code. One multiplication packs them all into the top byte: it
+    # moves the code at bit 8 · place to bit `top_byte` + width · place.
+    top_byte = 8 * (codes_per_byte - 1)
+    factor = sum(1 << (top_byte + (width - 8) * place) for place in range(codes_per_byte))
+    words: NDArray[Any] = codes.view(f"<u{codes_per_byte}") * factor
+    words >>= top_byte
+    return words
+
+
+@cache
+def _decoding_tables(width: int) -> tuple[_Floats, _Floats]:
+    """Return two tables that decode all the codes in one byte, both of shape (256, 8 / width).
+
+    The first table holds the signs ±1, and the second holds the signed levels ±j.
+    """
+    octets = np.arange(256)[:, None]
+    shifts = np.arange(0, 8, width)
+    codes = (octets >> shifts) & ((1 << width) - 1)
+    sign_bit = 1 << (width - 1)
+    is_negative, levels = np.divmod(codes, sign_bit)
+    signs = np.where(is_negative, -1, 1).astype(np.float32)
+    return signs, signs * levels.astype(np.float32)
+
+
+def _look_up(table: _Floats, octets: NDArray[np.intp], like: _Floats) -> _Floats:
+    """Decode bytes with a table, drop the padding, and return the shape of `like`."""
+    values = table.take(octets, axis=0, mode="wrap").reshape(-1)
+    return values[: like.size].reshape(like.shape)

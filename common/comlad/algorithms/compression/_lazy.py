@@ -1,0 +1,42 @@
+"""Compress lazy vectors, and decode payloads into lazy vectors."""
+
+from typing import Any, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression._chain import chain_stages
+from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
+from comlad.algorithms.compression._protocol import Compressor, Payload
+from comlad.algorithms.compression._random_sparsification import RandomSparsification, RoundRobin
+from comlad.algorithms.compression._sparsity import TopK
+from comlad.arrays.lazy import LazyVector, indices_within
+
+
+def compressor_input(compressor: Compressor, vector: NDArray[Any] | LazyVector) -> NDArray[Any]:
+    """Convert a lazy vector to an array, unless the compressor only indexes its input."""
+    if isinstance(vector, LazyVector) and not _only_indexes(compressor):
+        return vector.to_array()
+    return cast("NDArray[Any]", vector)
+
+
+def _only_indexes(compressor: Compressor) -> bool:
+    # The types must match exactly, because a subclass may use its input in other ways.
+    stage = chain_stages(compressor)[0]
+    if type(stage) is TopK:
+        return stage.chunk is not None
+    return type(stage) in (RoundRobin, RandomSparsification, ChunkQuantization)
+
+
+def lazy_decoded(payload: Payload, dimension: int, dtype: np.dtype[Any]) -> LazyVector:
+    """The dense vector that `Payload.write_to` writes into an array of this length and type."""
+
+    def compute(block: slice) -> NDArray[Any]:
+        if payload.indices is None:
+            return payload.values[block].astype(dtype, copy=False)
+        inside = indices_within(payload.indices, block)
+        values = np.zeros(block.stop - block.start, dtype)
+        values[payload.indices[inside] - block.start] = payload.values[inside]
+        return values
+
+    return LazyVector(dimension, dtype, compute)

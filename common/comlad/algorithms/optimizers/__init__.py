@@ -1,0 +1,44 @@
+"""Optimizers: the server's steps, and the optimizers of a device's local steps.
+
+A server step turns the aggregate into the next model. Read `_protocol.py` first for its interface,
+then `_server_optimizers.py` for SGD, Adam and the learning rate schedules. `_fedopt.py` adds
+FedAdam and FedYogi.
+"""
+
+from comlad.algorithms.optimizers._fedopt import FedAdam, FedYogi
+from comlad.algorithms.optimizers._local_optimizers import Optimizer
+from comlad.algorithms.optimizers._protocol import (
+    DependsOnRounds,
+    MayPreserveZeros,
+    Step,
+    StepState,
+)
+from comlad.algorithms.optimizers._server_optimizers import ENDED_SCHEDULE, Adam, Sgd, StreamingSgd
+from comlad.config import Registry
+
+__all__ = [
+    "ENDED_SCHEDULE",
+    "STEPS",
+    "Adam",
+    "DependsOnRounds",
+    "FedAdam",
+    "FedYogi",
+    "MayPreserveZeros",
+    "Optimizer",
+    "Sgd",
+    "Step",
+    "StepState",
+    "StreamingSgd",
+]
+
+STEPS: Registry[Step] = Registry(
+    "steps",
+    Step,
+    {
+        "adam": Adam,
+        "fedadam": FedAdam,
+        "fedyogi": FedYogi,
+        "sgd": Sgd,
+        "streaming-sgd": StreamingSgd,
+    },
+)

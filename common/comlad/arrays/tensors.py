@@ -1,0 +1,323 @@
+"""The named tensors of a user's model, and their positions in the model's two flat vectors.
+
+The parameters form one flat vector of shape (Q,). The buffers, such as BatchNorm's running
+statistics, form a second vector of shape (B,). In each vector, the tensors are ordered by name.
+"""
+
+import json
+import re
+import sys
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import asdict, dataclass
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.arrays.tensor_files import TensorFiles, write_tensors
+from comlad.errors import ConfigError
+
+# This regular expression matches the names of normalization statistics.
+BUFFERS = (
+    r"running_(mean|var)"  # PyTorch
+    r"|moving_(mean|variance)"  # Keras
+    r"|batch_stats"  # Flax Linen
+    r"|\b(mean|var)_ema\b"  # Haiku
+    r"|\w\W+(mean|var|variance)(\W+value)?\W*$"  # Flax NNX: the last component, as in "norm/mean"
+)
+# `save_tensors` stores its own metadata under this key of a safetensors file's metadata.
+_METADATA_KEY = "comlad"
+_KEEP_LOCAL_HINT = (
+    "if it is a constant, list it in keep_local of comlad.save_initial and comlad.join"
+)
+
+Array = NDArray[Any]
+Shapes = Mapping[str, tuple[int, ...]]
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The names and shapes of the tensors that the server and the devices share.
+
+    Attributes:
+        parameters: Maps the name of each trainable tensor to its shape, in the vector's order.
+        buffers: Maps the name of each buffer to its shape, in the vector's order.
+        integers: Maps the name of each integer or boolean buffer to its original dtype.
+        dtype: The dtype of both vectors, "float32" or "float64".
+        frozen: A checksum of the frozen tensors, which all devices should have in common. It is
+            None if it is unknown.
+        half_precision: Whether the user's model stores most of its parameters in 16 bits.
+    """
+
+    parameters: Shapes
+    buffers: Shapes
+    integers: Mapping[str, str]
+    dtype: str = "float32"
+    frozen: int | None = None
+    half_precision: bool = False
+
+    def to_json(self) -> str:
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> "Layout":
+        """Read the result of `to_json`; raises ConfigError if it is malformed."""
+        try:
+            table = json.loads(text)
+            parameters = _parse_shapes(table["parameters"])
+            buffers = _parse_shapes(table["buffers"])
+            shapes = [*parameters.values(), *buffers.values()]
+            has_negative_size = any(min(shape, default=0) < 0 for shape in shapes)
+            if table["dtype"] not in ("float32", "float64") or has_negative_size:
+                raise ValueError("a type or a shape is invalid")
+
+            types = table["integers"]
+            integers = {name: np.dtype(types[name]).name for name in buffers if name in types}
+            return cls(
+                parameters=parameters,
+                buffers=buffers,
+                integers=integers,
+                dtype=table["dtype"],
+                frozen=table["frozen"],
+                half_precision=bool(table.get("half_precision")),
+            )
+        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+            raise ConfigError(f"the list of the model's tensors is malformed: {error}") from error
+
+
+def _parse_shapes(table: Mapping[str, Any]) -> Shapes:
+    return {name: tuple(int(size) for size in shape) for name, shape in table.items()}
+
+
+def total_size(shapes: Shapes) -> int:
+    """The number of values in all tensors, which is the length of their flat vector."""
+    return sum(prod(shape) for shape in shapes.values())
+
+
+def views(shapes: Shapes, vector: Array) -> Iterator[tuple[str, Array]]:
+    """Yield the name of each tensor, and a view of its part of `vector` in the tensor's shape."""
+    start = 0
+    for name, shape in shapes.items():
+        stop = start + prod(shape)
+        yield name, vector[start:stop].reshape(shape)
+        start = stop
+
+
+def flatten(shapes: Shapes, arrays: Mapping[str, Array], dtype: str) -> Array:
+    """Copy named arrays into a new flat vector."""
+    vector = np.empty(total_size(shapes), dtype)
+    for name, view in views(shapes, vector):
+        view[...] = arrays[name]
+    return vector
+
+
+def is_buffer(name: str, array: Any, pattern: str = BUFFERS) -> bool:
+    """Return True if a tensor is not floating-point, or if its name matches the pattern.
+
+    `pattern` is a regular expression; an empty one matches nothing.
+    """
+    if not is_floating(array):
+        return True
+    return bool(pattern) and re.search(pattern, name) is not None
+
+
+def save_tensors(
+    path: Path, tensors: Mapping[str, Any], buffers: Collection[str], frozen: int | None
+) -> None:
+    """Write a safetensors file from which `read_tensors` can restore the `Layout`.
+
+    Args:
+        path: The file to write.
+        tensors: The parameters and the buffers by name, as arrays or PyTorch tensors.
+        buffers: The names of the tensors that are buffers.
+        frozen: The checksum of the frozen tensors, or None if it is unknown.
+    """
+    metadata: dict[str, Any] = {"buffers": sorted(buffers), "frozen": frozen}
+    half_precision = sorted(name for name, tensor in tensors.items() if is_half_precision(tensor))
+    if half_precision:  # the file itself has float32 instead of bfloat16
+        metadata["half_precision"] = half_precision
+    write_tensors(path, _Converted(tensors), {_METADATA_KEY: json.dumps(metadata)})
+
+
+class _Converted(Mapping[str, Array]):
+    """Converts each tensor to numpy only when it is looked up."""
+
+    def __init__(self, tensors: Mapping[str, Any]) -> None:
+        self._tensors = tensors
+
+    def __getitem__(self, name: str) -> Array:
+        return to_numpy(self._tensors[name])
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tensors)
+
+    def __len__(self) -> int:
+        return len(self._tensors)
+
+
+def read_tensors(path: Path) -> tuple[Layout, TensorFiles]:
+    """Check a model's safetensors files, and return its layout and its arrays by name.
+
+    Raises:
+        ConfigError: The file is unreadable, has no parameters, or has values that are not finite or
+            that the flat vectors cannot represent.
+    """
+    arrays = TensorFiles(path)
+    layout = _layout_of(arrays, path)
+    for name, array in arrays.items():
+        _require_finite(name, array)
+
+    dtype = layout.dtype
+    for name, integer_dtype in layout.integers.items():
+        round_trip = arrays[name].astype(dtype).astype(integer_dtype)
+        if (round_trip != arrays[name]).any():
+            message = f"tensor {name!r} has integers that {dtype} cannot hold; {_KEEP_LOCAL_HINT}"
+            raise ConfigError(message, code="wrong-type")
+    return layout, arrays
+
+
+def read_layout(path: Path) -> Layout:
+    """Read the layout from the headers of a model's safetensors files, without any of its values.
+
+    A file from `save_tensors` lists its buffers. For any other file, `is_buffer` selects them.
+
+    Raises:
+        ConfigError: The file is unreadable, or has no parameters.
+    """
+    return _layout_of(TensorFiles(path), path)
+
+
+def _layout_of(files: TensorFiles, path: Path) -> Layout:
+    stored = files.stored
+    default_buffers = [name for name, tensor in stored.items() if is_buffer(name, tensor)]
+    try:
+        metadata = _own_metadata(files)
+        buffer_names = set(metadata.get("buffers", default_buffers))
+        half_precision = set(metadata["half_precision"])
+    except (RecursionError, TypeError, ValueError) as error:
+        message = f"{path} has malformed metadata; save the model again with comlad.save_initial"
+        raise ConfigError(message, code="unreadable") from error
+
+    buffers = {name: tensor.shape for name, tensor in stored.items() if name in buffer_names}
+    parameters = {name: tensor.shape for name, tensor in stored.items() if name not in buffers}
+    if not total_size(parameters):
+        raise ConfigError(f"{path} contains no floating-point parameters", code="missing")
+
+    parameter_dtypes = {stored[name].dtype for name in parameters}
+    integers = {name: stored[name].dtype.name for name in buffers if stored[name].dtype.kind != "f"}
+    half_precision_size = sum(prod(parameters[name]) for name in parameters.keys() & half_precision)
+    return Layout(
+        parameters=parameters,
+        buffers=buffers,
+        integers=integers,
+        dtype=np.result_type(np.float32, *parameter_dtypes).name,
+        frozen=metadata.get("frozen"),
+        half_precision=2 * half_precision_size > total_size(parameters),
+    )
+
+
+def _own_metadata(files: TensorFiles) -> dict[str, Any]:
+    """The metadata that `save_tensors` wrote, with a default for "half_precision"."""
+    half_precision = [
+        name for name, tensor in files.stored.items() if tensor.kind in ("BF16", "F16")
+    ]
+    metadata = {"half_precision": half_precision}
+    for file_metadata in files.metadata:
+        metadata |= json.loads(file_metadata.get(_METADATA_KEY, "{}"))
+    return metadata
+
+
+def named_numbers(metrics: Mapping[str, Any]) -> dict[str, float]:
+    """Convert a user's metrics to floats; raises ConfigError unless they are named scalars."""
+    try:
+        numbers = {}
+        for name, value in metrics.items():
+            scalar = value.item() if hasattr(value, "item") else value
+            numbers[name] = float(scalar)
+        return numbers
+    except (AttributeError, RuntimeError, TypeError, ValueError) as error:
+        message = f'metrics must be numbers by name, such as {{"accuracy": 0.9}} ({error})'
+        raise ConfigError(message, key="metrics", code="wrong-type") from error
+
+
+def is_torch(value: object) -> bool:
+    """Return True for a PyTorch tensor, without importing PyTorch."""
+    return hasattr(value, "new_tensor")
+
+
+def is_floating(tensor: Any) -> bool:
+    """Return True if a PyTorch tensor or a numpy array has a real floating-point type."""
+    if is_torch(tensor):
+        return bool(tensor.is_floating_point())
+    # The bfloat16 of JAX and Keras comes from ml_dtypes, and numpy does not know its kind.
+    return tensor.dtype.kind == "f" or "float" in tensor.dtype.name
+
+
+def is_half_precision(tensor: Any) -> bool:
+    """Return True if a PyTorch tensor or a numpy array holds floats of at most 16 bits."""
+    return is_floating(tensor) and bool(tensor.dtype.itemsize <= 2)
+
+
+def to_numpy(value: Any) -> Array:
+    """Convert a tensor or an array. Half-precision values become float32."""
+    if not is_torch(value):
+        array = np.asarray(value)
+        return array.astype(np.float32) if is_half_precision(array) else array
+    if value.is_floating_point() and value.element_size() < 4:
+        value = value.float()  # numpy has no bfloat16
+    return np.asarray(value.numpy(force=True))
+
+
+def to_array(name: str, values: Any) -> NDArray[np.floating]:
+    """Convert numbers, a tensor or a list of tensors to an array that may share their memory.
+
+    The result is float32 for float32 input and for half-precision tensors, and otherwise float64.
+
+    Raises:
+        ConfigError: The values are not numbers. The error calls the argument `name`.
+    """
+    try:
+        if _first_tensor(values) is not None:
+            if isinstance(values, list | tuple):
+                values = [to_numpy(item) for item in values]
+            else:
+                values = to_numpy(values)
+        array = np.asarray(values)
+        if array.dtype == np.float32:
+            return array
+        return np.asarray(array, np.float64)
+    except (TypeError, ValueError) as error:
+        message = f"{name} cannot be converted to an array of numbers: {error}"
+        raise ConfigError(message, key=name, code="wrong-type") from error
+
+
+def to_type_of(original: object, array: NDArray[Any]) -> Any:
+    """Convert a result back to a PyTorch tensor if the input `original` consisted of tensors.
+
+    The tensor is on the device of the input, and has its dtype if that is a floating-point type.
+    For any other input, `array` is returned unchanged.
+    """
+    tensor = _first_tensor(original)
+    if tensor is None:
+        return array
+    dtype = tensor.dtype if tensor.is_floating_point() else None
+    # Copy, because an aggregator may return a row of its input.
+    return sys.modules["torch"].tensor(array, dtype=dtype, device=tensor.device)
+
+
+def _first_tensor(values: object) -> Any:
+    if "torch" not in sys.modules:  # a caller with tensors has imported it
+        return None
+    items = values if isinstance(values, list | tuple) else [values]
+    return next((item for item in items if is_torch(item)), None)
+
+
+def _require_finite(name: str, array: Array) -> None:
+    if not np.isfinite(array).all():
+        message = (
+            f"tensor {name!r} contains NaN or infinity; if the first forward pass initializes it, "
+            f"run one before you save the model; {_KEEP_LOCAL_HINT}"
+        )
+        raise ConfigError(message, code="not-finite")

@@ -1,0 +1,77 @@
+"""Datasets: read samples from files, packages and functions, and split them into subsets.
+
+Start with `SampleData.load` in `_sample_data.py`. It reads `Samples` (`_sources.py`), splits them
+(`_splits.py`), encodes them for the model (`_encoding.py`), and returns `Data` (`_data.py`).
+`_device_data.py` does the same for federated data, which stays on the devices.
+"""
+
+from comlad.problems.datasets._array_files import read_arrays
+from comlad.problems.datasets._data import Arrays, Data, select_subsets
+from comlad.problems.datasets._device_data import (
+    columns_without_scales,
+    described_encoding,
+    device_arrays,
+    device_column_warnings,
+    evaluation_data,
+    hold_out,
+    read_device_samples,
+    read_test_samples,
+    scale_warnings,
+    scales_to_report,
+    with_common_scales,
+    with_test_scales,
+)
+from comlad.problems.datasets._encoding import Encoding, Scales
+from comlad.problems.datasets._plausibility import far_columns, regression_hint
+from comlad.problems.datasets._sample_data import (
+    SCALE_KEYS,
+    SampleData,
+    is_on_devices,
+    states_samples_at_join,
+    weights_by_samples,
+)
+from comlad.problems.datasets._samples import Samples, data_error
+from comlad.problems.datasets._sources import read_new_samples, read_samples, source_files
+from comlad.problems.datasets._splits import dirichlet_split
+from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
+from comlad.problems.datasets._validation import with_validation_samples
+
+__all__ = [
+    "IGNORED",
+    "PADDING",
+    "SCALE_KEYS",
+    "Arrays",
+    "Data",
+    "Encoding",
+    "SampleData",
+    "Samples",
+    "Scales",
+    "columns_without_scales",
+    "data_error",
+    "described_encoding",
+    "device_arrays",
+    "device_column_warnings",
+    "dirichlet_split",
+    "evaluation_data",
+    "far_columns",
+    "hold_out",
+    "is_json_file",
+    "is_on_devices",
+    "read_arrays",
+    "read_device_samples",
+    "read_lines",
+    "read_new_samples",
+    "read_samples",
+    "read_test_samples",
+    "read_tokens",
+    "regression_hint",
+    "scale_warnings",
+    "scales_to_report",
+    "select_subsets",
+    "source_files",
+    "states_samples_at_join",
+    "weights_by_samples",
+    "with_common_scales",
+    "with_test_scales",
+    "with_validation_samples",
+]

@@ -1,0 +1,254 @@
+"""Read files without column names: numpy's .npz, IDX (the format of MNIST) and LIBSVM."""
+
+import gzip
+import re
+from array import array
+from collections.abc import Sequence
+from dataclasses import replace
+from io import BufferedIOBase, BufferedReader
+from math import isfinite, prod
+from pathlib import Path
+from typing import Any
+from zipfile import is_zipfile
+
+import numpy as np
+
+from comlad.errors import ConfigError
+from comlad.problems.datasets._samples import Array, Samples, as_data_error, check_data, data_error
+
+_NPZ_NAMES = ("features", "labels", "owners", "test_features", "test_labels")
+_OBJECT_ARRAY_HINT = (
+    "save text with .to_numpy(str), a DataFrame with .to_numpy(float), and a sparse matrix with "
+    ".toarray()"
+)
+_IDX_NAME = re.compile(
+    r"(?:(?P<set>.+)-)?(?P<part>train|t10k|test)-(?P<array>images|labels)[-.]idx\d-ubyte(?:\.gz)?"
+)
+# Maps each type code in the header of an IDX file to its numpy dtype.
+_IDX_TYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
+# A LIBSVM file is expanded to a dense matrix of at most this size. This excludes the dataset rcv1,
+# whose 47,236 features would need 7.1 GiB.
+_MAX_DENSE_GIB = 4
+_MAX_QUOTED_CHARACTERS = 40  # an error message truncates a longer malformed token
+_MAX_INDEX_DIGITS = 9
+_GZIP_MAGIC = b"\x1f\x8b"
+
+
+def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
+    """Read the samples of an .npz file.
+
+    The file has the arrays `features` and `labels`. It may also have `owners`, and a test set in
+    `test_features` and `test_labels`. If `needs_labels` is False, `labels` is optional too.
+
+    Raises:
+        ConfigError: The file is unreadable, or an array is missing or malformed.
+    """
+    names, arrays = read_arrays(source, _NPZ_NAMES)
+    required = ("features", "labels") if needs_labels else ("features",)
+    for name in required:
+        problem = f"the array {name} is missing; found {', '.join(names) or 'no arrays'}"
+        check_data(name in arrays, source, problem, "missing")
+    if "labels" not in arrays:
+        return Samples.unlabelled(source, arrays["features"])
+
+    has_test_features = "test_features" in arrays
+    has_test_labels = "test_labels" in arrays
+    problem = "test_features and test_labels must be given together"
+    check_data(has_test_features == has_test_labels, source, problem, "missing")
+    test = (arrays["test_features"], arrays["test_labels"]) if has_test_features else None
+    return Samples.checked(
+        source, arrays["features"], arrays["labels"], owners=arrays.get("owners"), test=test
+    )
+
+
+def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
+    """Return the names of all arrays in an .npz file, and the wanted arrays that it contains.
+
+    Raises:
+        ConfigError: The file is missing or corrupt, or a wanted array contains Python objects.
+    """
+    check_data(Path(source).exists(), source, "the file does not exist", "unreadable")
+    # For any other file type, numpy only reports that it would have to load a pickle.
+    check_data(is_zipfile(source), source, "the file is not an .npz archive", "unreadable")
+
+    being_read = "the file"
+    try:
+        with open(source, "rb") as file, np.load(file, allow_pickle=False) as archive:
+            arrays = {}
+            for name in wanted:
+                if name in archive.files:
+                    being_read = name
+                    arrays[name] = archive[name]
+            return list(archive.files), arrays
+    except Exception as error:  # zipfile, zlib and numpy raise many types
+        hint = f"; {_OBJECT_ARRAY_HINT}" if "pickle" in str(error) else ""
+        problem = f"{being_read} cannot be read ({error}){hint}"
+        raise data_error(source, problem, "unreadable") from error
+
+
+def read_idx_directory(source: str) -> Samples:
+    """Read the training images and labels of a directory, and its test set if it has one.
+
+    If the directory contains several datasets, as EMNIST does, `source` must end with the prefix of
+    one dataset's files. For example, "gzip/emnist-letters" selects the files in the directory gzip
+    whose names start with "emnist-letters-".
+    """
+    path = Path(source)
+    files = idx_files(path)
+    datasets = sorted({dataset for dataset, _ in files})
+    choices = ", ".join(str(path / dataset) for dataset in datasets if dataset)
+    problem = f"the directory has several datasets; choose from {choices}"
+    check_data(len(datasets) < 2, source, problem)
+
+    by_content = {content: file for (_, content), file in files.items()}
+    prefix = f"{datasets[0]}-" if any(datasets) else ""
+    for kind, dimensions in (("images", 3), ("labels", 1)):
+        problem = f"the file {prefix}train-{kind}-idx{dimensions}-ubyte[.gz] is missing"
+        check_data(f"train {kind}" in by_content, source, problem, "unreadable")
+
+    test = None
+    if "test images" in by_content and "test labels" in by_content:
+        test = _read_idx(by_content["test images"]), _read_idx(by_content["test labels"])
+    images = _read_idx(by_content["train images"])
+    labels = _read_idx(by_content["train labels"])
+    return Samples.checked(source, images, labels, test=test)
+
+
+def idx_files(source: Path) -> dict[tuple[str, str], Path]:
+    """Find the IDX files in DIRECTORY, or those of one dataset in DIRECTORY/NAME.
+
+    Returns:
+        The files by dataset and content, such as ("emnist-letters", "train images"). The dataset
+        is "" if the file name has no prefix.
+    """
+    if source.is_dir():
+        directory = source
+        wanted_dataset = None
+    else:
+        directory = source.parent
+        wanted_dataset = source.name
+    if not directory.is_dir():
+        return {}
+
+    files = {}
+    # Reverse order visits NAME.gz before NAME, so an uncompressed file takes precedence.
+    for path in sorted(directory.iterdir(), reverse=True):
+        match = _IDX_NAME.fullmatch(path.name)
+        if match is None:
+            continue
+        dataset = match["set"] or ""
+        if wanted_dataset is None or wanted_dataset == match["set"]:
+            part = "train" if match["part"] == "train" else "test"
+            files[dataset, f"{part} {match['array']}"] = path
+    return files
+
+
+def _read_idx(path: Path) -> Array:
+    with as_data_error(str(path), "cannot be read"), path.open("rb") as file:
+        content = _decompressed(file).read()
+
+    # The header has two zero bytes, a type code, the number of axes, and a uint32 for each axis.
+    is_idx = len(content) >= 4 and content[:2] == b"\0\0" and content[2] in _IDX_TYPES
+    check_data(is_idx, str(path), "the file is not in the IDX format", "unreadable")
+    dtype = np.dtype(_IDX_TYPES[content[2]])
+    axis_count = content[3]
+    header_size = 4 + 4 * axis_count
+    shape = []
+    if len(content) >= header_size:
+        shape = np.frombuffer(content[4:header_size], ">u4").tolist()
+
+    data_size = prod(shape) * dtype.itemsize
+    problem = f"the file has {len(content):,} bytes, which does not match its header"
+    check_data(len(content) == header_size + data_size, str(path), problem, "unreadable")
+    return np.frombuffer(content, dtype, offset=header_size).reshape(shape)
+
+
+def read_libsvm(source: str) -> Samples:
+    """Read a plain or gzipped LIBSVM file; the largest index determines the number of features.
+
+    Each line is a sample, `label index:value index:value …`, with indices ascending from 1.
+    scikit-learn's reader is not used because it does not report which line is malformed.
+    """
+    is_idx = _IDX_NAME.fullmatch(Path(source).name)
+    check_data(not is_idx, source, "this is a single IDX file; use its directory")
+
+    # Typed arrays need far less memory than lists; "d" is float64 and "q" is int64.
+    labels = array("d")
+    counts = array("q")  # the number of index:value pairs of each sample
+    columns = array("q")
+    values = array("d")
+    problem = "cannot be read as a plain or gzipped LIBSVM file"
+    with as_data_error(source, problem), open(source, "rb") as file:
+        for number, line in enumerate(_decompressed(file), start=1):
+            content, _, _comment = line.partition(b"#")
+            tokens = content.split()
+            if not tokens:
+                continue
+
+            label = _parse_number(tokens[0])
+            if not isfinite(label):
+                raise _token_error(source, number, line, tokens[0], expected="a numeric label")
+            labels.append(label)
+            counts.append(len(tokens) - 1)
+
+            previous_index = 0
+            for token in tokens[1:]:
+                index, _, value_text = token.partition(b":")
+                value = _parse_number(value_text)
+                if not index.isdigit() or not isfinite(value):
+                    expected = "index:value, with an integer index and a finite value"
+                    raise _token_error(source, number, line, token, expected=expected)
+                if len(index) > _MAX_INDEX_DIGITS or int(index) <= previous_index:
+                    expected = f"an index above {previous_index} and below 10^{_MAX_INDEX_DIGITS}"
+                    raise _token_error(source, number, line, token, expected=expected)
+                previous_index = int(index)
+                columns.append(previous_index - 1)
+                values.append(value)
+
+    features = _dense_matrix(source, counts=counts, columns=columns, values=values)
+    samples = Samples.checked(source, features, np.array(labels))
+    return replace(samples, omits_zeros=True)
+
+
+def _dense_matrix(
+    source: str, *, counts: Sequence[int], columns: Sequence[int], values: Sequence[float]
+) -> Array:
+    """Build a matrix from its entries in row order; row i has `counts[i]` entries."""
+    check_data(len(counts) > 0, source, "the file contains no samples", "missing")
+    check_data(len(columns) > 0, source, "the samples have no features", "missing")
+    height = len(counts)
+    width = int(np.max(columns)) + 1
+    gibibytes = height * width * 8 / 2**30  # a float64 has 8 bytes
+    problem = f"{height} samples of {width} features need {gibibytes:.1f} GiB"
+    check_data(gibibytes <= _MAX_DENSE_GIB, source, f"{problem}; the limit is {_MAX_DENSE_GIB} GiB")
+
+    matrix = np.zeros((height, width))
+    rows = np.repeat(np.arange(height), counts)
+    matrix[rows, np.asarray(columns)] = np.asarray(values)
+    return matrix
+
+
+def _token_error(
+    source: str, line_number: int, line: bytes, token: bytes, *, expected: str
+) -> ConfigError:
+    text = token.decode("ascii", "backslashreplace")
+    if len(text) > _MAX_QUOTED_CHARACTERS:
+        text = text[: _MAX_QUOTED_CHARACTERS - 1] + "…"
+    problem = f"line {line_number} has {text!r} where the LIBSVM format requires {expected}"
+    if line_number == 1 and b":" not in line:
+        problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
+    return data_error(source, problem, "unreadable")
+
+
+def _parse_number(token: bytes) -> float:
+    """Parse a number, and return NaN if the token is not one."""
+    try:
+        return float(token.replace(b"_", b"?"))  # float() would read 70_80 as 7080
+    except ValueError:
+        return np.nan
+
+
+def _decompressed(file: BufferedReader) -> BufferedIOBase:
+    if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+        return gzip.GzipFile(fileobj=file)
+    return file

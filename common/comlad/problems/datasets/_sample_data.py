@@ -1,0 +1,465 @@
+"""The settings that all problems with samples share: the data source and how it is split.
+
+The m training samples are split into N subsets, and f_k is the loss on subset k. A classification
+has K classes. `Encoding` explains the difference between arranged and scaled samples.
+"""
+
+from dataclasses import dataclass, replace
+from math import prod
+from pathlib import PurePath
+from typing import Annotated, ClassVar, Literal, Self, TypeGuard
+
+import numpy as np
+
+from comlad.config import NonNegativeInt, PositiveFloat, Probability, Validated, require
+from comlad.errors import ConfigError, join_names
+from comlad.problems.datasets._data import Arrays, Data
+from comlad.problems.datasets._encoding import Encoding, Scales, class_names, normalized_label
+from comlad.problems.datasets._plausibility import class_warnings, column_warnings
+from comlad.problems.datasets._samples import Array, Samples, reading_test_set
+from comlad.problems.datasets._sources import NAMED, read_samples
+from comlad.problems.datasets._splits import SplitKind, split_samples
+from comlad.problems.datasets._table_files import is_table_file, read_private_table
+from comlad.rng import RandomStream, server_generator
+
+DEVICES = "devices"  # the value of the key `data` for federated data
+SCALE_KEYS = ("means", "deviations", "label_scale")
+_SOURCE_KEYS = ("data", "label", "owner")
+_SPLIT_KEYS = ("split", "split_among", "alpha", "similarity", "sizes", "held_out", "data_seed")
+_DEFAULT_HELD_OUT_FRACTION = 0.2
+_MAX_CLASSES = 10**6
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SampleData(Validated):
+    """The base class of problems that train on samples.
+
+    Args:
+        data: A scikit-learn dataset ("digits", "breast-cancer", "diabetes", "iris" or "wine");
+            "fashion-mnist"; a directory of IDX files; a .csv, .tsv, .parquet, .npz or LIBSVM file;
+            or FILE.py:FUNCTION. "devices" means federated data, which never leaves the devices.
+            `test` and the keys listed after it require "devices".
+        label: The label column of a table.
+        owner: The column of a table that names each sample's owner, such as a user or a hospital.
+            It is not used as a feature.
+        split: The partition into subsets. "iid": at random. "label": sorted by label, which gives
+            one class per device if there are as many devices as classes. "dirichlet": each class
+            in Dirichlet-distributed proportions. "similarity": partly at random, partly sorted by
+            label. "owner": one subset per owner (default: "owner" if the key `owner` is set,
+            "label" for image classification, otherwise "iid").
+        split_among: "honest" splits the samples among the honest devices; Byzantine devices get
+            random copies. "all" splits them among all devices, so the Byzantine devices' samples
+            are lost. The default is "honest" if each device keeps one subset, the Byzantine devices
+            never change, and the split uses neither owners nor `sizes`.
+        weights: The weighting of subsets; subset k has m_k samples. "equal": f_k is the subset's
+            mean loss, and all updates count equally. "samples": the aggregator weights each update
+            by m_k. "scaled": f_k is multiplied by N m_k / m, so the mean gradient equals the
+            gradient over all m samples, as gradient codes assume (default: "equal").
+        alpha: The concentration of the Dirichlet split; smaller values are more non-IID.
+        similarity: γ, the fraction of samples that split = "similarity" assigns at random.
+        sizes: The number of training samples in each subset; surplus samples are dropped (default:
+            all samples are used).
+        held_out: The fraction of samples held out for evaluation (default: 0.2, or the dataset's
+            own test set). With "devices", each device that reports metrics holds out this fraction.
+        standardize: Scale features and regression targets to mean 0 and variance 1 over the
+            training samples; constant features become 0. With "devices", the statistics are
+            aggregated from the devices, or taken from the test set if the value is "test"
+            (default: true, except for images and the inputs of an embedding).
+        data_seed: The seed of the split (default: the run's seed).
+        classes: The class labels in order, or K for the labels 0 … K−1 (default: the sorted labels
+            of the data; with "devices", the sorted labels of `test`).
+        class_weights: The loss weight of each class, or "balanced" to give all classes the same
+            total weight; with "devices", classes are counted in `test` (default: 1).
+        validation: The server's validation set, in any form that `data` accepts, for an aggregator
+            such as "validated-weights". It must be separate from the test set.
+        test: The server's test set, in any form that `data` accepts.
+        columns: The feature columns of the devices' tables (default: the columns of `test`).
+        shape: The shape of one sample, for devices whose data is not a table (default: as in
+            `test`).
+        means: The mean of each feature, for standardization (default: see `standardize`).
+        deviations: The standard deviation of each feature; 0 disables the feature (default: see
+            `standardize`).
+        label_scale: The mean and standard deviation of regression targets (default: see
+            `standardize`).
+    """
+
+    # Keys that are not sent to devices that receive their data from the server.
+    SERVER_ONLY: ClassVar[tuple[str, ...]] = (*_SOURCE_KEYS, *_SPLIT_KEYS, "standardize", "classes")
+    # Keys that are never sent to devices.
+    EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test", "validation")
+    # Keys that require federated data.
+    DEVICE_KEYS: ClassVar[tuple[str, ...]] = ("test", "columns", "shape", *SCALE_KEYS)
+
+    data: str = "digits"
+    label: str = "label"
+    owner: str | None = None
+    split: SplitKind | None = None
+    split_among: Literal["honest", "all"] | None = None
+    weights: Literal["equal", "samples", "scaled"] | None = None
+    alpha: PositiveFloat = 0.5
+    similarity: Probability = 0.5
+    sizes: tuple[int, ...] | None = None
+    held_out: Annotated[float, lambda x: 0 < x < 1, "must be between 0 and 1"] | None = None
+    standardize: bool | Literal["test"] | None = None
+    data_seed: NonNegativeInt | None = None
+    classes: int | tuple[int | str, ...] | None = None
+    class_weights: Literal["balanced"] | tuple[float, ...] | None = None
+    validation: str | None = None
+    test: str | None = None
+    columns: tuple[str, ...] | None = None
+    shape: tuple[int, ...] | None = None
+    means: tuple[float, ...] | None = None
+    deviations: tuple[float, ...] | None = None
+    label_scale: tuple[float, ...] | None = None
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        if self.standardize == "test" and not self.test:
+            raise _conflict("standardize", '= "test" requires a test set; set the key test')
+        self._check_classes()
+        if self.data == DEVICES:
+            self._check_device_keys()
+            self._check_scales()
+            return
+
+        if not is_table_file(self.data):
+            reason = "can only be set if data is a CSV, TSV or Parquet file"
+            if self.label != "label":
+                raise _conflict("label", reason)
+            self._forbid(("owner",), reason)
+        self._forbid(self.DEVICE_KEYS, 'can only be set with data = "devices"')
+
+    def _forbid(self, keys: tuple[str, ...], reason: str) -> None:
+        """Raise ConfigError if any of these keys is set."""
+        for key in keys:
+            if getattr(self, key) is not None:
+                raise _conflict(key, reason)
+
+    def _check_classes(self) -> None:
+        classes = self.classes
+        weights = self.class_weights
+        if self.is_regression():
+            self._forbid(("classes", "class_weights"), "cannot be set in a regression")
+
+        if classes is not None:
+            if isinstance(classes, int):
+                count = classes
+                are_distinct = True
+            else:
+                count = len({normalized_label(label) for label in classes})
+                are_distinct = count == len(classes)
+            requirement = "must be a list of two or more distinct labels, or their number"
+            require(are_distinct and 2 <= count <= _MAX_CLASSES, "classes", classes, requirement)
+
+        if isinstance(weights, tuple):
+            is_valid = all(0 < weight < np.inf for weight in weights)
+            require(is_valid, "class_weights", weights, "must be positive numbers")
+
+    def _check_device_keys(self) -> None:
+        reason = 'cannot be combined with data = "devices"'
+        self._forbid(("owner", "split", "split_among", "sizes"), reason)
+        if self.weights == "scaled":
+            raise _conflict("weights", f'= "scaled" {reason}; use "samples" or "equal"')
+        if self.test is None:
+            self._check_data_is_described()
+
+        columns = self.columns
+        if columns is not None:
+            self._forbid(("shape",), "cannot be combined with columns")
+            are_distinct = len(set(columns)) == len(columns)
+            is_valid = len(columns) > 0 and are_distinct and self.label not in columns
+            require(is_valid, "columns", columns, "must be distinct names, excluding the label")
+        if self.shape is not None:
+            require(
+                min(self.shape, default=0) > 0, "shape", self.shape, "must be positive integers"
+            )
+
+    def _check_data_is_described(self) -> None:
+        """Require the settings that a server without a test set cannot infer."""
+        missing = []
+        if self.classes is None and not self.accepts_real_labels():
+            missing.append("problem.classes")
+        if not self.columns and not self.shape:
+            missing.append("problem.columns (or problem.shape)")
+        needed_fact = "shape" if missing else "class counts"
+        if self.class_weights == "balanced":
+            missing.append("numeric problem.class_weights")
+
+        if missing:
+            problem = f'with data = "devices", the server needs the data\'s {needed_fact}'
+            message = f"{problem}; set problem.test, or set {' and '.join(missing)}"
+            raise ConfigError(message, key="test", code="missing")
+
+    def _check_scales(self) -> None:
+        means = self.means or ()
+        deviations = self.deviations or ()
+        is_described = self.columns is not None or self.shape is not None
+        count = prod(self.sample_shape) if is_described else len(means)
+        if len(means) != len(deviations) or len(means) not in (0, count):
+            message = f"means and deviations must both have {count} entries, one per feature"
+            raise ConfigError(message, key="deviations", code="mismatch")
+
+        require(bool(np.isfinite(means).all()), "means", means, "must be finite")
+        is_valid = all(0 <= deviation < np.inf for deviation in deviations)
+        require(is_valid, "deviations", deviations, "must be finite and at least 0")
+
+        scale = self.label_scale
+        if scale is not None:
+            if not self.is_regression():
+                raise _conflict("label_scale", "can only be set in a regression")
+            is_valid = len(scale) == 2 and bool(np.isfinite(scale).all()) and scale[1] > 0
+            require(
+                is_valid, "label_scale", scale, "must be a mean and a positive standard deviation"
+            )
+
+    @property
+    def sample_shape(self) -> tuple[int, ...]:
+        """The shape of one sample according to `columns` or `shape`; empty if neither is set."""
+        if self.columns:
+            return (len(self.columns),)
+        return self.shape or ()
+
+    @property
+    def class_labels(self) -> tuple[str, ...] | None:
+        """The labels given by the key `classes`, as text."""
+        if self.classes is None:
+            return None
+        labels = range(self.classes) if isinstance(self.classes, int) else self.classes
+        return tuple(str(label) for label in labels)
+
+    @property
+    def held_out_fraction(self) -> float:
+        return _DEFAULT_HELD_OUT_FRACTION if self.held_out is None else self.held_out
+
+    @property
+    def splits_among_honest(self) -> bool:
+        """True if the samples are to be split among only the honest devices.
+
+        This reflects only the keys of [problem]. The caller must also check that each device keeps
+        one subset, and that the Byzantine devices never change.
+        """
+        if self.split_among is not None:
+            return self.split_among == "honest"
+        defaults_to_owner = self.split is None and self.owner is not None
+        is_by_owner = self.split == "owner" or defaults_to_owner
+        return self.data != DEVICES and not is_by_owner and self.sizes is None
+
+    def resolve_paths(self, directory: PurePath) -> Self:
+        """Interpret relative paths of data sources as relative to this directory."""
+        data = self.data
+        if data != DEVICES and data not in NAMED:
+            data = str(directory / data)
+        test = self.test
+        if test and test not in NAMED:
+            test = str(directory / test)
+        validation = self.validation
+        if validation and validation not in NAMED:
+            validation = str(directory / validation)
+        return replace(self, data=data, test=test, validation=validation)
+
+    def load(self, subsets: int, seed: int) -> Data:
+        """Read the samples, split them into N = `subsets` subsets, and encode them.
+
+        Only the training samples determine the scales for standardization.
+
+        Raises:
+            ConfigError: The data cannot be read, or cannot be split as configured.
+        """
+        samples = self.read(subsets)
+        if self.test is not None:  # only a language model allows `test` with the server's data
+            with reading_test_set():
+                test = self.read_source(self.test)
+            samples = replace(samples, test=(test.features, test.labels))
+
+        encoding = self._unscaled_encoding(samples)
+        samples = encoding.arranged(self.data, samples)
+        data = self.split_into(subsets, seed, samples)
+        if self.standardizes(encoding.shape):
+            encoding = replace(encoding, scales=Scales.of(data.train["features"]))
+        if self.standardizes_labels():
+            encoding = replace(encoding, label_scale=Scales.of(data.train["labels"]))
+
+        encoded_train = self.encoded(encoding, data.train["features"], data.train["labels"])
+        held_out = self.encoded(encoding, data.held_out["features"], data.held_out["labels"])
+        train = {**data.train, **encoded_train, **self.class_arrays(encoding)}
+        sizes = train["sizes"].astype(np.intp)
+        if self.weights != "scaled":
+            train["scales"] = 1 / sizes
+        if encoding.classes and self.class_weights == "balanced":
+            counts = self._class_counts(data.train["labels"], sizes, len(encoding.classes))
+            train["class_weights"] = balanced_weights(counts)
+
+        warnings: list[str] = []
+        if not self.classes:
+            warnings.extend(class_warnings(encoding))
+        warnings.extend(column_warnings(encoding, samples))
+        return Data(train, held_out, encoding=encoding, warnings=tuple(warnings))
+
+    def _unscaled_encoding(self, samples: Samples) -> Encoding:
+        """The shape, columns and classes of the samples, including their test set."""
+        labels = samples.labels
+        if samples.test:
+            labels = np.append(labels, samples.test_set().labels)
+        return Encoding(
+            label=self.label,
+            shape=samples.features.shape[1:],
+            columns=samples.columns,
+            classes=self.class_labels or self.classes_of(self.data, labels),
+            raw_labels=self.has_raw_labels(),
+        )
+
+    def _class_counts(self, labels: Array, sizes: Array, classes: int) -> Array:
+        """Count the samples of each class, weighted as they are in training."""
+        sample_weights = None
+        if self.weights in (None, "equal"):
+            # If all subsets count equally, the samples of a small subset count more.
+            sample_weights = np.repeat(1 / sizes, sizes)
+        return np.bincount(labels.astype(np.intp), weights=sample_weights, minlength=classes)
+
+    def encoded(self, encoding: Encoding, features: Array, labels: Array) -> Arrays:
+        """Standardize and preprocess arranged samples, and return their `features` and `labels`."""
+        if encoding.scales:
+            features = encoding.scales.standardized(features)
+        if encoding.label_scale:
+            labels = encoding.label_scale.standardized(labels)
+        return self.preprocessed({"features": features, "labels": labels})
+
+    def class_arrays(self, encoding: Encoding) -> Arrays:
+        """Build the training arrays `classes` and `class_weights` that `Data` describes.
+
+        An array is omitted if it does not apply.
+
+        Raises:
+            ConfigError: The key `class_weights` does not have one number for each class.
+        """
+        if encoding.classes is None:
+            if self.has_raw_labels():
+                # Zero classes tells the objective not to treat integer labels as classes.
+                return {"classes": np.zeros(1, np.int64)}
+            return {}
+
+        count = len(encoding.classes)
+        weights = self.class_weights
+        arrays: dict[str, Array] = {"classes": np.array([count], np.int64)}
+        if isinstance(weights, tuple):
+            requirement = f"must have one number for each class ({join_names(encoding.classes)})"
+            require(len(weights) == count, "class_weights", weights, requirement)
+            arrays["class_weights"] = np.array(weights, np.float64)
+        return arrays
+
+    def classes_of(self, source: str, labels: Array) -> tuple[str, ...] | None:
+        """The sorted classes that occur in a source; None if its labels are not classes."""
+        is_raw = self.has_raw_labels() and labels.dtype.kind != "U"
+        if is_raw or self.is_regression():
+            return None
+        return class_names(source, labels)
+
+    def preprocessed(self, arrays: Arrays) -> Arrays:
+        """Return the `features` and `labels` after any preprocessing that a subclass adds."""
+        return arrays
+
+    def standardizes(self, shape: tuple[int, ...]) -> bool:
+        """Return True if samples of this shape are standardized; by default, images are not."""
+        if self.standardize is None:
+            return len(shape) == 1
+        return bool(self.standardize)
+
+    def standardizes_labels(self) -> bool:
+        """Return True if the labels are regression targets that are standardized."""
+        return self.is_regression() and self.standardize is not False
+
+    def is_regression(self) -> bool:
+        """Return True if the labels are continuous targets. A subclass may override this."""
+        return False
+
+    def accepts_real_labels(self) -> bool:
+        """Return True if labels can be arbitrary numbers instead of classes."""
+        return self.is_regression() or self.has_raw_labels()
+
+    def has_raw_labels(self) -> bool:
+        """Return True if numeric labels are used as they are, unless the key `classes` is set."""
+        return False
+
+    def read(self, subsets: int) -> Samples:
+        """Read the samples of `data` with their original labels.
+
+        `subsets` is the number of subsets, which a subclass needs if each has its own source.
+        """
+        return self.read_source(self.data)
+
+    def read_source(self, source: str) -> Samples:
+        """Read one source, which is the value of `data`, of `test`, or of a device's --data."""
+        return read_samples(source, self.label, self.owner)
+
+    def read_privately(self, source: str) -> Samples:
+        """Read a device's source without errors that would leak its values to the server."""
+        has_default_reader = type(self).read_source is SampleData.read_source
+        if is_table_file(source) and has_default_reader:
+            return read_private_table(source, self.label)
+        return self.read_source(source)
+
+    def blank_sample(self, encoding: Encoding) -> Arrays:
+        """Build one encoded placeholder sample, for a process that has no data."""
+        label: Array
+        if encoding.classes is not None:
+            label = np.zeros(1, np.int64)
+        elif self.has_raw_labels():
+            label = np.zeros((1, 0))  # empty, because the shape and dtype of raw labels are unknown
+        else:
+            label = np.zeros(1, np.float64)
+        return self.preprocessed({"features": np.zeros((1, *encoding.shape)), "labels": label})
+
+    def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
+        """Split arranged samples into subsets and a held-out set, without scaling them."""
+        if samples.test:
+            self._forbid(("held_out",), "cannot be set, because the data includes a test set")
+
+        data_seed = seed if self.data_seed is None else self.data_seed
+        return split_samples(
+            samples,
+            subsets,
+            server_generator(data_seed, RandomStream.DATA),
+            split=self.split or self._default_split(samples),
+            alpha=self.alpha,
+            similarity=self.similarity,
+            held_out=self.held_out_fraction,
+            sizes=self.sizes,
+        )
+
+    def _default_split(self, samples: Samples) -> SplitKind:
+        if self.owner is not None:
+            return "owner"
+        are_images = samples.features.ndim > 2
+        has_one_label = samples.labels.ndim == 1
+        has_classes = self.classes is not None or not self.accepts_real_labels()
+        if are_images and has_one_label and has_classes:
+            return "label"
+        # Tables default to IID, because their classes are often too imbalanced for a label split.
+        return "iid"
+
+
+def is_on_devices(problem: object) -> TypeGuard[SampleData]:
+    """Return True if the problem has federated data: `data = "devices"`."""
+    return isinstance(problem, SampleData) and problem.data == DEVICES
+
+
+def weights_by_samples(problem: object) -> bool:
+    """Return True if the aggregator weights each update by its device's number of samples."""
+    return getattr(problem, "weights", None) == "samples"
+
+
+def states_samples_at_join(problem: object) -> bool:
+    """Return True if devices must state their sample counts in the `Ready` message when they join.
+
+    A training script instead states its count with each update.
+    """
+    return isinstance(problem, SampleData) and weights_by_samples(problem)
+
+
+def balanced_weights(counts: Array) -> Array:
+    """Return the weight mean(counts) / count for each class, or 1 for a class without samples."""
+    return np.asarray(counts.mean() / np.where(counts > 0, counts, counts.mean()))
+
+
+def _conflict(key: str, reason: str) -> ConfigError:
+    return ConfigError(f"{key} {reason}", key=key, code="conflict")

@@ -1,0 +1,205 @@
+"""Data sources: everything that the key `data` can name."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from difflib import get_close_matches
+from functools import cache
+from importlib import import_module
+from importlib.util import find_spec
+from os import PathLike, fspath
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from comlad.config import DEVICE_ID, install_advice, is_reference, load_references, loaded_function
+from comlad.errors import ConfigError, join_names
+from comlad.problems.datasets._array_files import (
+    idx_files,
+    read_idx_directory,
+    read_libsvm,
+    read_npz,
+)
+from comlad.problems.datasets._samples import Array, Samples, check_data, data_error
+from comlad.problems.datasets._table_files import is_table_file, read_table
+
+# The datasets that ship with scikit-learn.
+PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
+# The key `data` can select these datasets by name, without a path.
+NAMED = (*PACKAGED, "fashion-mnist")
+
+# Installed by the Debian package dataset-fashion-mnist.
+_FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
+
+
+def read_samples(source: str, label: str = "label", owner: str | None = None) -> Samples:
+    """Read the samples of a data source.
+
+    Args:
+        source: A name in `NAMED`, the path of a file or a directory, or FILE.py:FUNCTION.
+        label: The name of the label column, if the source is a table.
+        owner: The name of the column that identifies each sample's owner, if the table has one.
+
+    Raises:
+        ConfigError: The source is missing or malformed.
+    """
+    problem = f'{DEVICE_ID} is only allowed in --data, together with data = "devices"'
+    check_data(DEVICE_ID not in source, source, problem)
+
+    if source in PACKAGED:
+        return _read_packaged(source)
+    if source == "fashion-mnist":
+        return _read_fashion_mnist(source)
+    if is_reference(source):
+        return _read_function(source)
+    return _read_path(source, label, owner)
+
+
+def _read_path(source: str, label: str, owner: str | None) -> Samples:
+    path = Path(source)
+    if path.is_dir() or idx_files(path):
+        return read_idx_directory(source)
+    if not path.is_file():
+        raise _not_found_error(source)
+    if path.suffix == ".npz":
+        return read_npz(source)
+    if is_table_file(source):
+        return read_table(source, label, owner)
+    return read_libsvm(source)
+
+
+def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tuple[str, Samples]:
+    """Read the samples for a prediction, which need no labels.
+
+    Args:
+        data: A data source, a DataFrame or an array. If a source has a test set, only that is used.
+        label: The name of the label column in a table.
+        columns: The model's features; None if it was trained without column names.
+
+    Returns:
+        The name of the source for error messages, and its samples.
+    """
+    if isinstance(data, str | PathLike):
+        source = load_references({"data": fspath(data)})["data"]
+        is_file = Path(source).is_file()
+        if is_file and is_table_file(source):
+            problem = "the model was trained without column names; use an .npz file"
+            check_data(columns is not None, source, problem, "mismatch")
+            return source, read_table(source, label, owner=None, columns=columns)
+        if is_file and source.endswith(".npz"):
+            return source, read_npz(source, needs_labels=False).test_set()
+        return source, read_samples(source).test_set()
+
+    source = "samples"
+    if columns is not None and hasattr(data, "columns"):
+        return source, _read_data_frame(source, data, label, columns)
+    return source, Samples.unlabelled(source, np.asarray(data))
+
+
+def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]) -> Samples:
+    is_pandas = hasattr(table, "iloc")
+    if is_pandas and not set(columns) <= set(table.columns):
+        table = table.rename(columns=lambda name: str(name).strip())  # as in a file's header
+    missing = [name for name in columns if name not in table.columns]
+    check_data(not missing, source, f"missing columns: {join_names(missing)}", "missing")
+
+    features = np.asarray(table[list(columns)])
+    if label in table.columns:
+        with suppress(ConfigError):  # if some labels are missing, ignore all of them
+            return Samples.checked(source, features, table[label])
+    return Samples.unlabelled(source, features)
+
+
+def source_files(source: str) -> list[Path]:
+    """List the files from which a source is read.
+
+    The list is empty for a named dataset. For FILE.py:FUNCTION, it contains the Python file.
+    """
+    if source in NAMED:
+        return []
+    if is_reference(source):
+        source, _, _function = source.rpartition(":")
+
+    path = Path(source)
+    if path.is_file():
+        return [path]
+    return sorted(idx_files(path).values())
+
+
+def call_function(source: str) -> Any:
+    """Call FILE.py:FUNCTION without arguments, and turn any exception into a ConfigError."""
+    function = loaded_function(source)
+    try:
+        return function()
+    except Exception as error:
+        problem = f"the function raised {type(error).__name__}: {error}"
+        raise data_error(source, problem, "failed") from error
+
+
+def _read_function(source: str) -> Samples:
+    result = call_function(source)
+    if not isinstance(result, tuple | list) or len(result) not in (2, 4):
+        expected = "(features, labels) or (features, labels, test_features, test_labels)"
+        raise data_error(source, f"the function must return {expected}", "wrong-type")
+    features, labels, *test = result
+    return Samples.checked(source, features, labels, test=test or None)
+
+
+def _read_fashion_mnist(source: str) -> Samples:
+    fix = "install the Debian package dataset-fashion-mnist, or set data to your own copy"
+    problem = f"{_FASHION_MNIST} does not exist; {fix}"
+    check_data(_FASHION_MNIST.is_dir(), source, problem, "not-installed")
+    return read_idx_directory(str(_FASHION_MNIST))
+
+
+def _not_found_error(source: str) -> ConfigError:
+    path = Path(source)
+    if path.suffix:
+        return data_error(source, "the file does not exist", "unreadable")
+
+    matches = get_close_matches(path.name, NAMED, n=1)
+    hint = f" (did you mean {matches[0]!r}?)" if matches else ""
+    fix = f"give a path or one of {', '.join(sorted(NAMED))}"
+    return data_error(source, f"no such file or dataset{hint}; {fix}", "unknown-name")
+
+
+def _read_packaged(name: str) -> Samples:
+    package = find_spec("sklearn")
+    if package is None:
+        problem = f"this dataset requires scikit-learn; {install_advice('scikit-learn')}"
+        raise data_error(name, problem, "not-installed")
+
+    features, labels, columns = _load_sklearn_dataset(name, Path(package.origin or "").parent)
+    if name == "digits":
+        images = features.reshape(-1, 8, 8) / 16  # the pixel values are 0 to 16
+        return Samples.checked(name, images, labels)
+    return replace(Samples.checked(name, features, labels), columns=columns)
+
+
+@cache  # a study of many small runs would otherwise spend a third of its time parsing text
+def _load_sklearn_dataset(name: str, package: Path) -> tuple[Array, Array, tuple[str, ...]]:
+    """Return the features, labels and column names of a dataset; the arrays are read-only.
+
+    `package` is the directory in which scikit-learn is installed.
+    """
+    # Read the digits file directly, because importing scikit-learn takes longer than the whole
+    # training run of the quickstart.
+    digits_file = package / "datasets/data/digits.csv.gz"
+    if name == "digits" and digits_file.is_file():
+        rows = np.loadtxt(digits_file, delimiter=",")
+        features = rows[:, :-1]
+        labels = rows[:, -1].astype(np.int64)
+        columns = []
+    else:
+        loader_name = "load_" + name.replace("-", "_")
+        loader = getattr(import_module("sklearn.datasets"), loader_name)
+        loaded = loader()
+        features = loaded.data
+        labels = loaded.target
+        columns = loaded.feature_names
+
+    # The cache hands the same arrays to every caller.
+    features.flags.writeable = False
+    labels.flags.writeable = False
+    return features, labels, tuple(str(column) for column in columns)

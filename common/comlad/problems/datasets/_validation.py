@@ -1,0 +1,83 @@
+"""The server's validation samples, which guide the aggregator and must not be test samples."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from comlad.config import error_context
+from comlad.errors import ConfigError
+from comlad.problems.datasets._data import Arrays, Data
+from comlad.problems.datasets._encoding import Encoding
+from comlad.problems.datasets._sample_data import SampleData
+from comlad.problems.datasets._samples import Array, names_where
+
+_KEY = "problem.validation"
+_WHY_SEPARATE = "the validation samples tune the model, which would inflate the test metrics"
+# A few samples can be equal by chance, for example in a table with few distinct values.
+_MAX_SHARED_FRACTION = 0.1
+
+
+def with_validation_samples(problem: SampleData, data: Data) -> Data:
+    """Add the encoded samples of `problem.validation` to a run's data, with any warnings.
+
+    Raises:
+        ConfigError: The samples cannot be read, do not fit the model, or are the test samples.
+    """
+    source = problem.validation
+    encoding = data.encoding
+    assert source is not None
+    if encoding is None:
+        message = f"validation cannot be encoded, because {type(problem).__name__}.load returns no"
+        raise ConfigError(f"{message} encoding; remove it", key=_KEY, code="conflict")
+    for key, other_source in (("test", problem.test), ("data", problem.data)):
+        if other_source is not None and Path(source).resolve() == Path(other_source).resolve():
+            raise _not_separate(f"validation and {key} are the same source")
+
+    with error_context("validation:"):
+        samples = replace(problem.read_source(source), test=None)
+        samples = encoding.arranged(source, samples)
+    validation = problem.encoded(encoding, samples.features, samples.labels)
+    warnings = _overlap_warnings(validation, data.held_out)
+    warnings += _class_warnings(samples.labels, encoding)
+    return replace(data, validation=validation, warnings=(*data.warnings, *warnings))
+
+
+def _overlap_warnings(validation: Arrays, test: Arrays) -> list[str]:
+    """Warn if many validation samples are test samples; raise ConfigError if the sets are equal."""
+    if not test:
+        return []
+    validation_keys = _sample_keys(validation)
+    test_keys = _sample_keys(test)
+    if sorted(validation_keys) == sorted(test_keys):
+        raise _not_separate("validation contains the same samples as the test set")
+
+    distinct_test_keys = set(test_keys)
+    shared_count = sum(key in distinct_test_keys for key in validation_keys)
+    if shared_count <= _MAX_SHARED_FRACTION * len(validation_keys):
+        return []
+    overlap = f"{shared_count} of its {len(validation_keys)} samples are also in the test set"
+    return [f"[problem] validation: {overlap}; remove them from one set, because {_WHY_SEPARATE}"]
+
+
+def _sample_keys(samples: Arrays) -> list[int]:
+    pairs = zip(samples["features"], samples["labels"], strict=True)
+    return [hash((features.tobytes(), label.tobytes())) for features, label in pairs]
+
+
+def _class_warnings(labels: Array, encoding: Encoding) -> list[str]:
+    if encoding.classes is None or labels.ndim != 1:
+        return []
+    counts = np.bincount(labels.astype(np.intp), minlength=len(encoding.classes))
+    missing = names_where(encoding.classes, counts == 0)
+    if not missing:
+        return []
+    return [
+        f"[problem] validation has no samples of the classes {missing}, so the devices that have "
+        "them lose weight; add samples of every class"
+    ]
+
+
+def _not_separate(problem: str) -> ConfigError:
+    message = f"{problem}; use separate samples, because {_WHY_SEPARATE}"
+    return ConfigError(message, key=_KEY, code="conflict")

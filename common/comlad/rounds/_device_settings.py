@@ -1,0 +1,378 @@
+"""The [devices] table, and the random draw of a round's participants."""
+
+from collections.abc import Collection, Sequence, Set
+from dataclasses import dataclass
+from functools import cache
+from math import comb, inf
+from typing import Literal
+
+from comlad.algorithms.aggregation import (
+    SAMPLE_COUNT_REQUIREMENT,
+    check_byzantine_bound,
+    is_sample_count,
+    tolerated_count,
+)
+from comlad.config import (
+    NonNegativeFloat,
+    NonNegativeInt,
+    PositiveFloat,
+    PositiveInt32,
+    Probability,
+    Validated,
+    require,
+)
+from comlad.rng import RandomStream, server_generator
+
+# With partial participation, f is chosen so that fewer than one in this many rounds draws more
+# than f attackers.
+_ROUNDS_PER_FAILURE = 10**6
+_DEFAULT_GRACE = 1.5
+# Without [devices] deadline_s, a round is open for at least this long while it awaits a device.
+SHORTEST_DEADLINE_S = 10.0
+_MAX_NAME_LENGTH = 40
+
+
+@dataclass(frozen=True, slots=True)
+class Devices(Validated):
+    """The [devices] table.
+
+    Args:
+        count: N, the number of devices and of data subsets. If the devices have their own data, a
+            resumed run may raise it to add devices.
+        retired: The ids of devices that have left for good. They are neither awaited nor admitted.
+            They still count toward `count`, so retiring a device never lowers f.
+        byzantine: The number of Byzantine devices to choose at random, or a list of their ids.
+        redraw: Draw a new set of Byzantine devices in every round.
+        tolerate: f, the number or fraction of devices that the aggregator expects to be Byzantine
+            (default: `byzantine`, ignoring an override that sets it to 0). With sample weights, a
+            fraction refers to the samples, and an integer assumes that the devices with the most
+            samples attack. With `per_round`, f is lowered to a number of attackers that fewer than
+            one in 10⁶ rounds exceeds, and stays below half of `per_round`. Without audits or
+            DRACO, f > 0 makes NNM with the trimmed mean the default aggregator.
+        deadline_s: The number of seconds after which a round closes even if replies are missing. By
+            default, a round waits for each device until its download, computation or upload has
+            made no progress for 60 s. If f is 0 and there is no grace period, it waits for as long
+            as the device is connected.
+        always_await: The ids of devices without whose reply a round does not close, however slow
+            they are. They are exempt from `deadline_s`, `grace` and `wait_budget` while they are
+            connected. If one is disconnected, the round has too few replies.
+        wait_budget: Limits the total time that rounds wait for their f slowest devices to this
+            multiple of the time that the other devices need (default: no limit). With 1, attackers
+            can at most double the duration of a run, but slow honest devices miss most rounds.
+        max_skipped: The largest fraction of the rounds that may leave the model unchanged. A run
+            with more skipped rounds ends with an error. With `per_round` and `max_staleness`, the
+            first rounds do not count if they add a new device to the cache.
+        final_model: Send the exact final model to the scripts and devices that ask for it. With a
+            compressed downlink, this download can cost as much as hundreds of rounds. If false,
+            only the server has the final and the best model, and sites do not evaluate the final
+            one.
+        final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
+            final model (default: until 600 s after the last progress of a download). As in a round,
+            a device is awaited only while it makes progress. If `too_few` = "wait" requires a
+            device, the default is no limit.
+        min_bytes_per_s: The slowest transfer rate that counts as progress. The server stops waiting
+            for a device that transfers a model, a reply or its dataset more slowly.
+        quorum: The number of accepted replies that a round needs by its deadline (default: as many
+            as the aggregator needs). If a quorum is set, a run starts without the remaining devices
+            once this many have been connected for `deadline_s` (or 10 s if that is unset).
+        too_few: The action when a round has too few replies at its deadline. "repeat" extends the
+            round by another deadline, "wait" extends it without limit, "stop" ends the run, and
+            "skip" leaves the model unchanged. With `per_round`, "repeat" acts like "skip", except
+            that without `deadline_s` it first extends the round while a missing device is still at
+            work. With "wait", the start and the final model also wait without limit for the devices
+            in `always_await`, or for all devices if `quorum` requires all.
+        repeats: The number of times that "repeat" may extend a round before the run is stopped.
+            If a script has skipped the round and at most f other devices are missing, the round is
+            skipped instead.
+        missing: How a missing device is counted. "slow" assumes that it is honest, so f stays the
+            same, and a round needs more than 2f updates. "fault" assumes that it is Byzantine, and
+            lowers f; during an outage, attackers can then train the model alone.
+        per_round: The number of connected devices that are sampled for each round (default: all).
+        max_staleness: A positive value makes rounds asynchronous: the server reuses each device's
+            latest update until its staleness exceeds this many rounds. Only newly arrived replies
+            count toward `quorum`. In asynchronous rounds, `quorum` defaults to f + 1 or half of the
+            devices per round, whichever is smaller.
+        grace: A round waits for stragglers until this multiple of the median reply time has passed
+            (default: 1.5 with `max_staleness`; otherwise a round waits until its deadline).
+        overlap: Devices train the next round while their update and the new model are in transit.
+            They start from the previous global model plus the change in their own last message.
+            This requires local steps or training scripts.
+        samples: With [problem] weights = "samples", the verified sample count of each device. If a
+            device claims more samples, the server uses this count instead.
+        cap: With [problem] weights = "samples", a device's maximum share of the total weight. If
+            devices report their own counts, `samples` is unset and f is a positive integer, the
+            default is 1 / (3f + 1), or 1 / N if that is larger. A value of 1 turns the cap off.
+        names: A name for each device, such as its hospital, for the table of sites and for
+            warnings. Use "" for a device without a name. The devices never receive the names.
+        command: With [problem] kind = "external", the training script that `comlad run` and `comlad
+            study` start once per device, such as ["python", "train.py"].
+        directory: The working directory of `command` (default: that of the experiment file).
+    """
+
+    count: PositiveInt32
+    byzantine: int | tuple[int, ...] = 0
+    redraw: bool = False
+    tolerate: int | float | None = None
+    deadline_s: PositiveFloat | None = None
+    min_bytes_per_s: PositiveFloat = 1000.0
+    quorum: int | None = None
+    too_few: Literal["repeat", "wait", "stop", "skip"] = "repeat"
+    repeats: NonNegativeInt = 10
+    missing: Literal["slow", "fault"] = "slow"
+    per_round: int | None = None
+    samples: tuple[int, ...] | None = None
+    cap: float | None = None
+    max_staleness: int = 0
+    grace: float | None = None
+    final_wait_s: float | None = None
+    command: tuple[str, ...] | None = None
+    directory: str | None = None
+    always_await: tuple[int, ...] = ()
+    wait_budget: NonNegativeFloat | None = None
+    max_skipped: Probability = 0.25
+    retired: tuple[int, ...] = ()
+    names: tuple[str, ...] | None = None
+    overlap: bool = False
+    final_model: bool = True
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        wait_s = self.final_wait_s
+        require(wait_s is None or wait_s > 0, "final_wait_s", wait_s, "must be positive")
+        self._check_byzantine()
+        self._check_retired()
+        self._check_participation()
+        self._check_waiting()
+
+        require(self.command != (), "command", [], "must name a program")
+        if self.directory is not None:
+            has_command = self.command is not None
+            require(has_command, "directory", self.directory, "requires command", code="conflict")
+        self._check_weights()
+        self._check_names()
+
+    def _check_byzantine(self) -> None:
+        count = self.count
+        byzantine = self.byzantine
+        f = self.byzantine_count
+        if isinstance(byzantine, tuple):
+            are_distinct = len(set(byzantine)) == f
+            all_exist = all(0 <= device < count for device in byzantine)
+            requirement = f"must be distinct ids from 0 to {count - 1}"
+            require(are_distinct and all_exist, "byzantine", byzantine, requirement)
+            requirement = "must be a number if redraw is true"
+            require(not self.redraw, "byzantine", byzantine, requirement, code="conflict")
+
+        minority = f"must be less than half of the {count} devices"
+        require(f >= 0, "byzantine", f, "must be at least 0")
+        require(2 * f < count, "byzantine", f, minority)
+        if isinstance(self.tolerate, float):
+            check_byzantine_bound("tolerate", self.tolerate)
+        require(self.tolerated >= 0, "tolerate", self.tolerated, "must be at least 0")
+        require(2 * self.tolerated < count, "tolerate", self.tolerated, minority)
+
+    def _check_retired(self) -> None:
+        retired = self.retired
+        are_distinct = len(set(retired)) == len(retired)
+        all_exist = all(0 <= device < self.count for device in retired)
+        requirement = f"must be distinct ids from 0 to {self.count - 1}"
+        require(are_distinct and all_exist, "retired", retired, requirement)
+
+        f = max(self.tolerated, self.byzantine_count)
+        requirement = f"must leave at least {2 * f + 1} of the {self.count} devices"
+        hint = f"retiring never lowers f = {f}, so add devices or retire fewer" if f else ""
+        require(self.member_count > 2 * f, "retired", retired, requirement, hint)
+
+        is_awaited = not set(retired).isdisjoint(self.always_await)
+        requirement = "must not list a retired device"
+        require(not is_awaited, "always_await", self.always_await, requirement, code="conflict")
+
+    def _check_participation(self) -> None:
+        count = self.member_count
+        drawn = self.participants
+        require(1 <= drawn <= count, "per_round", self.per_round, f"must be from 1 to {count}")
+        if self.quorum is not None:
+            require(1 <= self.quorum <= drawn, "quorum", self.quorum, f"must be from 1 to {drawn}")
+
+        staleness = self.max_staleness
+        grace = self.grace
+        require(0 <= staleness < 2**32, "max_staleness", staleness, "must be from 0 to 2^32 − 1")
+        require(grace is None or 1 <= grace < inf, "grace", grace, "must be at least 1")
+
+    def _check_waiting(self) -> None:
+        all_exist = all(0 <= device < self.count for device in self.always_await)
+        requirement = f"must be ids from 0 to {self.count - 1}"
+        require(all_exist, "always_await", self.always_await, requirement)
+
+    def _check_weights(self) -> None:
+        count = self.count
+        if self.samples is not None:
+            are_counts = all(is_sample_count(samples) for samples in self.samples)
+            requirement = f"must have {count} entries, each {SAMPLE_COUNT_REQUIREMENT}"
+            require(len(self.samples) == count and are_counts, "samples", self.samples, requirement)
+        if self.cap is not None:
+            shares = self.member_count
+            require(1 / shares <= self.cap <= 1, "cap", self.cap, f"must be from 1/{shares} to 1")
+
+    @property
+    def members(self) -> Sequence[int]:
+        """The ascending ids of the devices that are not retired."""
+        if not self.retired:
+            return range(self.count)
+        return tuple(sorted(set(range(self.count)).difference(self.retired)))
+
+    @property
+    def member_count(self) -> int:
+        """The number of devices that are not retired."""
+        return self.count - len(self.retired)
+
+    def is_member(self, device: int) -> bool:
+        return device < self.count and device not in self.retired
+
+    def _check_names(self) -> None:
+        if self.names is None:
+            return
+        requirement = f"must have {self.count} entries, one for each device"
+        require(len(self.names) == self.count, "names", self.names, requirement)
+        for name in self.names:
+            is_valid = name.isprintable() and len(name) <= _MAX_NAME_LENGTH
+            requirement = f"must be printable text of at most {_MAX_NAME_LENGTH} characters each"
+            require(is_valid, "names", name, requirement)
+
+    def name_of(self, device: int) -> str:
+        """The name of a device; empty if it has none."""
+        return "" if self.names is None else self.names[device]
+
+    @property
+    def byzantine_count(self) -> int:
+        """The number of Byzantine devices."""
+        return len(self.byzantine) if isinstance(self.byzantine, tuple) else self.byzantine
+
+    @property
+    def tolerated(self) -> int:
+        """f, the number of Byzantine devices that the aggregator expects in the whole run."""
+        if isinstance(self.tolerate, float):
+            return tolerated_count(self.tolerate, self.count)
+        return self.byzantine_count if self.tolerate is None else self.tolerate
+
+    @property
+    def participants(self) -> int:
+        """The number of devices that are drawn for each round."""
+        return self.member_count if self.per_round is None else self.per_round
+
+    @property
+    def aggregated(self) -> int:
+        """The number of updates that the aggregator receives if no device is missing."""
+        return self.member_count if self.max_staleness else self.participants
+
+    @property
+    def required_replies(self) -> int:
+        """`quorum` or its default, which is 0 for synchronous rounds."""
+        if self.quorum is not None:
+            return self.quorum
+        if not self.max_staleness:
+            return 0
+        # f + 1 replies include at least one honest reply.
+        half = _ceil_divide(self.participants, 2)
+        return min(self.tolerated + 1, half)
+
+    @property
+    def grace_factor(self) -> float | None:
+        """`grace` or its default; None if a round waits until its deadline."""
+        if self.grace is not None:
+            return self.grace
+        return _DEFAULT_GRACE if self.max_staleness else None
+
+    @property
+    def byzantine_per_round(self) -> int:
+        """The mean number of Byzantine updates in a round, rounded up but kept a minority."""
+        mean = _ceil_divide(self.byzantine_count * self.aggregated, self.member_count)
+        largest_minority = (self.aggregated - 1) // 2
+        return min(mean, max(largest_minority, 1))
+
+    @property
+    def tolerated_per_round(self) -> int:
+        """The number of Byzantine devices that the aggregator expects in one round."""
+        if self.aggregated == self.member_count:
+            return self.tolerated
+        return _tolerated_of_drawn(self.member_count, self.tolerated, self.participants)
+
+    @property
+    def awaits_everybody(self) -> bool:
+        """True if a round waits for every connected device: f is 0, and no key sets a limit."""
+        return self.tolerated == 0 and self.deadline_s is None and self.grace_factor is None
+
+    @property
+    def skips_rounds(self) -> bool:
+        """True if a round with too few replies closes without changing the model."""
+        return self.too_few == "skip" or (self.too_few == "repeat" and self.per_round is not None)
+
+    @property
+    def waits_without_limit(self) -> bool:
+        """True if a round with too few replies stays open until the missing devices reply."""
+        return self.too_few == "wait"
+
+    @property
+    def indispensable(self) -> Set[int]:
+        """The devices that the run waits for without limit, even while they are disconnected."""
+        if not self.waits_without_limit:
+            return frozenset()
+        if self.quorum == self.member_count:
+            return frozenset(self.members)
+        return frozenset(self.always_await)
+
+    def probability_of_more_attackers(self, byzantine: int) -> float:
+        """The probability that a round draws more than this number of the f attackers."""
+        count = self.member_count
+        f = self.tolerated
+        drawn = self.aggregated
+        larger_counts = range(byzantine + 1, min(f, drawn) + 1)
+        ways = sum(comb(f, k) * comb(count - f, drawn - k) for k in larger_counts)
+        return ways / comb(count, drawn)
+
+    def describe_participants(self) -> str | None:
+        """Describe partial participation and its risk in one line; None if all participate."""
+        if self.per_round is None:
+            return None
+        text = f"{self.per_round} of {self.member_count} participate in each round"
+        if self.tolerated:
+            expected = self.tolerated_per_round
+            probability = self.probability_of_more_attackers(expected)
+            rounds = f"one in {round(1 / probability):,} rounds" if probability else "no round"
+            text += f"; the aggregator expects {expected} attackers, and {rounds} has more"
+        return text
+
+
+def draw_participants(
+    devices: Devices, seed: int, round: int, connected: Collection[int] | None = None
+) -> tuple[int, ...] | None:
+    """Draw the ascending ids of a round's participants; None if all devices participate.
+
+    This shuffles all devices and takes the first connected ones. The draw is therefore the same
+    whether or not the remaining devices are connected.
+    """
+    if devices.per_round is None:
+        return None
+    rng = server_generator(seed, RandomStream.PARTICIPANTS, round)
+    order = rng.permutation(devices.count).tolist()
+    if connected is None:
+        connected = set(devices.members)
+    order = [device for device in order if device in connected]
+    return tuple(sorted(order[: devices.per_round]))
+
+
+@cache
+def _tolerated_of_drawn(count: int, f: int, drawn: int) -> int:
+    """The smallest number of attackers that is almost never exceeded, capped below half."""
+    largest_minority = (drawn - 1) // 2
+    all_draws = comb(count, drawn)
+    ways = 0  # the number of draws with at least `byzantine` attackers
+    for byzantine in range(min(f, drawn), 0, -1):
+        ways += comb(f, byzantine) * comb(count - f, drawn - byzantine)
+        if ways * _ROUNDS_PER_FAILURE >= all_draws:
+            return min(byzantine, largest_minority)
+    return 0
+
+
+def _ceil_divide(numerator: int, denominator: int) -> int:
+    return (numerator + denominator - 1) // denominator

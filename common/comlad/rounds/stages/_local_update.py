@@ -1,0 +1,540 @@
+"""The local update stage: the vector that a device computes from its data in a round.
+
+Every stage computes the updates of M devices at once. The result of a device is bit-identical
+regardless of the other devices in the batch. x_t is the global model in round t, N is the number of
+devices and of data subsets, and K is the number of local steps.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from types import MappingProxyType
+from typing import Any, NamedTuple, Protocol, Self, cast
+
+import numpy as np
+from numpy.typing import NDArray
+from xxhash import xxh3_128
+
+from comlad.algorithms.coding import Coding, is_coded
+from comlad.algorithms.compression import Payload
+from comlad.algorithms.estimators import (
+    LAST_MODEL,
+    Estimator,
+    LocalGradient,
+    StateVectors,
+    Vector,
+    keeps_own_model,
+    lazy_start_model,
+    supports_blocks,
+)
+from comlad.arrays.lazy import LazyVector
+from comlad.config import can_use_shortcut
+from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
+from comlad.rounds.stages._failure import Failure
+from comlad.rounds.stages._local_steps import Local, LocalTraining, map_rows
+from comlad.rounds.stages._tasks import Minibatches, TaskBatch
+
+# The gradient of each device, and the new state of its optimizer or script, if any.
+LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
+
+# From this number of parameters on, computing only the coordinates that are sent saves time.
+_MIN_LAZY_DIMENSION = 2**14
+
+
+class SiteEvaluator(Protocol):
+    """Measures global models on the devices' own test data. Measuring may block.
+
+    Metrics are named numbers that pass `comlad.wire.check_metrics`, or {} to report nothing.
+    Non-finite numbers are not reported. The model and its buffers must not be modified.
+    """
+
+    def round_metrics(
+        self, device: int, round: int, model: Vector, buffers: Vector
+    ) -> Mapping[str, float]:
+        """Return the metrics of the round's global model.
+
+        It is called after each local update, and the metrics are sent before that update.
+        """
+
+    def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        """Receive the final model, and return its metrics. Not called if the run fails.
+
+        Both vectors are empty if [devices] final_model is false.
+        """
+
+    def has_local_tensors(self, device: int) -> bool:
+        """Return True if the device's metrics also depend on tensors that only it has."""
+
+
+@dataclass(frozen=True, eq=False)
+class LocalUpdate:
+    """Computes each device's gradient at x_t; the base class of all local updates.
+
+    A device's task names one or more data subsets. The `coding` combines their gradients into the
+    vector that the device sends, which is called the coded gradient.
+    """
+
+    # The objective has one loss per subset. It may lack the data of other devices' subsets.
+    objective: Objective
+    coding: Coding
+    device_count: int
+    minibatches: Minibatches = field(default_factory=Minibatches)
+    settings: Local = field(default_factory=Local)
+    evaluator: SiteEvaluator | None = field(default=None, kw_only=True)
+
+    @property
+    def update_objective(self) -> Objective:
+        """The objective whose `gradients` method returns each subset's update in this stage."""
+        return self.objective
+
+    @property
+    def rounding(self) -> float:
+        """A bound on the relative rounding error between the gradients of different hosts."""
+        return rounding_bound(self.objective, self.minibatches.size)
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        """Compute the update of each device, given its state before the round."""
+        has_buffers = len(batch.buffers) > 0  # such as BatchNorm statistics
+        if not has_buffers and batch.starts is None:
+            return self._updates(batch, states)
+
+        def train(row: int) -> tuple[LocalGradient, StateVectors]:
+            task = batch.of_device(row)
+            stage = self._with_buffers(task.buffers)  # each device trains its own copy
+            gradients, optimizer_states = stage._updates(task, [states[row]])
+            gradient = gradients[0]
+            if len(task.buffers):
+                gradient.buffers = stage.objective.trained_buffers()
+            return gradient, optimizer_states[0]
+
+        results = map_rows(train, len(states), self.objective.threads)
+        updates, optimizer_states = zip(*results, strict=True)
+        return list(updates), optimizer_states
+
+    def _with_buffers(self, buffers: Vector) -> Self:
+        objective = self.objective.with_buffers(buffers)
+        return self if objective is self.objective else replace(self, objective=objective)
+
+    def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        rows = self._coded_gradients(batch, batch.model)
+        gradients = [LocalGradient(batch.model, row, full_round=batch.full_round) for row in rows]
+        return gradients, _no_states(len(rows))
+
+    def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
+        """Begin the work of a later call without waiting; return False if the stage cannot."""
+        return False
+
+    def model_change_factor(self, subsets: NDArray[np.intp]) -> float:
+        """Return the factor that turns the update of a device's subsets into start − result."""
+        return 1.0
+
+    def lacks_state(self, device: int, state: StateVectors) -> bool:
+        """Return True if the device's script keeps state, but `state` does not contain it."""
+        return False
+
+    def continue_from(self, device: int, state: StateVectors) -> None:
+        """Return a device to its state after the run, before it evaluates the final model."""
+
+    def declining_devices(self, devices: Sequence[int]) -> set[int]:
+        """Return those `devices` that chose to send no update in their latest round."""
+        return set()
+
+    def script_failures(self, devices: Sequence[int]) -> dict[int, Failure]:
+        """Return why the scripts of these devices have failed in their latest task, by id."""
+        return {}
+
+    def script_versions(self) -> dict[int, str]:
+        """Return the version of each script in this process that has one, by device id."""
+        return {}
+
+    def finalize_payloads(
+        self, devices: Sequence[int], payloads: list[Payload | None]
+    ) -> list[Payload | None]:
+        """Adjust the compressed updates of these devices before they are sent."""
+        return payloads
+
+    def with_lazy_gradients(self) -> "LocalUpdate":
+        """Return an equivalent stage that computes only the coordinates that the caller reads.
+
+        The result is `self` if there is no such stage, or if it saves no time for a small model.
+        """
+        can_defer = (
+            type(self) is LocalUpdate
+            and self.objective.dimension >= _MIN_LAZY_DIMENSION
+            and self.minibatches.size is None
+            and not len(self.objective.initial_buffers())
+            and can_use_shortcut(type(self.objective), method="gradients", shortcut="gradients_at")
+            and can_use_shortcut(type(self.coding), method="encode", shortcut="coordinate_wise")
+        )
+        if not can_defer:
+            return self
+        return _LazyGradients(
+            self.objective, self.coding, self.device_count, evaluator=self.evaluator
+        )
+
+    def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
+        """The coded gradient of each device at a model, shape (M, width)."""
+        subsets = batch.subsets.ravel()
+        # rows[i, j] is the row of `gradients` for the j-th subset of device i; shape (M, d).
+        rows = np.arange(len(subsets)).reshape(batch.subsets.shape)
+        if batch.samples is None:
+            if len(rows) > 1:  # compute a subset only once, even if several tasks contain it
+                subsets = np.bincount(subsets).nonzero()[0]  # a faster np.unique(subsets)
+                rows = subsets.searchsorted(batch.subsets)
+            gradients = self.update_objective.gradients(model, subsets)
+        else:
+            sampled = cast("FiniteSumObjective", self.update_objective)
+            gradients = sampled.sampled_gradients(model, subsets, batch.samples)
+        return self.coding.encode(gradients, rows, batch.tasks, self.device_count)
+
+
+class GradientPairs(LocalUpdate):
+    """Also computes the gradient of the same samples at the previous model (variance reduction)."""
+
+    def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        gradients, optimizer_states = super()._updates(batch, states)
+        # Use a fresh copy of the buffers, so that the pass at an old model does not update them.
+        stage = self._with_buffers(batch.buffers)
+
+        rows_by_model = defaultdict(list)  # devices with the same last model are computed together
+        for row, state in enumerate(states):
+            if LAST_MODEL in state and not batch.full_round:
+                rows_by_model[id(state[LAST_MODEL])].append(row)
+
+        for rows in rows_by_model.values():
+            part = batch if len(rows) == len(states) else batch.select(rows)
+            last_model = states[rows[0]][LAST_MODEL]
+            vectors = stage._coded_gradients(part, last_model)
+            for row, vector in zip(rows, vectors, strict=True):
+                gradients[row].at_last_model = vector
+        return gradients, optimizer_states
+
+
+class PseudoGradients(LocalUpdate):
+    """Takes K plain SGD steps on each subset, and encodes each sum of K gradients (FedAvg)."""
+
+    @cached_property
+    def update_objective(self) -> LocalTraining:
+        return LocalTraining(self.objective, self.settings)
+
+    def model_change_factor(self, subsets: NDArray[np.intp]) -> float:
+        if self.settings.optimizer is not None:
+            return 1.0
+        (subset,) = subsets
+        return self.update_objective.step_rate(subset)
+
+    def _coded_gradients(self, batch: TaskBatch, model: Vector) -> Vector:
+        steps = batch.steps
+        if steps is None:
+            return super()._coded_gradients(batch, model)
+
+        # Devices may take different numbers of steps, so they cannot share the update of a subset.
+        totals = np.empty((*batch.subsets.shape, len(model)), self.objective.dtype)
+
+        def train(row: int) -> None:
+            samples = batch.samples_of(row)
+            for i, total in enumerate(totals[row]):
+                subset = batch.subsets[row, [i]]
+                minibatches = None if samples is None else samples[i : i + 1]
+                self.update_objective.sum_gradients(
+                    model, subset, minibatches, total=total, steps=steps[row]
+                )
+
+        map_rows(train, len(steps), self.objective.threads)
+        rows = np.arange(batch.subsets.size).reshape(batch.subsets.shape)
+        gradients = totals.reshape(rows.size, -1)
+        return self.coding.encode(gradients, rows, batch.tasks, self.device_count)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class ModelChanges(PseudoGradients):
+    """Takes K steps with an optimizer, and returns x_t − y, where y is the resulting model.
+
+    This is the inner loop of DiLoCo (Douillard et al., arXiv 2311.08105, Algorithm 1).
+    """
+
+    estimator: Estimator
+
+    def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        def train(row: int) -> tuple[LocalGradient, StateVectors]:
+            local_model = self.estimator.start_model(batch.model, states[row])
+            optimizer_state = self.update_objective.optimize(
+                local_model,
+                subsets=batch.subsets[row],
+                samples=batch.samples_of(row),
+                state=states[row],
+                steps=None if batch.steps is None else batch.steps[row],
+            )
+            change = np.subtract(batch.model, local_model, out=local_model)
+            return LocalGradient(batch.model, change), optimizer_state
+
+        results = map_rows(train, len(states), self.objective.threads)
+        updates, optimizer_states = zip(*results, strict=True)
+        return list(updates), optimizer_states
+
+
+class ScriptResult(NamedTuple):
+    """The result of one round of a training script."""
+
+    metrics: Mapping[str, float]  # scores of the global model, and local metrics
+    samples: int = 0  # the size of its training set; 0 if updates are not weighted
+    change: Vector | None = None  # received model − trained model; None if it sends no update
+    buffers: Vector | None = None  # the model's buffers after training, as one flat vector
+    # The snapshot of its own state. It is unchanged if the script sends no update.
+    state: StateVectors = MappingProxyType({})
+    failure: Failure | None = None  # why there is no update, or why the script has ended
+
+
+class TrainedModel(NamedTuple):
+    """A global model that a run delivers to its devices."""
+
+    rounds: int  # the number of rounds that produced it
+    model: Vector
+    buffers: Vector
+
+
+class Script(Protocol):
+    """A training script that runs concurrently with the caller.
+
+    `initial` and the `change` of a result may lie in memory that the script shares. They are valid
+    only until the script receives its next model.
+    """
+
+    initial: Vector | None  # the weights with which it has joined; None after its first round
+    wants_best: bool  # true from the end of `finish` until `send_best`, if it has asked for that
+    version: str  # empty if it is unknown
+    has_local_tensors: bool  # its model has tensors that are neither sent nor overwritten
+
+    def lacks_state(self, state: StateVectors) -> bool:
+        """Return True if the script keeps state, but a device's state does not contain it."""
+
+    def continue_from(self, state: StateVectors) -> None:
+        """Select the device's state with which the next `start` or `finish` begins."""
+
+    def start(
+        self,
+        round: int,
+        base: bytes,
+        model: LazyVector,
+        buffers: Vector,
+        global_model: Vector | None = None,
+        *,
+        subsets: Sequence[int],
+        overlaps: bool = False,
+    ) -> None:
+        """Let the script train from `model`, unless it has just trained this round from `base`.
+
+        `base` is a digest of the global model, its buffers and the device's data `subsets`. The
+        round alone does not identify them, because a restarted server may repeat it with a
+        different model.
+        `global_model` is None if `model` is the global model. If the round `overlaps` with the
+        previous one, `base` covers the device's start instead, and `score` gets the global model.
+        """
+
+    def score(self, model: Vector, buffers: Vector) -> None:
+        """Add the scores of the global model to the result of an overlapping round, if due."""
+
+    def result(self) -> ScriptResult:
+        """Wait for the result of the latest round; it has no update if the script has exited."""
+
+    def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        """Give the script the final model, which may be empty, and wait for its metrics."""
+
+    def send_best(self, best: TrainedModel | None) -> None:
+        """Give the script the best model, or None if there is none, if it waits for that."""
+
+
+class Scripts(dict[int, Script]):
+    """Maps device ids to their scripts, and implements `SiteEvaluator` with their metrics."""
+
+    def round_metrics(
+        self, device: int, round: int, model: Vector, buffers: Vector
+    ) -> Mapping[str, float]:
+        return self[device].result().metrics
+
+    def final_metrics(self, device: int, model: Vector, buffers: Vector) -> Mapping[str, float]:
+        return self[device].finish(model, buffers)
+
+    def has_local_tensors(self, device: int) -> bool:
+        return self[device].has_local_tensors
+
+    @property
+    def want_best(self) -> bool:
+        """True if a script waits for the best model."""
+        return any(script.wants_best for script in self.values())
+
+    def send_best(self, best: TrainedModel | None) -> None:
+        for script in self.values():
+            script.send_best(best)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class ScriptUpdate(LocalUpdate):
+    """Returns x_t − y, where y is the model that a device's script has trained.
+
+    The script combines its subsets itself, so the gradient code only assigns them.
+    """
+
+    estimator: Estimator
+    scripts: Scripts  # empty until the program that starts the scripts adds them
+
+    @property
+    def is_coded(self) -> bool:
+        """False if device k trains only on subset k, which is then its own data."""
+        return is_coded(self.coding)
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        scripts = [self.scripts[device] for device in batch.devices]
+
+        # Start all scripts before waiting for any, so that they train concurrently.
+        tasks = [batch.of_device(row) for row in range(len(states))]
+        overlaps = batch.starts is not None
+        start_models = [
+            self._start(task, state, overlaps=overlaps)
+            for task, state in zip(tasks, states, strict=True)
+        ]
+
+        updates = []
+        for script, task, start_model in zip(scripts, tasks, start_models, strict=True):
+            if overlaps:
+                script.score(batch.model, batch.buffers)
+            updates.append(self._update(task.model, start_model, script.result()))
+        return updates, [script.result().state for script in scripts]
+
+    def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
+        for row, state in enumerate(states):
+            self._start(batch.of_device(row), state, overlaps=batch.starts is not None)
+        return True
+
+    def _start(self, task: TaskBatch, state: StateVectors, *, overlaps: bool) -> LazyVector:
+        """Start the script of one device's task, and return the model from which it trains."""
+        script = self.scripts[task.devices[0]]
+        start_model = lazy_start_model(self.estimator, task.model, state)
+        is_own_model = keeps_own_model(self.estimator) or any(
+            (values != task.model[block]).any() for block, values in start_model.blocks()
+        )
+        script.continue_from(state)
+        script.start(
+            task.round,
+            _digest_of(task),
+            start_model,
+            task.buffers,
+            global_model=task.model if is_own_model else None,
+            subsets=task.subsets[0].tolist(),
+            overlaps=overlaps,
+        )
+        return start_model
+
+    def _update(
+        self, model: Vector, start_model: LazyVector, result: ScriptResult
+    ) -> LocalGradient:
+        """The update x_t − y. It is a lazy vector if the estimator supports blocks."""
+
+        def compute(block: slice) -> Vector:
+            # With z = `start_model`, the update is (x_t − z) + (z − y).
+            values: Vector = model[block] - start_model[block]
+            if result.change is not None:
+                values += result.change[block]
+            return values
+
+        update = LazyVector(len(model), model.dtype, compute)
+        vector = cast("Vector", update) if supports_blocks(self.estimator) else update.to_array()
+        return LocalGradient(model, vector, buffers=result.buffers)
+
+    def lacks_state(self, device: int, state: StateVectors) -> bool:
+        return self.scripts[device].lacks_state(state)
+
+    def continue_from(self, device: int, state: StateVectors) -> None:
+        self.scripts[device].continue_from(state)
+
+    def declining_devices(self, devices: Sequence[int]) -> set[int]:
+        return {device for device in devices if self.scripts[device].result().change is None}
+
+    def script_failures(self, devices: Sequence[int]) -> dict[int, Failure]:
+        failures = {device: self.scripts[device].result().failure for device in devices}
+        return {device: failure for device, failure in failures.items() if failure is not None}
+
+    def script_versions(self) -> dict[int, str]:
+        return {device: script.version for device, script in self.scripts.items() if script.version}
+
+    def finalize_payloads(
+        self, devices: Sequence[int], payloads: list[Payload | None]
+    ) -> list[Payload | None]:
+        """Drop the payloads of scripts that sent no update, and add any sample counts."""
+        return [
+            _with_sample_count(self.scripts[device].result(), payload)
+            for device, payload in zip(devices, payloads, strict=False)
+        ]
+
+
+def _digest_of(task: TaskBatch) -> bytes:
+    """Identify the model, the buffers and the subsets from which a script trains."""
+    # The digest only recognizes a repeated round, so it need not be cryptographic. A SHA-256 of the
+    # model would take almost half of a site's CPU time.
+    digest = xxh3_128(np.ascontiguousarray(task.model).data)
+    digest.update(task.buffers.tobytes())
+    digest.update(task.subsets.astype(np.int64).tobytes())
+    return digest.digest()
+
+
+def _no_states(count: int) -> Sequence[StateVectors]:
+    """The optimizer states of this many devices that have no optimizer."""
+    return [{}] * count
+
+
+def _with_sample_count(result: ScriptResult, payload: Payload | None) -> Payload | None:
+    """Add the script's sample count, if any, to the payload; None if it sends no update."""
+    if payload is None or result.change is None:
+        return None
+    return replace(payload, samples=result.samples)
+
+
+class _LazyGradients(LocalUpdate):
+    """Defers each gradient until the sparsifier has chosen the coordinates that it sends.
+
+    Only those coordinates are computed, which is 4.5 times as fast if 1% of them are kept.
+    """
+
+    def __call__(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        device_count, subsets_per_device = batch.subsets.shape
+        # If devices may share subsets, it is faster to compute each whole gradient once.
+        if device_count > 1 and subsets_per_device > 1:
+            return super().__call__(batch, states)
+
+        gradients = []
+        for row in range(device_count):
+            vector = cast("Vector", _LazyVector(self, batch, row))
+            gradients.append(LocalGradient(batch.model, vector))
+        return gradients, _no_states(device_count)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _LazyVector:
+    """Stands for `factor` times a device's coded gradient, which is computed when indexed.
+
+    Apart from indexing, it supports only `len` and multiplication by a scalar.
+    """
+
+    stage: LocalUpdate
+    batch: TaskBatch
+    row: int
+    factor: float = 1.0
+
+    __array_ufunc__ = None  # makes numpy scalars defer to __rmul__
+
+    def __len__(self) -> int:
+        return len(self.batch.model)
+
+    def __rmul__(self, factor: float) -> "_LazyVector":
+        return replace(self, factor=factor * self.factor)
+
+    def __getitem__(self, indices: NDArray[Any]) -> Vector:
+        stage = self.stage
+        subsets = self.batch.subsets[self.row]
+        objective = cast("PartialObjective", stage.objective)
+        gradients = objective.gradients_at(self.batch.model, subsets, indices)
+        rows = np.arange(len(subsets))[np.newaxis]
+        task = self.batch.tasks[[self.row]]
+        values: Vector = stage.coding.encode(gradients, rows, task, stage.device_count)[0]
+        return values if self.factor == 1 else self.factor * values

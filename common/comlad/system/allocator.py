@@ -1,0 +1,67 @@
+"""Tune Python's garbage collector and glibc's malloc.
+
+These settings affect the whole process, so only a program's `main` function may change them.
+"""
+
+import atexit
+import ctypes
+import gc
+from contextlib import suppress
+
+# These are the parameter numbers of `mallopt`, from malloc.h. Once a threshold is set explicitly,
+# glibc no longer adapts the thresholds itself.
+_TRIM_THRESHOLD = -1
+_TOP_PAD = -2
+_MMAP_THRESHOLD = -3
+_ARENA_MAX = -8
+
+# malloc can keep a freed block of up to this size for reuse. `comlad.arrays.memory` has a pool for
+# larger blocks.
+MAX_KEPT_BYTES = 2**25
+
+
+def skip_collection_at_exit() -> None:
+    """Skip the garbage collection at exit, which takes 0.1 s or more."""
+    atexit.register(gc.freeze)
+
+
+def collect_less_often(connections: int) -> None:
+    """Keep the garbage collector from scanning the long-lived objects of many connections.
+
+    With its default threshold, the collector takes a tenth of the server's time while 1,000 devices
+    join. `connections` is the expected number of connections, with which the threshold grows.
+    """
+    gc.freeze()
+    threshold, _, _ = gc.get_threshold()  # the first value is for the youngest generation
+    gc.set_threshold(max(threshold, 20 * connections))
+
+
+def keep_freed_memory() -> None:
+    """Keep freed arrays of up to 32 MiB for the next round.
+
+    Otherwise the kernel maps and zeroes every message and vector again, which takes two thirds of
+    the server's time per round with 13 dense updates of 431,080 float32 values.
+    """
+    _mallopt(_MMAP_THRESHOLD, MAX_KEPT_BYTES)  # take smaller blocks from the heap
+    _mallopt(_TRIM_THRESHOLD, 2**30)  # shrink the heap only if 1 GiB is free at its end
+    _mallopt(_TOP_PAD, 2**26)  # add 64 MiB of spare room whenever the heap grows
+
+
+def return_freed_memory() -> None:
+    """Return free heap memory, such as the memory that imports freed, to the operating system."""
+    with suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).malloc_trim(0)
+
+
+def share_freed_memory() -> None:
+    """Make new threads share one heap, so that they reuse each other's freed memory.
+
+    With four large replies, a separate heap for each thread costs another 100 MB.
+    """
+    _mallopt(_ARENA_MAX, 1)
+
+
+def _mallopt(parameter: int, value: int) -> None:
+    """Call mallopt; does nothing if the C library lacks it."""
+    with suppress(AttributeError, OSError, TypeError):
+        ctypes.CDLL(None).mallopt(parameter, value)

@@ -1,0 +1,167 @@
+"""Compute a reply, and keep it until the server has it, even if the connection breaks."""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from comlad.algorithms.compression import Payload
+from comlad.errors import MessageError
+from comlad.rounds import Assignment
+from comlad.wire import WORKING, reply_messages
+from comlad_device.connection.rpc import TrainStream, TransferLog
+
+_Payloads = Sequence[Payload | None]
+
+
+class Computed(NamedTuple):
+    """The result of a process's computation in one round.
+
+    Attributes:
+        payloads: The payload of each participating device.
+        report: The encoded Report that is sent before the payloads, or empty.
+        declined: The encoded Declined if the server should not wait for an update, or empty.
+        utilization: The encoded Utilization, if one is due.
+    """
+
+    payloads: _Payloads = ()
+    report: bytes = b""
+    declined: bytes = b""
+    utilization: bytes = b""
+
+
+# A computation runs in a thread if the previous one took longer than this. The process can then
+# tell the server that it is working, and reconnect in the meantime.
+_LONG_COMPUTATION_S = 0.5
+_WORKING_INTERVAL_S = 10.0  # the interval between Working messages
+
+
+async def send_heartbeats_until_done(stream: TrainStream, computation: asyncio.Future[Any]) -> bool:
+    """Send Working messages until a computation is done; return False if the stream ends first."""
+    while not computation.done():
+        events: list[asyncio.Future[Any]] = [computation, stream.ended]
+        await asyncio.wait(events, timeout=_WORKING_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
+        if stream.ended.done():
+            return False
+        if not computation.done():
+            await stream.write([WORKING])
+    return True
+
+
+class _StartedReply(NamedTuple):
+    assignment: Assignment
+    computation: asyncio.Future[Computed]
+
+
+class PendingReply:
+    """The reply to the latest round, from the start of its computation until `discard`."""
+
+    def __init__(self) -> None:
+        self._reply: _StartedReply | None = None
+        self._stream: TrainStream | None = None  # on which the latest reply was sent
+        self._sending = asyncio.Lock()
+        self._has_sent_utilization = False  # for the latest reply
+        # The duration of the last computation. Rounds that use all samples (`full_round`) take
+        # longer, so they are timed separately.
+        self._last_duration_s: dict[bool, float] = {}
+
+    @property
+    def plan_id(self) -> int | None:
+        """The plan that the reply answers; None if there is no reply."""
+        return None if self._reply is None else self._reply.assignment.plan_id
+
+    def start(
+        self, assignment: Assignment, compute: Callable[[], Computed], *, may_block: bool = False
+    ) -> asyncio.Future[Computed]:
+        """Begin to compute a reply. Any earlier reply must have been discarded.
+
+        A short computation runs at once on the event loop. It runs in a thread instead if the
+        previous one was slow, or if `may_block` is set.
+        """
+        loop = asyncio.get_running_loop()
+        is_full = assignment.full_round
+        previous_seconds = self._last_duration_s.get(is_full, math.inf)
+        in_thread = may_block or previous_seconds > _LONG_COMPUTATION_S
+
+        def timed() -> Computed:
+            if in_thread:
+                threadpool_limits(1)  # OpenMP's limit is per thread, and affects rounding
+            started = time.monotonic()
+            result = compute()
+            if result.payloads:  # an empty reply says nothing about the next computation
+                self._last_duration_s[is_full] = time.monotonic() - started
+            return result
+
+        if in_thread:
+            computation = loop.run_in_executor(None, timed)
+        else:
+            computation = loop.create_future()
+            computation.set_result(timed())
+
+        without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
+        self._reply = _StartedReply(without_model, computation)
+        self._has_sent_utilization = False
+        return computation
+
+    async def send(self, stream: TrainStream, offset: int = 0) -> None:
+        """Send the reply from byte `offset` on, unless the stream ends before it is ready."""
+        async with self._sending:
+            self._stream = stream
+            await self._send(stream, offset)
+
+    async def flush(self) -> None:
+        """Finish the current upload, and end its stream once the server has read all of it."""
+        async with self._sending:
+            if self._stream is not None:
+                await self._stream.close()
+
+    async def _send(self, stream: TrainStream, offset: int) -> None:
+        assert self._reply is not None
+        assignment, computation = self._reply
+        if not await send_heartbeats_until_done(stream, computation):
+            return
+
+        if computation.exception() is not None:
+            self._reply = None  # so that `discard` does not raise it again
+        computed = computation.result()
+
+        if computed.utilization and not self._has_sent_utilization:
+            self._has_sent_utilization = True
+            await stream.write([computed.utilization])
+        if computed.report and offset == 0:  # otherwise the server already has it
+            await stream.write([computed.report])
+        if computed.declined:
+            await stream.write([computed.declined])
+        try:
+            next_size = stream.chunk_sizer.next_size
+            messages = reply_messages(assignment, computed.payloads, offset, next_size)
+            await stream.write(_with_progress_log(messages, computed.payloads, offset))
+        except ValueError as error:  # the server has asked for an offset beyond the end
+            raise MessageError(f"Welcome.resume: {error}", key="offset") from error
+
+    async def discard(self) -> None:
+        """Forget the reply. A computation cannot be interrupted, so this waits for its end."""
+        if self._reply is not None:
+            computation = self._reply.computation
+            self._reply = None
+            await computation
+
+
+def _with_progress_log(
+    messages: Iterator[bytes], payloads: _Payloads, offset: int
+) -> Iterator[bytes]:
+    """Yield the messages of a reply, and log the progress of its upload."""
+    total = 0
+    for payload in payloads:
+        if payload:
+            total += len(payload.value_bytes) + len(payload.index_bytes)
+
+    log = TransferLog("uploading the reply", total, offset)
+    for message in messages:
+        yield message
+        log.advance(len(message))

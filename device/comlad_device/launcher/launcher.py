@@ -1,0 +1,132 @@
+"""Start a device's training script, and replace it with a fresh one when necessary."""
+
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from functools import partial
+from threading import Lock
+from typing import Any
+
+from comlad.errors import ConfigError
+from comlad.rounds.stages import Failure
+from comlad_device.launcher.process import ScriptError, ScriptProcess
+
+
+class ScriptLauncher:
+    """Owns the one script that a device runs at a time.
+
+    Args:
+        command: As in `ScriptProcess`.
+        variables: As in `ScriptProcess`.
+        in_new_session: Keep the scripts out of reach of signals to this process's group.
+
+    Attributes:
+        is_closed: True once `close` has been called.
+        current: The running script; None before `start` and after `stop` or `wait`.
+        join_options: The arguments that the latest script passed to `comlad.join`.
+        failure: Completes with the reason if the current script leaves its run. It stays the same
+            when `start` replaces a script.
+        shares_errors: Whether the text of a script's failure may leave the site.
+        tell_server: Called, from any thread, with the failure that has ended a script.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str] = (),
+        variables: Mapping[str, str] = {},
+        *,
+        in_new_session: bool = False,
+    ) -> None:
+        self._command = command
+        self._variables = variables
+        self._options = {"start_new_session": True} if in_new_session else {}
+        self._starting = Lock()  # `close` is called from a different thread
+        self.is_closed = False
+        self.current: ScriptProcess | None = None
+        self._watched: ScriptProcess | None = None  # the script whose exit completes `failure`
+        self.join_options: dict[str, Any] = {}
+        self.failure = _new_failure()
+        self.shares_errors = False
+        self.tell_server: Callable[[Failure], None] = lambda _: None
+
+    def check_command(self) -> None:
+        """Raise ConfigError now if a later `start` would not find the program."""
+        if self._command and shutil.which(self._command[0]) is None:
+            message = f"cannot start the script: {self._command[0]!r} is not an executable program"
+            raise ConfigError(message, key="COMMAND", code="unavailable")
+
+    def start(self) -> ScriptProcess:
+        """End the current script, start a new one, and wait until it calls `comlad.join`.
+
+        Raises:
+            ConfigError: The command cannot be started.
+            ScriptError: The script exited before it called `comlad.join`, or `close` was called.
+        """
+        self._end_current("a fresh script replaces this one")
+        with self._starting:
+            if self.is_closed:
+                raise ScriptError("the device is stopping")
+            script = ScriptProcess(self._command, self._variables, **self._options)
+            self.current = script
+        self._watched = script
+        script.failure.add_done_callback(partial(self._report_failure, script))
+        if self.shares_errors:
+            script.reports.shares_errors = True
+        script.reports.deliver_to(self._deliver)
+        self.join_options = script.join_options()
+        return script
+
+    def wait(self) -> None:
+        """Wait for the script to exit after its run; raises ScriptError if it fails."""
+        self._watched = None
+        try:
+            if self.current is not None:
+                self.current.wait()
+        finally:
+            self.current = None
+            self.failure = _new_failure()
+
+    def stop(self, reason: str) -> None:
+        """End the script after a failure; see `ScriptProcess.stop`."""
+        self._end_current(reason)
+        self.failure = _new_failure()
+
+    def close(self) -> None:
+        """Start no further script, and never kill the current one, which has been told to exit."""
+        with self._starting:
+            self.is_closed = True
+        self.allow_time_to_save()
+
+    def allow_time_to_save(self) -> None:
+        """Note that the script was sent a signal, after which it may leave its loop and save."""
+        script = self.current
+        if script is not None:
+            script.may_be_saving = True
+
+    def _end_current(self, reason: str) -> None:
+        script = self.current
+        if script is None:
+            return
+        self._watched = None  # its exit is not a failure
+        if script.has_final_model:  # it may still be saving that model
+            with suppress(ScriptError):
+                script.wait()
+        if self.is_closed:
+            script.raise_in_script(reason)
+        else:
+            script.stop(reason)
+        self.current = None
+
+    def _deliver(self, failure: Failure) -> None:
+        self.tell_server(failure)  # it may have changed since the script was started
+
+    def _report_failure(self, script: ScriptProcess, failure: Future[str]) -> None:
+        if script is self._watched:
+            self.failure.set_result(failure.result())
+
+
+def _new_failure() -> Future[str]:
+    failure: Future[str] = Future()
+    failure.set_running_or_notify_cancel()  # so that a waiting task cannot cancel it
+    return failure

@@ -1,0 +1,19 @@
+"""A user's model: find its tensors, and copy them to and from the flat vectors of a run.
+
+Read `_tensors.py` first.
+"""
+
+from comlad_device.script.model._sharded import full_value, is_sharded, local_shard, shard_position
+from comlad_device.script.model._side_effects import without_side_effects
+from comlad_device.script.model._tensors import ModelTensors, Reader, plain_parts
+
+__all__ = [
+    "ModelTensors",
+    "Reader",
+    "full_value",
+    "is_sharded",
+    "local_shard",
+    "plain_parts",
+    "shard_position",
+    "without_side_effects",
+]

@@ -1,0 +1,106 @@
+"""Undo the side effects of an evaluation, so that its schedule does not change the training."""
+
+import random
+import sys
+from collections.abc import Iterable, Iterator, MutableMapping
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import numpy as np
+
+from comlad.arrays.tensors import is_torch
+from comlad_device.script.model._classification import is_ddp
+from comlad_device.script.model._tensors import ModelTensors
+
+
+@contextmanager
+def without_side_effects(model: Any, keep_local: Iterable[str]) -> Iterator[None]:
+    """Run a block with the model in evaluation mode, and then restore what training depends on.
+
+    This restores the global random generators of Python, numpy and PyTorch, the local tensors, and
+    a module's modes and gradients. It does not restore shared or frozen tensors.
+    """
+    with ExitStack() as stack:
+        _restore_generators_later(stack)
+        stack.enter_context(_restoring_local_tensors(model, keep_local))
+        if not isinstance(model, MutableMapping):
+            stack.enter_context(_evaluation_mode(model))
+            stack.enter_context(_without_gradients(model))
+            for wrapper in filter(is_ddp, model.modules()):
+                stack.enter_context(_without_broadcasts(wrapper))
+        yield
+
+
+def _restore_generators_later(stack: ExitStack) -> None:
+    # Even a DataLoader that does not shuffle draws a seed from PyTorch's generator.
+    stack.callback(random.setstate, random.getstate())
+    stack.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 (scripts use it)
+
+    torch = sys.modules.get("torch")
+    if torch is None:
+        return
+    stack.callback(torch.set_rng_state, torch.get_rng_state())
+    if torch.cuda.is_initialized():
+        stack.callback(torch.cuda.set_rng_state_all, torch.cuda.get_rng_state_all())
+
+
+@contextmanager
+def _restoring_local_tensors(model: Any, keep_local: Iterable[str]) -> Iterator[None]:
+    before = ModelTensors(model, keep_local)
+    copies = {name: _copy(before.by_name[name]) for name in before.local}
+    yield
+
+    after = ModelTensors(model, keep_local)
+    for name, copy in copies.items():
+        tensor = after.by_name[name]
+        if is_torch(tensor):
+            tensor.detach().copy_(copy)
+        elif tensor is model[name] and tensor.flags.writeable:
+            tensor[...] = copy
+        elif not np.array_equal(tensor, copy):  # an immutable array has been replaced
+            model[name] = copy
+
+
+def _copy(tensor: Any) -> Any:
+    return tensor.detach().clone() if is_torch(tensor) else tensor.copy()
+
+
+@contextmanager
+def _evaluation_mode(model: Any) -> Iterator[None]:
+    modes = [(module, module.training) for module in model.modules()]
+    model.eval()
+    yield
+
+    # `train` also sets the mode of a module's children, which come later in the list.
+    for module, was_training in modes:
+        if module.training != was_training:
+            module.train(was_training)
+
+
+@contextmanager
+def _without_gradients(model: Any) -> Iterator[None]:
+    gradients = [(parameter, parameter.grad) for parameter in model.parameters()]
+    for parameter, _ in gradients:
+        parameter.grad = None
+    yield
+
+    for parameter, gradient in gradients:
+        parameter.grad = gradient
+
+
+@contextmanager
+def _without_broadcasts(wrapper: Any) -> Iterator[None]:
+    """Let some ranks call a DistributedDataParallel module while the other ranks do not.
+
+    Its forward pass broadcasts the buffers, and decides whether the next pass does so. All ranks
+    therefore take part in that broadcast now, and later forget the passes of the block.
+    """
+    if wrapper.will_sync_module_buffers():
+        wrapper._sync_buffers()
+    broadcasts_buffers = wrapper.broadcast_buffers
+    is_broadcast_due = wrapper.require_forward_param_sync
+    wrapper.broadcast_buffers = False
+    yield
+
+    wrapper.broadcast_buffers = broadcasts_buffers
+    wrapper.require_forward_param_sync = is_broadcast_due

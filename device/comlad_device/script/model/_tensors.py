@@ -1,0 +1,238 @@
+"""Copy weights between a user's model and the flat vectors of a run.
+
+A model is a PyTorch module, or a dict of numpy arrays or PyTorch tensors. Its tensors are looked up
+on every use, because moving a module to an accelerator replaces its buffers. PyTorch is never
+imported here. Reading a sharded tensor is a collective, in which all ranks must take part.
+"""
+
+import sys
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+import numpy as np
+
+from comlad.arrays.blocks import blocks
+from comlad.arrays.tensors import Array, Layout, Shapes, is_floating, is_torch, to_numpy, views
+from comlad.errors import ConfigError
+from comlad_device.script.model._classification import classify, matching_names
+from comlad_device.script.model._sharded import assign, full_value
+
+_RECREATE_HINT = (
+    "create the server's initial file with comlad.save_initial(model, path, keep_local=...)"
+)
+_CHECKED_VALUES = 1024  # the number of values of each frozen tensor that its checksum covers
+# A tensor is read in blocks of this many values. Smaller transfers from an accelerator are slow.
+_BLOCK_VALUES = 2**20
+
+# A method of `ModelTensors` that reads the tensors, and updates a flat vector.
+Reader = Callable[["ModelTensors", Shapes, Array], Array]
+
+
+class ModelTensors:
+    """The current tensors of a model.
+
+    Attributes:
+        by_name: All tensors by name. A tied tensor appears under each of its names.
+        buffers: The names of the buffers, such as BatchNorm statistics.
+        frozen: The names of the parameters that do not require gradients.
+        local: The names that match `keep_local`, or are tied to a name that does.
+        sent_names: One list of names per tensor that is sent. A tied tensor has several names.
+    """
+
+    def __init__(
+        self, model: Any, keep_local: Iterable[str], buffers: Iterable[str] | None = None
+    ) -> None:
+        self._model = model
+        classified = classify(model, buffers)
+        self.by_name = classified.by_name
+        self.buffers = classified.buffer_names
+        self.frozen = classified.frozen_names
+
+        names_by_tensor: dict[int, list[str]] = {}
+        for name, tensor in self.by_name.items():
+            names_by_tensor.setdefault(id(tensor), []).append(name)
+
+        matched = matching_names(list(self.by_name), keep_local, argument="keep_local")
+        self.local: set[str] = set()
+        self.sent_names: list[list[str]] = []
+        for names in names_by_tensor.values():
+            if matched.intersection(names):
+                self.local.update(names)
+            elif names[0] not in self.frozen:
+                self.sent_names.append(names)
+
+    def check(self, layout: Layout) -> None:
+        """Raise ConfigError unless the model has the server's tensors, and trains no others."""
+        shapes = {**layout.parameters, **layout.buffers}
+        self._check_server_tensors(shapes)
+
+        for names in self.sent_names:
+            on_server = [name for name in names if name in shapes]
+            if not on_server:
+                fix = f"add it to keep_local, or {_RECREATE_HINT}"
+                raise _mismatch_error(f"the server's model lacks the tensor {names[0]!r}", fix)
+            name = on_server[0]
+            if len(on_server) > 1:
+                raise _mismatch_error(
+                    f"{name!r} and {on_server[1]!r} are tied, but not on the server"
+                )
+
+            kind = "a buffer" if names[0] in self.buffers else "a parameter"
+            server_kind = "a buffer" if name in layout.buffers else "a parameter"
+            if kind != server_kind:
+                problem = f"{name!r} is {kind} here, but {server_kind} on the server"
+                fix = f"{_RECREATE_HINT}; for a dict, pass the same buffers= to both functions"
+                raise _mismatch_error(problem, fix)
+
+    def _check_server_tensors(self, shapes: Shapes) -> None:
+        for name, server_shape in shapes.items():
+            if name not in self.by_name:
+                problem = f"the model lacks the server's tensor {name!r}"
+                extra = [names[0] for names in self.sent_names if shapes.keys().isdisjoint(names)]
+                if extra:
+                    problem += f" (it has {extra[0]!r}, which the server lacks)"
+                raise _mismatch_error(problem)
+            if name in self.local:
+                continue
+
+            shape = tuple(self.by_name[name].shape)
+            if shape != server_shape:
+                raise _mismatch_error(
+                    f"tensor {name!r} has shape {shape} in this model, "
+                    f"but {server_shape} on the server",
+                    "use the same architecture, or add the tensor to keep_local",
+                )
+
+    def load(self, shapes: Shapes, vector: Array) -> None:
+        """Set the tensors that are not local from a flat vector, in place if possible.
+
+        Args:
+            shapes: The shape of each tensor by name, in the order of the vector.
+            vector: A floating-point array of shape (total size of `shapes`,). Its values are cast
+                to each tensor's dtype, and rounded for integer and boolean tensors.
+        """
+        for name, view in views(shapes, vector):
+            if name in self.local:
+                continue
+            tensor = self.by_name[name]
+            # A cast would truncate. `asarray` is needed because `rint` turns 0-d arrays to scalars.
+            values = view if is_floating(tensor) else np.asarray(np.rint(view))
+
+            if is_torch(tensor):
+                assign(tensor, sys.modules["torch"].from_numpy(values))
+            elif self._can_write_in_place(name):
+                tensor[...] = values
+            elif hasattr(self._model[name], "assign"):  # a variable of Keras or TensorFlow
+                self.by_name[name] = values.astype(tensor.dtype)
+                self._model[name].assign(self.by_name[name])
+            else:  # for example, a JAX array
+                replacement = values.astype(tensor.dtype)
+                self._model[name] = replacement
+                self.by_name[name] = replacement
+
+    def _can_write_in_place(self, name: str) -> bool:
+        """Return True if writing to a numpy array in `by_name` changes the user's model."""
+        array = self.by_name[name]
+        was_converted = array is not self._model[name]
+        return not was_converted and bool(array.flags.writeable)
+
+    def read_into(self, shapes: Shapes, vector: Array) -> Array:
+        """Copy the tensors that are not local into a flat vector, and return that vector.
+
+        Args:
+            shapes: The shape of each tensor by name, in the order of the vector.
+            vector: An array of shape (total size of `shapes`,). The positions of local tensors are
+                left unchanged.
+        """
+        for name, view in views(shapes, vector):
+            if name not in self.local:
+                self._read_tensor(name, view)
+        return vector
+
+    def read_rounded_into(self, shapes: Shapes, vector: Array) -> Array:
+        """Like `read_into` after `load`, but skip the tensors that cannot have rounded a value."""
+        for name, view in views(shapes, vector):
+            if name not in self.local and not _holds_exactly(self.by_name[name], vector.dtype):
+                self._read_tensor(name, view)
+        return vector
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def subtract_from(self, shapes: Shapes, vector: Array) -> Array:
+        """Subtract the tensors from a flat vector, and return it. Local positions become zero."""
+        for name, view in views(shapes, vector):
+            if name in self.local:
+                view[...] = 0
+                continue
+            for part, values in self._blocks(name, view):
+                np.subtract(part, values.astype(part.dtype, copy=False), out=part)
+        return vector
+
+    def _read_tensor(self, name: str, view: Array) -> None:
+        for part, values in self._blocks(name, view):
+            part[...] = values
+
+    def _blocks(self, name: str, view: Array) -> Iterator[tuple[Array, Array]]:
+        """Yield each block of a tensor's view of a flat vector, and the tensor's values there."""
+        tensor = full_value(self.by_name[name])
+        if view.size <= _BLOCK_VALUES or not _is_plain(tensor):
+            yield view, to_numpy(tensor)
+            return
+
+        flat_view = view.reshape(-1)
+        flat_tensor = tensor.reshape(-1)
+        for block in blocks(view.size, _BLOCK_VALUES):
+            yield flat_view[block], to_numpy(flat_tensor[block])
+
+    def frozen_checksum(self) -> int | None:
+        """A CRC-32 of the leading elements of each frozen tensor; None without frozen tensors."""
+        names = sorted(self.frozen - self.local)
+        if not names:
+            return None
+
+        checksum = 0
+        for name in names:
+            for part in plain_parts(full_value(self.by_name[name])):
+                leading_values = to_numpy(part.reshape(-1)[:_CHECKED_VALUES])
+                checksum = zlib.crc32(leading_values.astype("<f4").tobytes(), checksum)
+        return checksum
+
+
+def _is_plain(tensor: Any) -> bool:
+    """Return False for a subclass of PyTorch's tensor, such as a sharded or quantized one."""
+    return not is_torch(tensor) or type(tensor.detach()) is sys.modules["torch"].Tensor
+
+
+def _holds_exactly(tensor: Any, dtype: np.dtype[Any]) -> bool:
+    """Return True if a tensor stores all values of this type without rounding."""
+    return _is_plain(tensor) and str(tensor.dtype).removeprefix("torch.") == dtype.name
+
+
+def plain_parts(tensor: Any) -> Iterator[Any]:
+    """Yield the ordinary real-valued PyTorch tensors that store a tensor's values.
+
+    A subclass, such as a quantized weight of torchao, may support few operations itself. It lists
+    its inner tensors through the protocol that `torch.compile` also uses.
+    """
+    if hasattr(tensor, "__tensor_flatten__"):
+        attributes, _ = tensor.__tensor_flatten__()
+        for attribute in attributes:
+            inner = getattr(tensor, attribute)
+            if is_torch(inner):
+                yield from plain_parts(inner)
+        return
+
+    torch = sys.modules["torch"]
+    part = tensor.detach()
+    if part.is_quantized:
+        yield part.int_repr()
+    elif part.layout != torch.strided:  # a sparse tensor
+        yield from plain_parts(part.to_sparse_coo().coalesce().values())
+    elif part.is_complex():
+        yield torch.view_as_real(part)
+    elif not part.is_meta:  # an offloaded weight has no values here
+        yield part
+
+
+def _mismatch_error(problem: str, fix: str = _RECREATE_HINT) -> ConfigError:
+    return ConfigError(f"{problem}; {fix}", key="model", code="mismatch")

@@ -1,0 +1,64 @@
+"""Estimate a device process's memory and disk space before round 0, and warn if they do not fit.
+
+The estimates count the arrays that grow with the model. They leave out the training data, the
+activations, and everything that a script allocates itself, including the tensors in its `state`.
+"""
+
+from pathlib import Path
+from typing import NamedTuple
+
+from comlad.rounds.stages import DeviceMethod
+from comlad.system.resources import disk_warnings, memory_warnings
+
+# The measured peak of a site in model sizes, with the shared memory and the final model.
+_SCRIPT_MODELS = 4
+# With overlap, a site also holds its own start, and saves its weights while it evaluates.
+_OVERLAP_MODELS = 3
+# A reply exists as a payload, and in part as an encoded message.
+_REPLY_COPIES = 2
+# Built-in training needs two versions of the global model, a local model and its gradient.
+_TRAINING_MODELS = 4
+# The versions of a device's state on disk: three rounds, two checkpoints and the spare file.
+_SAVED_STATES = 6
+
+
+class DeviceNeeds(NamedTuple):
+    """The peak needs of a device process in bytes."""
+
+    memory: int
+    disk: int
+
+
+def resource_warnings(
+    method: DeviceMethod, devices: int, directory: Path | None, *, defers_saving: bool = False
+) -> list[str]:
+    """Warn if this many devices may not fit. `directory` holds their states, if they are saved."""
+    needs = estimate_needs(
+        method, devices, saves_states=directory is not None, defers_saving=defers_saving
+    )
+    memory_fix = "use a machine with more memory, or raise the memory limit"
+    warnings = memory_warnings("this process", needs.memory, fix=memory_fix)
+    if directory is not None:
+        disk_fix = "free some space, or choose a different directory with --state"
+        warnings += disk_warnings("this process", needs.disk, directory, fix=disk_fix)
+    return warnings
+
+
+def estimate_needs(
+    method: DeviceMethod, devices: int, *, saves_states: bool, defers_saving: bool = False
+) -> DeviceNeeds:
+    """Estimate the needs of a process that runs this many devices."""
+    model = method.width * method.dtype.itemsize
+    states = devices * method.state.vector_count * model
+    replies = _REPLY_COPIES * devices * method.compressor.max_bytes(method.width)
+    disk = _SAVED_STATES * states if saves_states else 0
+
+    if method.state.has_script:  # its state flows to the disk in blocks
+        memory = _SCRIPT_MODELS * model
+        if method.state.overlaps:
+            memory += _OVERLAP_MODELS * model
+    else:
+        memory = _TRAINING_MODELS * model + states
+    if defers_saving or not saves_states:
+        memory += _SAVED_STATES * states
+    return DeviceNeeds(memory=memory + replies, disk=disk)

@@ -1,0 +1,218 @@
+"""The states that a process keeps for its devices: in memory, on disk, and for audits.
+
+A process that may restart on its own saves its states before each reply. This can take longer than
+a small round. The processes of `comlad run` restart only together with their server, so they defer
+saving until the server announces a checkpoint, or until they exit.
+"""
+
+import logging
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+from threading import Lock
+from typing import Literal
+
+from comlad.algorithms.compression import Payload
+from comlad.algorithms.estimators import StateVectors
+from comlad.rounds import (
+    Assignment,
+    CommittedStates,
+    DeviceGroup,
+    DeviceStates,
+    StateHistory,
+    StateRequest,
+    needs_commitments,
+)
+from comlad.wire import Welcome
+from comlad_device.storage._needs import resource_warnings
+from comlad_device.storage.state_files import StateFiles, open_state_files, saves_every_round
+
+logger = logging.getLogger(__name__)
+
+_LOST_STATE_WARNING = (
+    "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
+    "earlier process saved that state, restart with the same --state directory"
+)
+_LOST_ATTACK_STATE_WARNING = (
+    "the attack has lost its state before round %d, so the model may differ from an uninterrupted "
+    "run; to keep that state, always start this process with the same --state directory"
+)
+
+
+class KeptStates:
+    """Owns the devices' states. They survive a reconnection to the same run.
+
+    Args:
+        option: Where the states are saved; see `open_state_files`.
+        may_defer: Save only for checkpoints and at the end, unless the run `saves_every_round`.
+
+    Attributes:
+        history: The states after the latest rounds, and those of the server's checkpoints.
+    """
+
+    def __init__(self, option: Path | Literal["auto"] | None, *, may_defer: bool = False) -> None:
+        self.history = StateHistory()
+        self._checkpoints: Collection[int] = ()  # the rounds from which the server can resume
+        self._option = option
+        self._may_defer = may_defer
+        self._defers = False
+        self._is_ahead_of_files = False  # true while the saving of rounds is being deferred
+        self._saving = Lock()  # a signal saves the history from a different thread
+        self._signature = ""  # that of the script whose states are in `history`
+        self._files: StateFiles | None = None
+        self._has_loaded = False  # true after the first attempt to load this run's state files
+        self._committed: CommittedStates | None = None  # only if audits need the states
+
+    @property
+    def is_audited(self) -> bool:
+        """True if the server may ask for a state."""
+        return self._committed is not None
+
+    def begin_run(self, run: Welcome) -> None:
+        """Discard the states of an earlier run."""
+        self.close()
+        self.forget()
+        self._defers = self._may_defer and not saves_every_round(run)
+        self._committed = None
+        if run.audited and needs_commitments(run.device_state):
+            self._committed = CommittedStates(run.estimator)
+
+    def begin_stream(self) -> None:
+        """Discard what the server has sent on an earlier stream, because it may have restarted."""
+        self.history.forget_recovered()
+        self._checkpoints = ()
+
+    def keep_checkpoints(self, rounds: Collection[int]) -> None:
+        """Keep the states at the server's checkpoints, in memory and on disk."""
+        with self._saving:
+            self._checkpoints = rounds
+            if self._files is not None and self._is_ahead_of_files:
+                self._files.save(self.history, only_checkpoints=rounds)
+
+    def forget(self) -> None:
+        """Treat all states as lost."""
+        self.history = StateHistory()
+
+    def load(self, run: Welcome, group: DeviceGroup, signature: str) -> DeviceGroup:
+        """Continue from the saved states, if any, and return a group that saves its new ones.
+
+        States that do not fit the `signature` of the current script count as lost.
+
+        Raises:
+            ConfigError: The directory of the states is unusable.
+        """
+        if signature != self._signature:
+            self.close()
+            self.forget()
+            self._signature = signature
+
+        if not self._has_loaded:
+            self._has_loaded = True
+            self._files = open_state_files(self._option, run, signature)
+            if self._files is not None:
+                self.history = self._files.load()
+            directory = None if self._files is None else self._files.directory
+            warnings = resource_warnings(
+                group.method, len(run.devices), directory, defers_saving=self._defers
+            )
+            for warning in warnings:
+                logger.warning("%s", warning)
+
+        return group if self._files is None else replace(group, store=self._files.store)
+
+    def add(
+        self,
+        assignment: Assignment,
+        group: DeviceGroup,
+        before: DeviceStates,
+        after: DeviceStates,
+        payloads: list[Payload | None],
+    ) -> list[Payload | None]:
+        """Save the states after a round, and return its payloads with any digests for audits.
+
+        Call this before sending: the server may accept a reply even if its transfer fails here.
+        """
+        if not self.history.latest and _has_lost_attack_state(assignment, after):
+            logger.warning(_LOST_ATTACK_STATE_WARNING, assignment.round)
+
+        with self._saving:
+            if self._files is not None and not self._defers:
+                after = self._files.stored(before, after)
+            self.history.add(
+                assignment,
+                group.devices,
+                group.method.state,
+                before,
+                after,
+                checkpoints=self._checkpoints,
+                payloads=payloads,
+            )
+            if after:
+                self._save_round()
+
+        if self._committed is None:
+            return payloads
+        return self._committed(group.devices, payloads, before, after)
+
+    def _save_round(self) -> None:
+        if self._files is None or self._is_ahead_of_files:
+            return
+        # The first deferred round is saved too. This marks the files as incomplete, and deletes the
+        # states of rounds that a resumed server repeats.
+        self._files.save(self.history, self._checkpoints if self._defers else None)
+        self._is_ahead_of_files = self._defers
+
+    def _save_deferred_rounds(self) -> None:
+        if self._files is not None and self._is_ahead_of_files:
+            self._files.save(self.history)
+        self._is_ahead_of_files = False
+
+    def save_and_freeze(self) -> None:
+        """Save any deferred rounds just before the process exits; may run in any thread.
+
+        `add` blocks from now on, so that no reply is sent whose state is not saved.
+        """
+        if self._defers:
+            self._saving.acquire()
+            self._save_deferred_rounds()
+
+    def find(self, request: StateRequest) -> StateVectors | None:
+        """The state that an audit asks for; None if it is lost. Requires `is_audited`."""
+        assert self._committed is not None
+        device, digest = request
+        state = self._committed.find(device, digest)
+        if state is None:  # an earlier process may have saved it
+            self._committed.restore(device, self.history.estimator_states(device))
+            state = self._committed.find(device, digest)
+        if state is None:
+            logger.warning(_LOST_STATE_WARNING, device)
+        return state
+
+    def release(self, *, may_continue: bool) -> None:
+        """Free the disk after the run, except for the states that a continuation may need."""
+        if self._files is None:
+            return
+        if may_continue or self._defers:
+            with self._saving:
+                self._save_deferred_rounds()
+                self._files.mark_finished(self.history)
+        elif self._option == "auto":
+            self._files.delete()
+
+    def close(self) -> None:
+        """Save any deferred rounds, and unlock the files. The next `load` reads them again."""
+        with self._saving:
+            self._save_deferred_rounds()
+            if self._files is not None:
+                self._files.close()
+            self._files = None
+        self._has_loaded = False
+
+
+def _has_lost_attack_state(assignment: Assignment, after: DeviceStates) -> bool:
+    """Return True if a process without a history has replied before, and its attack has a state.
+
+    The server cannot report this loss, because it does not know which devices attack.
+    """
+    has_replied = any(accepted.next_round for accepted in assignment.last_accepted or ())
+    return has_replied and any(state.attack or state.simulated for state in after.values())

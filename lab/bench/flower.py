@@ -1,0 +1,196 @@
+"""Run one training script under Flower's deployment runtime and under comlad, and compare the cost.
+
+Run `make results-flower`. Both systems use plain TCP on loopback, through a relay that counts the
+bytes between the sites and the server. The script itself logs its start, end and test accuracy.
+"""
+
+import asyncio
+import json
+import os
+import socket
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+import psutil
+from numpy.typing import NDArray
+from threadpoolctl import threadpool_limits
+
+import comlad
+from bench.flower_app.task import build_model
+from bench.harness import Rows, describe_machine, markdown
+from comlad.problems.datasets import read_samples
+
+APP = Path(__file__).with_name("flower_app")
+SITES = 3
+_ACCURACIES = (0.84, 0.87)
+_SEED = 0
+_DOWNLOAD = "-with-download"
+# The rounds of each system: "flower" or a preset.
+_ROUNDS = {
+    "flower": 11,
+    "fedavg": 11,
+    "robust-low-bandwidth": 24,
+    f"robust-low-bandwidth{_DOWNLOAD}": 24,
+}
+_EXPERIMENT = f"""
+devices = {{ count = {SITES}, deadline_s = 600 }}
+problem = {{ kind = "external", initial = "initial.safetensors" }}
+"""
+Traffic = list[tuple[float, int]]  # the time of each relayed chunk, and its size
+
+
+def measure() -> Rows:
+    threadpool_limits(1)  # as on the sites; otherwise the same seed gives a slightly different x_0
+    headings = [f"to {accuracy:.0%}: rounds, MB" for accuracy in _ACCURACIES]
+    yield "", "overhead per round (s)", "MB per round", *headings
+    for system, rounds in _ROUNDS.items():
+        with TemporaryDirectory() as name:
+            directory = Path(name)
+            _write_data(directory)
+            traffic = asyncio.run(_train(system, rounds, directory))
+            logs = np.array([_read_log(directory, site) for site in range(SITES)])
+        start, end, accuracy = logs.transpose(2, 0, 1)  # each of shape (sites, rounds)
+
+        # A round starts when the first site has received its model. The overhead is the duration of
+        # a round, minus the local work of its slowest site.
+        round_starts = start.min(axis=0)
+        slowest_work = (end - start).max(axis=0)
+        overhead = np.diff(round_starts) - slowest_work[:-1]
+
+        megabytes = [_megabytes_until(traffic, round_start) for round_start in round_starts]
+        costs = [_cost_to_reach(target, accuracy[0], megabytes) for target in _ACCURACIES]
+        yield system, float(np.median(overhead)), float(np.median(np.diff(megabytes))), *costs
+
+
+def _read_log(directory: Path, site: int) -> list[list[float]]:
+    """A site's start time, end time and test accuracy in each round."""
+    lines = (directory / f"site-{site}.jsonl").read_text().splitlines()
+    return [json.loads(line) for line in lines]
+
+
+def _megabytes_until(traffic: Traffic, moment: float) -> float:
+    return sum(size for sent_at, size in traffic if sent_at <= moment) / 1e6
+
+
+def _cost_to_reach(target: float, accuracies: NDArray[Any], megabytes: list[float]) -> str:
+    """The table cell with the first round that reaches an accuracy, and the traffic until then."""
+    rounds = np.flatnonzero(accuracies >= target)
+    if len(rounds) == 0:
+        return "not reached"
+    return f"{rounds[0]}, {megabytes[rounds[0]]:.2f}"
+
+
+async def _train(system: str, rounds: int, directory: Path) -> Traffic:
+    """Run the server and the sites of a system, and return the traffic between them."""
+    os.environ.update(BENCH_DIRECTORY=str(directory), OMP_NUM_THREADS="1", COMLAD_CACHE="none")
+    os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+    port = _free_port()
+    traffic: Traffic = []
+    relay = await _start_relay(port, traffic)
+    _, relay_port = relay.sockets[0].getsockname()
+    address = f"127.0.0.1:{relay_port}"
+    if system == "flower":
+        commands = _flower_commands(rounds, directory, port=port, relay=address)
+    else:
+        commands = _comlad_commands(system, rounds, directory, port=port, relay=address)
+
+    # The first command is the server, and the last one ends when the training does.
+    processes = []
+    try:
+        for command in commands:
+            process = await asyncio.create_subprocess_shell(
+                f"exec {command}", cwd=directory, stdout=sys.stderr
+            )
+            processes.append(process)
+            while processes[0].returncode is None and not _is_listening(port):
+                await asyncio.sleep(0.1)
+        if await processes[-1].wait() != 0:
+            raise SystemExit(f"failed: {commands[-1]}")
+    finally:
+        for child in psutil.Process().children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                child.kill()
+        await asyncio.gather(*(process.wait() for process in processes))
+    return traffic
+
+
+def _comlad_commands(system: str, rounds: int, directory: Path, port: int, relay: str) -> list[str]:
+    """Write the experiment and its initial model; return the commands of server and sites."""
+    _, arrays = build_model(_SEED)
+    comlad.save_initial(arrays, directory / "initial.safetensors")
+    preset = system.removesuffix(_DOWNLOAD)
+    text = f'rounds = {rounds}\nseed = {_SEED}\npreset = "{preset}"{_EXPERIMENT}'
+    (directory / "experiment.toml").write_text(text)
+
+    # With a different seed, the sites must download x_0.
+    site_seed = _SEED + 1 if system.endswith(_DOWNLOAD) else _SEED
+    commands = [f"comlad-server --experiment experiment.toml --listen 127.0.0.1:{port}"]
+    for site in range(SITES):
+        device = f"comlad-device --server {relay} --state state --device {site}"
+        commands.append(f"{device} -- python '{APP}/task.py' {site_seed}")
+    return commands
+
+
+def _flower_commands(rounds: int, home: Path, port: int, relay: str) -> list[str]:
+    """Configure Flower, and return the commands of the SuperLink, the SuperNodes and the run."""
+    os.environ.update(FLWR_TELEMETRY_ENABLED="0", FLWR_DISABLE_UPDATE_CHECK="1")
+    os.environ["FLWR_HOME"] = str(home)
+    os.environ["FLWR_SUPEREXEC_TASK_POLL_INTERVAL"] = "0.1"  # faster than the default of 1 s
+    link = f'{{ address = "127.0.0.1:{port}", insecure = true }}'
+    (home / "config.toml").write_text(f'superlink = {{ default = "bench", bench = {link} }}')
+
+    node = f"flower-supernode --insecure --superlink {relay}"
+    return [
+        f"flower-superlink --insecure --disable-runtime-dependency-installation --port {port}",
+        *(f"{node} --port {_free_port()} --node-config site={site}" for site in range(SITES)),
+        f"flwr run '{APP}' --stream --run-config 'sites={SITES} seed={_SEED} rounds={rounds}'",
+    ]
+
+
+async def _start_relay(port: int, traffic: Traffic) -> asyncio.Server:
+    """Forward connections from a free port to `port`, and record each chunk in `traffic`."""
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(OSError):
+            while chunk := await reader.read(2**20):
+                traffic.append((time.time(), len(chunk)))
+                writer.write(chunk)
+        writer.close()
+
+    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
+        await asyncio.gather(copy(reader, server_writer), copy(server_reader, writer))
+
+    return await asyncio.start_server(connect, "127.0.0.1", 0)
+
+
+def _write_data(directory: Path) -> None:
+    """Split Fashion-MNIST's training set among the sites at random, and write the test set."""
+    samples = read_samples("fashion-mnist")
+    test = samples.test_set()
+    order = np.random.default_rng(_SEED).permutation(60_000)
+    parts = {f"site-{site}": (samples, order[site::SITES]) for site in range(SITES)}
+    parts["test"] = (test, np.arange(10_000))
+    for name, (source, rows) in parts.items():
+        pixels = source.features[rows].reshape(len(rows), -1) / np.float32(255)
+        np.savez(directory / name, X=pixels, y=source.labels[rows])
+
+
+def _free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+if __name__ == "__main__":
+    print(f"{markdown(measure())}\n\n{describe_machine()}")

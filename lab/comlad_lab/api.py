@@ -1,0 +1,458 @@
+"""The Python API for experiments and studies. Import these names from `comlad`."""
+
+import json
+import logging
+import os
+import sys
+from base64 import b64encode
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import is_dataclass
+from functools import cached_property
+from html import escape
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any, get_args
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.aggregation import Aggregation
+from comlad.config import (
+    invalid_value_error,
+    read_toml,
+    require,
+    require_packages,
+    unknown_name_error,
+)
+from comlad.errors import ConfigError, RoundError
+from comlad.experiment import (
+    changed_tables,
+    describe_default_defense,
+    describe_filled_in,
+    read_experiment,
+    read_experiment_file,
+    replaces_table,
+)
+from comlad.problems.model_files import BEST
+from comlad.system.threads import restoring_torch_threads
+from comlad_lab.commands.table import STUDY_PACKAGES
+from comlad_lab.engines.run import Engine, RunSettings, ready_to_run, run_prepared
+from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
+from comlad_lab.output.listing import REGISTRIES
+from comlad_lab.output.progress import progress as shown_progress
+from comlad_lab.output.text import describe_summary
+from comlad_lab.results import data_frame
+from comlad_server.records import RunReader, check_skipped_rounds, metrics_from_json
+from comlad_server.setup import PreparedRun, prepare
+
+if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
+    from pandas import DataFrame
+
+    from comlad_lab.output.figures import StyledFigure
+    from comlad_lab.study import Report
+
+__all__ = ["FinishedRun", "FinishedStudy", "run", "study"]
+
+logger = logging.getLogger(__name__)
+
+
+@contextmanager
+def _without_error_chain() -> Iterator[None]:
+    """Re-raise a ConfigError without its long chain of context errors."""
+    try:
+        yield
+    except ConfigError as error:
+        cause = error.__cause__
+        while isinstance(cause, ConfigError):
+            cause = cause.__cause__
+        raise ConfigError(str(error), key=error.key, code=error.code) from cause
+
+
+@_without_error_chain()
+@restoring_torch_threads()
+def run(
+    experiment: Mapping[str, Any] | str | os.PathLike[str],
+    changes: Mapping[str, Any] | None = None,
+    *,
+    engine: Engine = "inprocess",
+    data: str | None = None,
+    report: bool = False,
+    out: str | os.PathLike[str] | None = None,
+    start_from: str | os.PathLike[str] | None = None,
+    resume: bool = False,
+    overwrite: bool = False,
+    progress: bool = True,
+    on_round: Callable[[int, Mapping[str, float | None]], object] | None = None,
+) -> "FinishedRun":
+    """Run an experiment. It produces the same model as `comlad run`.
+
+    Args:
+        experiment: A file, or its tables as a dict. Components may be objects, such as `Krum()`.
+        changes: Overrides by key, as with --set: `{"step.learning_rate": 0.1}`.
+        engine: "inprocess", or "processes" for a server and devices that communicate over gRPC.
+        data: The devices' local data, such as "hospital-{device}.csv".
+        report: Make honest devices hold out part of `data`, and report their metrics on it.
+        out: The directory for results and checkpoints. By default, no files are kept.
+        start_from: A run directory or a .npy file with the initial model.
+        resume: Continue the run in `out` from its last checkpoint.
+        overwrite: Replace the results in `out` instead of raising an error.
+        progress: Show a progress bar in a notebook or terminal.
+        on_round: Called after each evaluation with the number of rounds and the metrics. If it
+            raises, the run ends and the exception propagates. Requires the in-process engine.
+
+    Raises:
+        ConfigError: The experiment or an argument is invalid.
+        RoundError: The run diverged, a round had too few replies, or too many were skipped.
+        ComladError: With engine="processes", a process failed for any reason.
+    """
+    require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
+    if resume and out is None:
+        raise ConfigError("resume=True requires out=DIRECTORY", key="out", code="missing")
+    if report and data is None:
+        raise ConfigError("report=True requires data=PATH", key="data", code="missing")
+    if start_from is not None:
+        changes = {**(changes or {}), "start_from": Path(start_from)}
+    is_inprocess = engine == "inprocess"
+    if on_round and not is_inprocess:
+        raise ConfigError('on_round requires engine="inprocess"', key="on_round", code="conflict")
+
+    prepared = _prepare(experiment, changes, is_inprocess=is_inprocess)
+    settings = RunSettings(
+        engine=engine,
+        data=data,
+        report=report,
+        checkpoint_every=0 if out is None else None,
+        resume=resume,
+        overwrite=overwrite,
+    )
+    prepared = ready_to_run(prepared, Path(out or ""), settings)
+    if progress:
+        for line in describe_filled_in(prepared.experiment):
+            print(line, file=sys.stderr)
+    elif defense := describe_default_defense(prepared.experiment):
+        print(defense, file=sys.stderr)
+
+    name = prepared.experiment.name
+    with (
+        TemporaryDirectory(prefix="comlad-") as scratch,
+        shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show,
+    ):
+
+        def watch(event: dict[str, Any]) -> None:
+            show(event)
+            if on_round and event["event"] == "round":
+                metrics = metrics_from_json(event)
+                if metrics:
+                    on_round(event["round"] + 1, metrics)
+
+        directory = Path(scratch if out is None else out)
+        run_prepared(prepared, directory, settings, watch)
+        classes = count_classes(prepared.experiment, prepared.all_data)
+        finished = FinishedRun(directory, prepared.describe_data(), classes)
+
+    check_skipped_rounds(finished.summary)
+    for warning in finished.summary.get("warnings", ()):
+        logger.warning("%s", warning)
+    return finished
+
+
+def _prepare(
+    experiment: Mapping[str, Any] | str | os.PathLike[str],
+    changes: Mapping[str, Any] | None,
+    *,
+    is_inprocess: bool,
+) -> PreparedRun:
+    """Read an experiment from a dict or a file, apply the changes, and prepare it."""
+    assignments = _assignments(changes, is_inprocess)
+    if isinstance(experiment, Mapping):
+        tables = _to_toml_value(experiment, is_inprocess)
+        new_tables = _new_empty_tables(changes, lambda: experiment)
+        tables = changed_tables(tables, new_tables + assignments, Path.cwd())
+        return prepare(read_experiment(tables, Path.cwd()))
+
+    path = Path(experiment)
+    new_tables = _new_empty_tables(changes, lambda: read_toml(path))
+    return prepare(read_experiment_file(path, new_tables + assignments))
+
+
+@_without_error_chain()
+@restoring_torch_threads()
+def study(
+    study: Mapping[str, Any] | str | os.PathLike[str],
+    changes: Mapping[str, Any] | None = None,
+    *,
+    seeds: int | None = None,
+    out: str | os.PathLike[str] | None = None,
+    jobs: int | None = None,
+    on: str | None = None,
+    pdf: bool = False,
+    progress: bool = True,
+) -> "FinishedStudy":
+    """Compute the missing runs of a study and write its report, like `comlad study`.
+
+    Args:
+        study: A file, the name of a built-in study, or its tables as a dict.
+        changes: Overrides of the experiment by key, as with --set: `{"rounds": 50}`.
+        seeds: The number of seeds (default: as in the study).
+        out: The output directory; finished runs in it are reused (default: out/NAME).
+        jobs: The number of runs to compute in parallel (default: one per core).
+        on: The address of a Dask cluster that computes the runs, as "dask://HOST:PORT".
+        pdf: Also write the figures as PDF.
+        progress: Show a progress bar.
+
+    Raises:
+        ConfigError: The study or an argument is invalid, or the `lab` extra is not installed.
+        RoundError: Every run failed.
+    """
+    require_packages("a study", *STUDY_PACKAGES)
+    from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
+
+    source = (
+        _to_toml_value(study, is_inprocess=False)
+        if isinstance(study, Mapping)
+        else find_study(Path(study))
+    )
+    new_tables = _new_empty_tables(changes, lambda: Changes().read(source).experiment)
+    assignments = new_tables + _assignments(changes, is_inprocess=False)
+    definition = Changes(assignments, seeds, pdf=pdf).read_checked(source)
+
+    directory = Path("out", definition.name) if out is None else Path(out)
+    options = RunOptions(jobs, on, hidden=not progress)
+    results = complete_study(definition, directory, options)
+
+    report = Report(results)
+    report.write(directory)
+    report.results.log_warnings()
+    if not report.results.finished:
+        raise RoundError("\n".join(["every run failed:", *report.failures()]))
+    return FinishedStudy(directory.absolute(), report)
+
+
+class FinishedRun:
+    """The results of `comlad.run`, in memory.
+
+    Attributes:
+        metrics: The final metrics by name, such as "loss" and "site_accuracy"; NaN if not finite.
+        site_metrics: The latest metrics that each device reported, by device id.
+        best_model: The best model by `evaluation.minimize` or `evaluation.maximize`, or None if
+            neither is set.
+        model: The Q parameters of the final model, shape (Q,). The dtype is float64, or float32
+            for a neural network.
+        buffers: The model's B buffer values, such as BatchNorm statistics; shape (B,), B ≥ 0.
+        summary: The contents of summary.json.
+    """
+
+    def __init__(self, directory: Path, data: str | None, classes: ClassCounts | None) -> None:
+        reader = RunReader(directory)
+        self._rows = reader.rows()
+        self._data = data
+        self._classes = classes
+        self.metrics: dict[str, float] = {
+            name: np.nan if value is None else value
+            for name, value in reader.totals.all_metrics.items()
+        }
+        self.model: NDArray[np.float64] = np.load(directory / "model.npy")
+        saved = directory / "buffers.npy"
+        self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
+        self.summary: dict[str, Any] = reader.final_summary()
+
+        self.site_metrics: dict[int, dict[str, Any]] = {}
+        for device, claims in enumerate(reader.totals.claimed):
+            if "metrics" in claims:
+                self.site_metrics[device] = dict(claims["metrics"])
+
+        self.best_model: NDArray[np.float64] | None = None
+        if "best" in self.summary:
+            self.best_model = np.load(directory / BEST / "model.npy")
+
+    @cached_property
+    def rounds(self) -> "DataFrame":
+        """One row per round, with the columns of `comlad.load_results`. Requires pandas."""
+        return data_frame(self._rows)
+
+    def figure(self, *metrics: str) -> "StyledFigure":
+        """Plot the given metrics (default: all) over the rounds."""
+        require_packages("a figure", "matplotlib")
+        from comlad_lab.output.figures import COLORS, drawing
+
+        names = metrics or list(self.metrics) or ["loss"]
+        with drawing(width=4.4 * len(names), height=2.8) as figure:
+            figure.subplots_adjust(wspace=0.28)
+            for number, name in enumerate(names, start=1):
+                if name not in self.metrics:
+                    raise unknown_name_error("metric", name, self.metrics)
+                rounds = np.array([row["rounds"] for row in self._rows], float)
+                values = np.array([row.get(name) for row in self._rows], float)
+                is_finite = np.isfinite(values)  # rounds without an evaluation are NaN
+                axes = figure.add_subplot(1, len(names), number, xlabel="rounds", ylabel=name)
+                axes.plot(rounds[is_finite], values[is_finite], color=COLORS[3])
+        return figure
+
+    def class_histogram(self) -> "StyledFigure":
+        """Plot the class distribution of each device. The data must have class labels."""
+        require_packages("a figure", "matplotlib")
+        return draw_histograms({"": self._classes})
+
+    def __repr__(self) -> str:
+        summary = describe_summary(self.summary)
+        return f"data: {self._data}\n{summary}" if self._data else summary
+
+    def _repr_html_(self) -> str:
+        html = f"<pre>{escape(repr(self))}</pre>"
+        if self.metrics and find_spec("matplotlib"):
+            png = b64encode(self.figure()._repr_png_()).decode()
+            html += f'<img alt="metrics over rounds" src="data:image/png;base64,{png}">'
+        return html
+
+
+class FinishedStudy:
+    """The results of `comlad.study`; `directory` contains its report, tables and figures."""
+
+    def __init__(self, directory: Path, report: "Report") -> None:
+        self.directory = directory
+        self._report = report
+
+    @cached_property
+    def runs(self) -> "DataFrame":
+        """One row per run, as in results.csv. Requires pandas."""
+        return data_frame(self._report.run_rows())
+
+    @cached_property
+    def table(self) -> "DataFrame":
+        """One row per table cell with its mean and errors, as in table.csv. Requires pandas."""
+        return data_frame(self._report.cell_rows())
+
+    def latex(self) -> str:
+        """The tables in LaTeX, as in table.tex. They require the booktabs package."""
+        return self._report.latex()
+
+    def figure(self, name: str = "curves") -> "StyledFigure":
+        """Draw one of the study's figures.
+
+        Args:
+            name: The name of the figure's file without the extension.
+
+        Raises:
+            ConfigError: The study has no figure with this name.
+        """
+        return self._report.figure(name)
+
+    def _repr_markdown_(self) -> str:
+        paragraphs = self._report.page(level=4).split("\n\n")
+        without_images = [text for text in paragraphs if not text.startswith("![")]
+        return "\n\n".join(without_images)
+
+    __repr__ = _repr_markdown_
+
+
+def _to_toml_value(value: Any, is_inprocess: bool, key: str = "") -> Any:
+    """Convert a value to its TOML equivalent, dropping keys whose value is None.
+
+    The `key` determines the family of a component such as `Krum()`. If `is_inprocess` is true,
+    no other process has to import the component, so its class may be defined anywhere.
+    """
+    if isinstance(value, Aggregation):
+        rule = _to_toml_value(value.rule, is_inprocess, key)
+        preaggregators = _to_toml_value({"before": value.before}, is_inprocess)
+        return rule | preaggregators
+    if isinstance(value, Mapping):
+        table = {}
+        for name, item in value.items():
+            if item is not None:
+                table[str(name)] = _to_toml_value(item, is_inprocess, key=str(name))
+        return table
+    if isinstance(value, list | tuple | range):
+        return [_to_toml_value(item, is_inprocess, key) for item in value]
+    if isinstance(value, os.PathLike):
+        return str(Path(value).absolute())
+    if isinstance(value, np.generic | np.ndarray):
+        return value.tolist()
+
+    is_scalar = isinstance(value, str | int | float)
+    return value if is_scalar else _component_table(value, is_inprocess, key)
+
+
+def _assignments(changes: Mapping[str, Any] | None, is_inprocess: bool) -> list[str]:
+    """Convert overrides such as {"step.learning_rate": 0.1} to --set assignments.
+
+    As in a study axis, a dict without a `kind` changes only the keys that it contains.
+    """
+    assignments: list[str] = []
+    for key, value in (changes or {}).items():
+        if value is None:
+            message = f"{key} cannot be set to None; to unset it, remove it from the experiment"
+            raise ConfigError(message, key=key)
+        if isinstance(value, Mapping) and not replaces_table(key, value):
+            nested = {f"{key}.{name}": item for name, item in value.items()}
+            assignments += _assignments(nested, is_inprocess)
+        else:
+            toml = _format_inline_toml(_to_toml_value(value, is_inprocess, key))
+            assignments.append(f"{key}={toml}")
+    return assignments
+
+
+def _new_empty_tables(
+    changes: Mapping[str, Any] | None, read_tables: Callable[[], Mapping[str, Any]]
+) -> list[str]:
+    """The assignments for overrides such as {"audit": {}}, which turn a feature on.
+
+    A table that the experiment already has keeps its keys.
+    """
+    assignments = []
+    for key, value in (changes or {}).items():
+        is_empty_table = isinstance(value, Mapping) and not value and "." not in key
+        if is_empty_table and key not in read_tables():
+            assignments.append(f"{key}={{}}")
+    return assignments
+
+
+def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
+    """Convert a component such as `Krum()` to the table that configures it."""
+    last_key = key.rpartition(".")[2]
+    family = "preaggregators" if last_key == "before" else f"{last_key}s"
+    registry = REGISTRIES.get(family)
+    if registry is None:
+        hint = 'pass a function as "./FILE.py:NAME"'
+        raise invalid_value_error(
+            key, component, "must be a TOML-compatible value", hint, code="wrong-type"
+        )
+    if isinstance(component, type) or not is_dataclass(component):
+        raise invalid_value_error(
+            key, component, "must be a dict or a dataclass instance", code="wrong-type"
+        )
+
+    registry.admit(component)
+    table = _to_toml_value(registry.write(component), is_inprocess)
+    class_name = type(component).__name__
+    if not is_inprocess and table["kind"] in registry.admitted:
+        fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
+        message = f"{key}: other processes cannot import {class_name}; {fix}"
+        raise ConfigError(message, key=key, code="conflict")
+
+    # The run rebuilds the component from the table, which contains only the dataclass fields.
+    # Reject a component with any other scalar attribute that the rebuilt one would lose.
+    for name, value in getattr(component, "__dict__", {}).items():
+        if name in table or not isinstance(value, int | float | str | np.generic):
+            continue
+        rebuilt_value = getattr(registry.read(table), name, None)
+        if repr(rebuilt_value) != repr(value):
+            message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
+            raise ConfigError(message, key=f"{key}.{name}")
+    return table
+
+
+def _format_inline_toml(value: Any) -> str:
+    """Format a value as single-line TOML; tomli_w cannot write inline tables."""
+    if isinstance(value, dict):
+        pairs = [
+            f"{_format_inline_toml(key)} = {_format_inline_toml(item)}"
+            for key, item in value.items()
+        ]
+        return "{" + ", ".join(pairs) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(_format_inline_toml(item) for item in value) + "]"
+    if isinstance(value, float):
+        return repr(value)  # TOML spells inf and nan as Python does, unlike JSON
+    return json.dumps(value, ensure_ascii=False)

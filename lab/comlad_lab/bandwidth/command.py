@@ -1,0 +1,65 @@
+"""`comlad bandwidth`: estimate the traffic of a model, or measure that of experiments."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from comlad.config import require_packages
+from comlad.errors import ConfigError
+from comlad_lab.bandwidth.estimate import estimate_bandwidth, is_model_path
+from comlad_lab.bandwidth.links import require_distinct_links
+from comlad_lab.commands.table import BANDWIDTH_OUT, STUDY_PACKAGES
+
+# The options that only apply to training runs.
+_MEASUREMENT_OPTIONS = ("loopback", "accuracy", "target", "out", "rounds", "seed")
+
+
+def bandwidth(
+    files: Sequence[Path],
+    *,
+    parameters: str | None,
+    devices: int | None,
+    as_json: bool,
+    **options: Any,
+) -> str | None:
+    """Return an estimate if a model or its size is given. Otherwise run and print a measurement."""
+    models: list[Path | str] = [file for file in files if is_model_path(file)]
+    experiments = [file for file in files if not is_model_path(file)]
+    if parameters is not None:
+        models.append(parameters)
+    if not models:
+        _measure(experiments, devices, as_json, options)
+        return None
+
+    if len(models) > 1:
+        problem = f"an estimate takes one model, but got {' and '.join(map(str, models))}"
+        fix = "pass one size or one file; for a sharded model, pass its directory"
+        raise ConfigError(f"{problem}; {fix}", key="--parameters", code="conflict")
+    if experiments:
+        problem = f"an estimate covers only the presets, and cannot use {experiments[0]}"
+        fix = "remove the file, or pass only experiment files to measure their traffic"
+        raise ConfigError(f"{problem}; {fix}", key="--parameters", code="conflict")
+    for name in _MEASUREMENT_OPTIONS:
+        if options[name] is not None and options[name] is not False:
+            message = f"--{name} does not apply to an estimate, which runs no training; remove it"
+            raise ConfigError(message, key=f"--{name}", code="conflict")
+
+    links = options["links"]
+    require_distinct_links(links)
+    return estimate_bandwidth(models[0], devices, links, as_json=as_json)
+
+
+def _measure(
+    files: Sequence[Path], devices: int | None, as_json: bool, options: dict[str, Any]
+) -> None:
+    if devices is not None:
+        problem = "--devices only applies to an estimate"
+        fix = "add --parameters, or set devices.count in the experiment files instead"
+        raise ConfigError(f"{problem}; {fix}", key="--devices", code="conflict")
+    require_packages("the command bandwidth", *STUDY_PACKAGES)
+
+    # Imported here, because an estimate must start quickly and without the optional packages.
+    from comlad_lab.bandwidth.measurement import measure_bandwidth
+
+    out = options.pop("out") or BANDWIDTH_OUT
+    measure_bandwidth(out, as_json, files=files, **options)

@@ -1,0 +1,143 @@
+"""Predict the sizes of a training script's messages, without a model or an update.
+
+The compressor and the downlink state the sizes of their payloads. This module adds the fields
+around them, as `_broadcast.py` writes them. Sizes are those of the message layer.
+"""
+
+from typing import NamedTuple
+
+import numpy as np
+
+from comlad.algorithms.compression import mask_scope, mean_index_bytes
+from comlad.rounds.stages import MASK_KEY_BYTES
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import MODEL_FIELDS, encode_permutation, field_size, final_model_size, index_type
+from comlad_server.messages import expected_reply_size
+from comlad_server.stages import Method
+
+# The second round represents all later ones, whose sizes differ from it by a few bytes.
+_ROUND = 1
+# A stand-in for ids and checksums. They have a fixed width, but protobuf omits a 0.
+_ID = 1
+
+
+class MessageSizes(NamedTuple):
+    """The message bytes of one device.
+
+    Attributes:
+        up: The reply in one round.
+        down: The download in one round, if the devices' sparse updates overlap only by chance.
+        down_if_same_coordinates: The same download if all devices send the same coordinates.
+        first: The first round's download, for a device that does not have the initial model.
+        final: The download of the final model.
+    """
+
+    up: int
+    down: int
+    down_if_same_coordinates: int
+    first: int
+    final: int
+
+    @property
+    def is_range(self) -> bool:
+        """True if the download depends on the overlap of the devices' updates."""
+        return self.down_if_same_coordinates != self.down
+
+
+def expected_message_sizes(method: Method) -> MessageSizes:
+    """Predict the message bytes of each device if all devices run training scripts and reply.
+
+    Training is assumed to change every parameter. The time and memory that this function needs do
+    not depend on the size of the model.
+    """
+    objective = method.local.objective
+    model_dtype = np.dtype(objective.dtype)
+    return MessageSizes(
+        up=expected_reply_size(method, _ROUND),
+        down=_round_size(method, _ROUND, _change_size(method, senders=method.device_count)),
+        down_if_same_coordinates=_round_size(method, _ROUND, _change_size(method, senders=1)),
+        first=_round_size(method, round=0, model_bytes=_whole_model_size(method)),
+        final=final_model_size(objective.dimension, len(method.initial_buffers), model_dtype),
+    )
+
+
+def _round_size(method: Method, round: int, model_bytes: int) -> int:
+    """The size of a Round message whose field `model` takes `model_bytes`."""
+    downlink = method.downlink
+    message = pb.Round(round=round, plan_id=_ID, tasks=[0])
+    if downlink.settings.bits is not None:
+        message.model_id = _ID
+    if method.state.needs_last_accepted:
+        message.last_accepted.append(round)
+        message.state_checksums.append(_ID)
+
+    scope = mask_scope(method.compressor)
+    if scope == "device":
+        message.mask_keys = bytes(MASK_KEY_BYTES)
+    elif scope == "round" and not method.derives_mask_keys:
+        message.common_mask_key = bytes(MASK_KEY_BYTES)
+
+    if downlink.settings.permutation == "own":
+        message.subsets = bytes(index_type(method.device_count).itemsize)
+    elif not downlink.omits_identity(method.coding):
+        message.permutation = encode_permutation(np.arange(method.device_count))
+
+    buffers = _optional_field_size(pb.Round.BUFFERS_FIELD_NUMBER, method.initial_buffers.nbytes)
+    size = message.ByteSize() + buffers + model_bytes
+    return field_size(pb.TrainResponse.ROUND_FIELD_NUMBER, size)
+
+
+def _change_size(method: Method, senders: int) -> int:
+    """The size of the field `model` for a device that has the previous round's model."""
+    settings = method.downlink.settings
+    changed = method.expected_changes(senders)
+    if settings.bits is not None:
+        return _updates_size(method, changed)
+    if settings.delta:
+        return min(_delta_size(method, changed), _whole_model_size(method))
+    return _whole_model_size(method)
+
+
+def _whole_model_size(method: Method) -> int:
+    dtype = _sent_type(method)
+    return field_size(MODEL_FIELDS[dtype.name], method.local.objective.dimension * dtype.itemsize)
+
+
+def _updates_size(method: Method, changed: int) -> int:
+    """The size of Round.model_updates with one update."""
+    downlink = method.downlink
+    count, payload = downlink.expected_update(method.local.objective.dimension, changed)
+    update = pb.ModelUpdate(count=count)
+    uses_mask = downlink.mask_compressor is not None and downlink.settings.keep is None
+    if uses_mask and method.derives_mask_keys:
+        update.mask_round = _ROUND - 1
+    elif uses_mask:
+        update.mask_key = bytes(MASK_KEY_BYTES)
+
+    values = field_size(pb.ModelUpdate.VALUES_FIELD_NUMBER, payload.values)
+    indices = _optional_field_size(pb.ModelUpdate.INDICES_FIELD_NUMBER, payload.indices)
+    updates = field_size(pb.ModelUpdates.UPDATES_FIELD_NUMBER, update.ByteSize() + values + indices)
+    head = pb.ModelUpdates(base_id=_ID, crc32=_ID).ByteSize()
+    return field_size(pb.Round.MODEL_UPDATES_FIELD_NUMBER, head + updates)
+
+
+def _delta_size(method: Method, changed: int) -> int:
+    """The size of Round.model_change."""
+    dtype = _sent_type(method)
+    uses_mask = method.downlink.mask_compressor is not None
+    index_bytes = 0 if uses_mask else mean_index_bytes(method.local.objective.dimension, changed)
+
+    head = pb.ModelChange(base_plan_id=_ID, uses_mask=uses_mask).ByteSize()
+    values_number = pb.ModelChange.DESCRIPTOR.fields_by_name[dtype.name].number
+    values = field_size(values_number, changed * dtype.itemsize)
+    indices = _optional_field_size(pb.ModelChange.INDICES_FIELD_NUMBER, index_bytes)
+    return field_size(pb.Round.MODEL_CHANGE_FIELD_NUMBER, head + values + indices)
+
+
+def _sent_type(method: Method) -> np.dtype[np.floating]:
+    return np.dtype(method.downlink.settings.dtype or method.local.objective.dtype)
+
+
+def _optional_field_size(number: int, size: int) -> int:
+    """The size of a field that is omitted if it is empty."""
+    return field_size(number, size) if size else 0

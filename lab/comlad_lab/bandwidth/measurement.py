@@ -1,0 +1,274 @@
+"""`comlad bandwidth`: run time-to-accuracy.toml, optionally with custom experiments and links."""
+
+import logging
+import math
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from comlad.config import error_context, require
+from comlad.errors import ConfigError
+from comlad.experiment import (
+    Experiment,
+    describe_default_defense,
+    read_experiment,
+    read_experiment_file,
+    write_experiment,
+)
+from comlad.problems.datasets import is_on_devices
+from comlad.rounds import SITE_PREFIX
+from comlad_deploy.processes import check_can_run
+from comlad_lab.bandwidth.links import network_table, require_distinct_links
+from comlad_lab.study import (
+    Best,
+    Cells,
+    Changes,
+    RunOptions,
+    Study,
+    StudyResults,
+    TableOptions,
+    complete_study,
+    report_results,
+    study_file,
+)
+from comlad_server.setup import prepare
+
+logger = logging.getLogger(__name__)
+
+# The metrics that the tables of bandwidth.toml name.
+_USUAL_METRICS = ("loss", "accuracy")
+# The table for runs on emulated links that have no target to reach.
+_TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
+
+
+def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
+    """Run the study that `bandwidth_study` builds from the options, and print its report."""
+    study = bandwidth_study(**options)
+    if options["files"]:
+        _check_methods(study, needs_accuracy=options["accuracy"] is not None)
+
+    # The tables are chosen after the runs, because only a run shows what a script reports.
+    results = complete_study(replace(study, tables=()), out, RunOptions(hidden=as_json))
+    tables = study.tables
+    if results.finished:
+        choose_tables = _byte_tables if options["loopback"] else _target_tables
+        tables = choose_tables(tables, results)
+
+    results = replace(results, study=replace(study, tables=tables))
+    report_results(results, out, as_json=as_json, command="comlad bandwidth")
+    results.log_warnings()
+
+
+def bandwidth_study(
+    files: Sequence[Path] = (),
+    *,
+    links: Sequence[str] = (),
+    loopback: bool = False,
+    accuracy: float | None = None,
+    target: float | None = None,
+    rounds: int | None = None,
+    seed: int | None = None,
+) -> Study:
+    """Adapt the built-in study to the options of `comlad bandwidth`.
+
+    Args:
+        files: Experiment files that replace the built-in methods.
+        links: The links to compare. Each is a profile name, a comma-separated list of [network]
+            settings, or a TOML file with a [network] table.
+        loopback: Whether to compare only bytes, without emulated links.
+        accuracy: The accuracy to reach, in (0, 1].
+        target: The loss to reach. Without either goal, custom experiments are compared at the
+            best value that all of them reach.
+        rounds: The number of rounds per method (default: as in the experiments).
+        seed: The seed of all methods (default: as in the experiments).
+
+    Raises:
+        ConfigError: The options conflict, or the experiments differ in their seed or network.
+    """
+    require_distinct_links(links)
+    metric, goal = _goal(accuracy, loss=target)
+    has_goal = goal is not None
+    if loopback and (links or has_goal):
+        message = "--loopback only compares bytes; it cannot be combined with links or a target"
+        raise ConfigError(message, key="--loopback", code="conflict")
+
+    assignments = []
+    if rounds is not None:
+        require(rounds >= 1, "--rounds", rounds, "must be at least 1")
+        assignments.append(f"rounds={rounds}")
+    changes = Changes(assignments, seed=seed)
+    study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
+
+    axes = dict(study.axes)
+    if files:
+        methods, common_seed = _read_methods(files, changes)
+        axes["method"] = methods
+        study = replace(
+            study, experiment={}, text="", title="Bandwidth", seeds=(common_seed,), curves=()
+        )
+        networks = [method.pop("network", None) for method in methods.values()]
+        has_network = any(network is not None for network in networks)
+        if has_network and not loopback and not links:
+            if any(network != networks[0] for network in networks):
+                message = "the experiments have different [network] tables; choose one with --link"
+                raise ConfigError(message, key="network", code="mismatch")
+            axes["link"] = {"[network]": {"network": networks[0]}}
+    if links:
+        axes["link"] = {link: {"network": network_table(link)} for link in links}
+
+    tables = study.tables
+    if (files or has_goal) and not loopback:
+        table_target: Any = goal if has_goal else "common"
+        tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
+    return replace(study, axes=axes, tables=tables)
+
+
+def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
+    """Raise ConfigError if a method cannot run, so that no other method is trained in vain."""
+    # One link per method suffices.
+    variants = {variant.labels["method"]: variant for variant in study.variants()}
+    for method, variant in variants.items():
+        tables, _ = study.run_of(variant, study.seeds[0])
+        with error_context(f"{method}:"):
+            experiment = read_experiment(tables, study.directory)
+            _check_method(experiment, needs_accuracy=needs_accuracy)
+
+
+def _check_method(experiment: Experiment, *, needs_accuracy: bool) -> None:
+    if is_on_devices(experiment.problem):
+        problem = "comlad bandwidth cannot give the devices their own data"
+        fix = "count the bytes with comlad run --data 'hospital-{device}.csv'"
+        link = "To emulate a link, add --set network.profile=lte"
+        raise ConfigError(f"{problem}; {fix}. {link}", key="problem.data", code="conflict")
+
+    prepared = prepare(experiment)
+    prepared.check_device_data()
+    prepared.check_weights()
+    check_can_run(prepared)
+
+    may_report_accuracy = experiment.uses_scripts
+    if needs_accuracy and not may_report_accuracy:
+        metrics = prepared.evaluate(prepared.initial_model())
+        if "accuracy" not in metrics:
+            problem = "--accuracy requires a problem that has an accuracy"
+            message = f"{problem}; pass a loss with --target"
+            raise ConfigError(message, key="--accuracy", code="conflict")
+
+
+def _byte_tables(tables: Sequence[TableOptions], results: StudyResults) -> tuple[TableOptions, ...]:
+    """Replace the loss and the accuracy in the tables of --loopback with the runs' own metrics."""
+    metrics = []
+    for usual in _USUAL_METRICS:
+        metrics += [name for name in (usual, SITE_PREFIX + usual) if name in results.metrics]
+
+    adapted = []
+    for table in tables:
+        totals = [name for name in table.value or () if name not in _USUAL_METRICS]
+        if metrics or totals:
+            adapted.append(replace(table, value=(*metrics, *totals)))
+
+    # A custom metric gets its own tables, because `best` applies to all columns of a table.
+    if results.metrics and not metrics:
+        ranked = _ranked_metrics(results)
+        custom = next(iter(ranked), results.default_metric)
+        has_one_method = len(results.runs) == 1  # then no cell is marked as the best
+        if ranked or has_one_method:
+            adapted += [replace(table, value=custom, best=ranked.get(custom)) for table in tables]
+    return tuple(adapted)
+
+
+def _target_tables(
+    tables: Sequence[TableOptions], results: StudyResults
+) -> tuple[TableOptions, ...]:
+    """Adapt the tables of the cost of a target to a metric that all finished runs have.
+
+    If there is no such metric, or no target to reach, one table shows the cost of all rounds.
+    """
+    ranked = _ranked_metrics(results)
+    shared = [name for name in ranked if all(name in run.metrics for run in results.finished)]
+    wanted = tables[0].value
+    if wanted is not None:
+        shared = [name for name in shared if name.removeprefix(SITE_PREFIX) == wanted]
+
+    if not shared:
+        if wanted is None:
+            reason = (
+                "the runs share no loss or accuracy; to use a different metric as the target, "
+                "name it in evaluation.minimize or evaluation.maximize"
+            )
+        else:
+            reason = f"the target cannot be used unless every run reports its {wanted}"
+        logger.warning("showing the cost of all rounds, because %s", reason)
+        return (_TOTALS,)
+
+    metric = shared[0]
+    adapted = tuple(replace(table, value=metric, best=ranked[metric]) for table in tables)
+    target = Cells(results, adapted[0]).target
+    if target is not None and math.isnan(target):
+        logger.warning("showing the cost of all rounds, because no run has improved its %s", metric)
+        return (_TOTALS,)
+    return adapted
+
+
+def _ranked_metrics(results: StudyResults) -> dict[str, Best]:
+    """Map the runs' metrics to their best value, in order of preference.
+
+    A custom metric, such as a Dice score, is included only if [evaluation] ranks models by it.
+    """
+    ranked: dict[str, Best] = {}
+    for prefix in ("", SITE_PREFIX):
+        ranked[f"{prefix}accuracy"] = "largest"
+        ranked[f"{prefix}perplexity"] = "smallest"
+        ranked[f"{prefix}loss"] = "smallest"
+
+    for method in results.study.axes["method"].values():
+        evaluation = method.get("evaluation", {})
+        if "maximize" in evaluation:
+            ranked.setdefault(evaluation["maximize"], "largest")
+        if "minimize" in evaluation:
+            ranked.setdefault(evaluation["minimize"], "smallest")
+    return {name: best for name, best in ranked.items() if name in results.metrics}
+
+
+def _goal(accuracy: float | None, loss: float | None) -> tuple[str | None, float | None]:
+    """The metric and the value that the runs should reach; both are None without a goal."""
+    require(loss is None or math.isfinite(loss), "--target", loss, "must be a finite number")
+    require(accuracy is None or 0 < accuracy <= 1, "--accuracy", accuracy, "must be in (0, 1]")
+    if accuracy is not None and loss is not None:
+        raise ConfigError("pass either --accuracy or --target", key="--target", code="conflict")
+
+    if accuracy is not None:
+        return "accuracy", accuracy
+    if loss is not None:
+        return "loss", loss
+    return None, None
+
+
+def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, dict[str, Any]], int]:
+    """Read the experiment files. Return a map from labels to experiments, and their common seed."""
+    methods: dict[str, dict[str, Any]] = {}
+    seeds = {}
+    assignments = list(changes.assignments)
+    if changes.seed is not None:  # start_from may depend on the seed
+        assignments.append(f"seed={changes.seed}")
+    for path in files:
+        experiment = read_experiment_file(path, assignments)
+        if defense := describe_default_defense(experiment):  # the study sees a named aggregator
+            print(f"{path}: {defense}", file=sys.stderr)
+
+        tables = write_experiment(experiment)
+        name = tables.pop("name")
+        seeds[path] = tables.pop("seed")
+
+        label = str(path) if name in methods else name
+        if label in methods:
+            raise ConfigError(f"{path} is listed more than once", code="conflict")
+        methods[label] = tables
+
+    if len(set(seeds.values())) > 1:
+        listing = ", ".join(f"{path}: {seed}" for path, seed in seeds.items())
+        message = f"the experiments have different seeds ({listing}); choose one with --seed"
+        raise ConfigError(message, key="seed", code="mismatch")
+    return methods, seeds[files[0]]

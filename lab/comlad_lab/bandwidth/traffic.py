@@ -1,0 +1,65 @@
+"""Estimate a training script's traffic from its tensors, for `comlad bandwidth` and `check`."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from comlad.arrays.tensors import Layout
+from comlad.experiment import PRESETS, read_experiment
+from comlad.wire import readable_bytes
+from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
+from comlad_server.setup import method_for_layout
+
+# Aggregators have requirements, such as validation samples, that do not affect the messages.
+SITE_AGGREGATOR: dict[str, Any] = {"aggregator": {"kind": "mean"}}
+RANGE_NOTE = (
+    "A range depends on the updates. Its lower end applies if all devices send the same "
+    "coordinates, and its upper end if they choose them independently."
+)
+
+
+@dataclass(frozen=True)
+class Federation:
+    """Devices that train one model with their own scripts.
+
+    Attributes:
+        layout: The model's tensors.
+        devices: The number of devices, all of which reply in every round.
+    """
+
+    layout: Layout
+    devices: int
+
+    def traffic_of_presets(self) -> dict[str, MessageSizes]:
+        """Estimate the message bytes of one device with the defaults of each built-in preset."""
+        return {name: self.traffic({"preset": name}) for name in PRESETS.builtin}
+
+    def traffic(self, tables: Mapping[str, Any], directory: Path | None = None) -> MessageSizes:
+        """Estimate the message bytes of one device.
+
+        Args:
+            tables: The tables of an experiment that select its method, such as [compressor].
+            directory: The directory from which the paths in `tables` start.
+
+        Raises:
+            ConfigError: The tables are invalid, or do not fit the model.
+        """
+        run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "external"}}
+        experiment = read_experiment({**run, **tables, **SITE_AGGREGATOR}, directory)
+        return expected_message_sizes(method_for_layout(experiment, self.layout))
+
+
+def readable_download(sizes: MessageSizes, copies: int = 1) -> str:
+    """Format the download of a round, as a range if it depends on the updates."""
+    low = readable_bytes(copies * sizes.down_if_same_coordinates)
+    high = readable_bytes(copies * sizes.down)
+    return readable_range(low, high)
+
+
+def readable_range(low: str, high: str) -> str:
+    """Join two quantities, such as "1.5 MB" and "9.0 MB", into "1.5–9.0 MB"."""
+    if low == high:
+        return high
+    number, _, unit = low.partition(" ")
+    return f"{number}–{high}" if high.endswith(f" {unit}") else f"{low}–{high}"

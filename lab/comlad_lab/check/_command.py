@@ -1,0 +1,102 @@
+"""The function behind `comlad check`."""
+
+import json
+import shlex
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median_low
+from tempfile import TemporaryDirectory
+
+from comlad.errors import ComladError
+from comlad_lab.check._rehearsal import Rehearsal
+from comlad_lab.check._report import Report, counted
+from comlad_lab.check._setup import Setup, read_setup
+from comlad_lab.check._traffic import estimate_traffic
+from comlad_lab.check._verdicts import Verdict, judge
+from comlad_lab.engines.interrupts import interrupt_on_signals
+
+
+def check_script(
+    script: Sequence[str],
+    *,
+    experiment: Path | None,
+    assignments: Sequence[str],
+    device: int | None,
+    devices: int | None,
+    strict: bool,
+    verbose: bool,
+    as_json: bool,
+) -> None:
+    """Run a training script for a few rounds without a network, and print a report.
+
+    Args:
+        script: The script's command line; if it is empty, the experiment's `devices.command`.
+        experiment: The experiment file whose settings the script receives, if any.
+        assignments: Overrides from --set, such as "script.epochs=2".
+        device: The script's device id (default: $COMLAD_DEVICE, or 0).
+        devices: The number of devices that the script is told (default: from the experiment).
+        strict: Whether a warning counts as a failure.
+        verbose: Whether to show the script's output.
+        as_json: Whether to print the report as JSON.
+
+    Raises:
+        ConfigError: An option or the experiment is invalid.
+        ScriptError: The script has failed.
+        ComladError: A check has failed. The report is printed first.
+    """
+    setup = read_setup(
+        script, path=experiment, assignments=assignments, device=device, device_count=devices
+    )
+    if not as_json:
+        print(_describe_setup(setup), flush=True)
+    if setup.defense is not None:
+        print(f"On the server, {setup.defense}", file=sys.stderr)
+
+    with interrupt_on_signals(), TemporaryDirectory(prefix="comlad-check-") as directory:
+        initial = setup.initial or Path(directory, "initial.safetensors")
+        observations = Rehearsal(setup, initial, verbose=verbose, announce=_announce).run()
+        traffic = [] if observations.update is None else estimate_traffic(setup, initial)
+
+    report = Report(
+        tensors=observations.tensors,
+        traffic=traffic,
+        # The first rounds are slower, because of compilation, caches and the inspection itself.
+        seconds=median_low(observations.seconds),
+        verdicts=judge(observations),
+    )
+    print(json.dumps(report.to_json(), indent=2) if as_json else f"\n{report.to_text()}\n")
+
+    has_passed, conclusion = _conclude(report.verdicts, strict=strict)
+    if not has_passed:
+        sys.stdout.flush()
+        raise ComladError(conclusion)
+    if not as_json:
+        print(conclusion)
+
+
+def _describe_setup(setup: Setup) -> str:
+    role = f"device {setup.device} of {setup.experiment.devices.count}"
+    weights = "its own weights" if setup.initial is None else setup.initial.name
+    return f"Checking `{shlex.join(setup.command)}` as {role}, starting from {weights}"
+
+
+def _announce(step: str) -> None:
+    if sys.stderr.isatty():
+        print(f"  {step}", file=sys.stderr)
+
+
+def _conclude(verdicts: Sequence[Verdict], *, strict: bool) -> tuple[bool, str]:
+    """Return whether the script has passed, and a sentence that says so."""
+    statuses = [verdict.status for verdict in verdicts]
+    failures = statuses.count("failed")
+    warnings = statuses.count("warning")
+    if failures:
+        return False, f"{counted(failures, 'check')} failed"
+    if warnings and strict:
+        return False, f"{counted(warnings, 'warning')}, which --strict counts as a failure"
+    if warnings:
+        return True, f"No check failed, but read the {counted(warnings, 'warning')} above."
+    if "note" in statuses:
+        return True, "No check failed, but read the note above."
+    return True, "No problems found."

@@ -1,0 +1,255 @@
+"""Run a script for a few rounds, restart it halfway, and record what happens.
+
+The script is the run's only site, so each round starts from the result of the previous round.
+"""
+
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from math import sqrt
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from comlad.algorithms.estimators import StateVectors
+from comlad.arrays.tensors import Array
+from comlad.experiment import read_experiment
+from comlad.rounds import draw_tasks
+from comlad.rounds.stages import ScriptResult
+from comlad.wire import RUN_ID_BYTES
+from comlad_device.launcher.process import ScriptError
+from comlad_device.script import LoggedWarning, RunFacts, TensorEntry
+from comlad_lab.check._session import Checksums, InspectedScript, RoundInput, started_script
+from comlad_lab.check._setup import Setup
+from comlad_lab.check._tracer import Survival, Tracer
+from comlad_server.setup import PreparedRun, prepare
+
+Changes = Sequence[Array | None]  # the update of each round; None if the script sent none
+
+
+class RestartResult(NamedTuple):
+    """How a restart changes the updates. The distances are relative to the size of the updates."""
+
+    effect: float  # the distance between the uninterrupted script and the restarted script
+    noise: float  # the distance between two restarts from the same state
+    draws_differently: bool = False  # the restart has changed the use of the global generators
+    # The distance that results from a different seed for the global generators that every start of
+    # the script puts into the same state. It is 0 if the script seeds them in each round.
+    seed_effect: float = 0.0
+
+
+class _Repetition(NamedTuple):
+    changes: Changes
+    generators: list[list[Checksums]]
+    seed_effect: float = 0.0
+
+
+@dataclass
+class Observations:
+    """The facts from which the verdicts follow.
+
+    Attributes:
+        tensors: The tensors of the script's model.
+        ranks: The number of processes of the site.
+        seconds: The duration of each round of the uninterrupted script.
+        update: An update from unperturbed weights, a nonzero one if possible; None if it sent none.
+        survivals: One measurement for each round that had a tracer and an update.
+        restart: None if the script was not restarted.
+        unsaved: The class names of the optimizers and schedulers that `state` lacks.
+        warnings: The warnings that comlad has logged in the script.
+    """
+
+    tensors: list[TensorEntry] = field(default_factory=list)
+    ranks: int = 1
+    seconds: list[float] = field(default_factory=list)
+    update: ScriptResult | None = None
+    survivals: list[Survival] = field(default_factory=list)
+    restart: RestartResult | None = None
+    unsaved: list[str] = field(default_factory=list)
+    warnings: list[LoggedWarning] = field(default_factory=list)
+
+
+class Rehearsal:
+    """Plays the server and the device for one script. The script's state stays in memory.
+
+    Args:
+        setup: The script and its experiment.
+        initial: The initial file. The script writes it, unless it is the experiment's file.
+        verbose: Whether the script's output is shown.
+        announce: Called with a description of each step.
+    """
+
+    def __init__(
+        self, setup: Setup, initial: Path, *, verbose: bool, announce: Callable[[str], None]
+    ) -> None:
+        self._setup = setup
+        self._initial = initial
+        self._verbose = verbose
+        self._announce = announce
+        experiment = setup.experiment
+        self._facts = RunFacts(
+            id=secrets.token_hex(RUN_ID_BYTES),
+            name=experiment.name,
+            rounds=experiment.rounds,
+            device_count=experiment.devices.count,
+            config=experiment.script.to_table(),
+        )
+        self._observations = Observations()
+        # A restart repeats the second half of the rounds, from the state after the first half.
+        self._restart_round = (setup.rounds + 1) // 2
+        self._saved_state: StateVectors = {}
+        self._repeated_inputs: list[RoundInput] = []
+        self._expected_changes: list[Array | None] = []
+        self._first_generators: Checksums = {}  # of the uninterrupted script
+
+    def run(self) -> Observations:
+        """Run the script up to three times; raises ScriptError if it fails."""
+        observations = self._observations
+        self._announce("starting the script")
+        with started_script(self._setup, verbose=self._verbose) as script:
+            script.inspect(self._initial if self._setup.initial is None else None)
+            prepared = self._prepare()
+            script.admit(prepared, self._facts)
+            self._train_without_interruption(script, prepared)
+        observations.tensors = script.tensors
+        observations.ranks = script.ranks
+        observations.unsaved = sorted(script.unsaved)
+        observations.warnings += script.warnings
+        self._first_generators = script.first_generators
+
+        if any(change is not None and change.any() for change in self._expected_changes):
+            expected = _Repetition(self._expected_changes, script.generators[self._restart_round :])
+            observations.restart = self._compare_restarts(prepared, expected)
+        return observations
+
+    def _prepare(self) -> PreparedRun:
+        setup = self._setup
+        problem = setup.tables["problem"] | {"initial": str(self._initial)}
+        return prepare(read_experiment(setup.tables | {"problem": problem}, setup.tables_directory))
+
+    def _train_without_interruption(self, script: InspectedScript, prepared: PreparedRun) -> None:
+        observations = self._observations
+        rng = np.random.default_rng(0)
+        weights = prepared.objective.initial(rng)
+        buffers = prepared.objective.initial_buffers()
+        state: StateVectors = {}
+        tracer = None
+
+        for number in range(self._setup.rounds):
+            self._announce(f"round {number + 1} of {self._setup.rounds}")
+            task = RoundInput(
+                number=number,
+                weights=tracer.added_to(weights) if tracer else weights,
+                buffers=buffers,
+                subsets=_assigned_subsets(prepared, self._setup.device, number),
+            )
+            started = time.perf_counter()
+            result = _train(script, task, state, is_traced=tracer is not None)
+            observations.seconds.append(time.perf_counter() - started)
+
+            state = result.state
+            if number < self._restart_round:
+                self._saved_state = state
+            else:
+                self._repeated_inputs.append(task)
+                self._expected_changes.append(result.change)
+            if result.change is None or result.buffers is None:
+                tracer = None  # it may be the reason, so the next round shows the script without it
+                continue
+
+            own_change = result.change
+            if tracer:
+                own_change = tracer.own_part(result.change)
+                observations.survivals.append(tracer.survival(result.change))
+            elif observations.update is None or result.change.any():
+                observations.update = result._replace(state={})
+            weights = task.weights - result.change
+            buffers = result.buffers
+            tracer = Tracer.draw(weights, own_change, rng)
+
+    def _compare_restarts(self, prepared: PreparedRun, expected: _Repetition) -> RestartResult:
+        self._announce("restarting the script")
+        restarted = self._restart(prepared, varies_seeds=True)
+        effect = _relative_distance(expected.changes, restarted.changes)
+        if effect == 0:
+            return RestartResult(effect=0, noise=0, seed_effect=restarted.seed_effect)
+
+        self._announce("restarting the script again, to see whether it is deterministic")
+        noise = _relative_distance(restarted.changes, self._restart(prepared).changes)
+        draws_differently = restarted.generators != expected.generators
+        return RestartResult(
+            effect=effect,
+            noise=noise,
+            draws_differently=draws_differently,
+            seed_effect=restarted.seed_effect,
+        )
+
+    def _restart(self, prepared: PreparedRun, *, varies_seeds: bool = False) -> _Repetition:
+        """Start a new script from the saved state, and let it repeat the remaining rounds."""
+        changes = []
+        state = self._saved_state
+        with started_script(self._setup, verbose=self._verbose) as script:
+            script.inspect(None)
+            script.admit(prepared, self._facts)
+            for task in self._repeated_inputs:
+                result = script.train(task, state)
+                changes.append(result.change)
+                state = result.state
+            generators = list(script.generators)
+            seed_effect = self._measure_seed_effect(script, changes[0]) if varies_seeds else 0.0
+        self._observations.warnings += script.warnings
+        return _Repetition(changes, generators, seed_effect)
+
+    def _measure_seed_effect(self, script: InspectedScript, change: Array | None) -> float:
+        """Repeat the first round of a restarted script, whose update was `change`.
+
+        The check seeds the global generators in every round. That hides a script that seeds them
+        only before its loop, and therefore draws the same numbers again after each restart.
+        """
+        same_starts = script.first_generators.items() & self._first_generators.items()
+        varied = sorted(name for name, _ in same_starts)
+        if not varied:
+            return 0.0
+        result = script.train(self._repeated_inputs[0], self._saved_state, varied)
+        return _relative_distance([change], [result.change])
+
+
+def _assigned_subsets(prepared: PreparedRun, device: int, round: int) -> list[int]:
+    """The subsets that the experiment's server would assign to a device in a round."""
+    method = prepared.method
+    tasks, permutation = draw_tasks(method, method.seed, round)
+    subsets: list[int] = method.coding.subsets(tasks[[device]], permutation)[0].tolist()
+    return subsets
+
+
+def _train(
+    script: InspectedScript, task: RoundInput, state: StateVectors, *, is_traced: bool
+) -> ScriptResult:
+    try:
+        return script.train(task, state)
+    except ScriptError as error:
+        if not is_traced:
+            raise
+        note = "the check had slightly perturbed the weights of this round"
+        raise ScriptError(f"{error} ({note})") from error
+
+
+def _relative_distance(first: Changes, second: Changes) -> float:
+    """The distance between two series of updates, divided by the norm of the larger series."""
+    first_squares = second_squares = difference_squares = 0.0
+    for first_change, second_change in zip(first, second, strict=True):
+        left = 0.0 if first_change is None else first_change
+        right = 0.0 if second_change is None else second_change
+        first_squares += _sum_of_squares(left)
+        second_squares += _sum_of_squares(right)
+        difference_squares += _sum_of_squares(left - right)
+
+    if not difference_squares:
+        return 0.0
+    return sqrt(difference_squares / max(first_squares, second_squares))
+
+
+def _sum_of_squares(values: Array | float) -> float:
+    return float(np.square(values, dtype=np.float64).sum())

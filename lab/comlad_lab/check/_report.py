@@ -1,0 +1,113 @@
+"""The report of `comlad check`, as plain text or as JSON."""
+
+import re
+import shutil
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from textwrap import fill
+from typing import Any, get_args
+
+from comlad.wire import readable_bytes
+from comlad_device.script import TensorEntry, TensorKind
+from comlad_lab.bandwidth.traffic import RANGE_NOTE, readable_download
+from comlad_lab.check._traffic import Traffic
+from comlad_lab.check._verdicts import Verdict
+from comlad_lab.output.tables import Table
+
+_MAX_WIDTH = 100
+_MIN_WIDTH = 60
+_MAX_NAMES = 6  # for each kind of tensor
+
+
+@dataclass(frozen=True)
+class Report:
+    """The results of a check. `seconds` is the time per round."""
+
+    tensors: Sequence[TensorEntry]
+    traffic: Sequence[Traffic]
+    seconds: float
+    verdicts: Sequence[Verdict]
+
+    def to_json(self) -> dict[str, Any]:
+        return {
+            "tensors": [tensor._asdict() for tensor in self.tensors],
+            "bytes_per_round": [
+                {"settings": settings, **sizes._asdict()} for settings, sizes in self.traffic
+            ],
+            "seconds_per_round": self.seconds,
+            "checks": [verdict._asdict() for verdict in self.verdicts],
+        }
+
+    def to_text(self) -> str:
+        sections = [
+            self._tensor_lines(),
+            self._traffic_lines(),
+            [f"Time per round: {self.seconds:,.{0 if self.seconds >= 100 else 3}f} s"],
+            self._verdict_lines(),
+        ]
+        return "\n\n".join("\n".join(lines) for lines in sections)
+
+    def _tensor_lines(self) -> Iterator[str]:
+        yield "Tensors"
+        for kind in get_args(TensorKind):
+            tensors = [tensor for tensor in self.tensors if tensor.kind == kind]
+            label = f"  {kind:<8}"
+            if not tensors:
+                yield f"{label}none"
+                continue
+
+            size = sum(tensor.size for tensor in tensors)
+            dtypes = ", ".join(dict.fromkeys(tensor.dtype for tensor in tensors))
+            yield f"{label}{counted(len(tensors), 'tensor')}, {counted(size, 'value')} ({dtypes})"
+            yield _wrapped(" " * len(label), describe_names([tensor.name for tensor in tensors]))
+
+    def _traffic_lines(self) -> Iterator[str]:
+        if not self.traffic:
+            yield "Bytes per round: unknown, because the script sent no update"
+            return
+
+        rows = [
+            [f"  {settings}", readable_bytes(sizes.up), readable_download(sizes)]
+            for settings, sizes in self.traffic
+        ]
+        yield Table(["Bytes per round and site (estimate)", "up", "down"], rows).to_text()
+        if any(sizes.is_range for _, sizes in self.traffic):
+            yield _wrapped("  ", RANGE_NOTE)
+
+    def _verdict_lines(self) -> Iterator[str]:
+        yield "Checks"
+        for check, status, text in self.verdicts:
+            shown_status = status.upper() if status in ("warning", "failed") else status
+            yield _wrapped(f"  {check:<9}{shown_status:<9}", text)
+
+
+def describe_names(names: Sequence[str]) -> str:
+    """List tensor names briefly. In a long list, "*" replaces the numbers of repeated layers."""
+    if len(names) <= _MAX_NAMES:
+        return ", ".join(names)
+
+    patterns = {name: re.sub(r"\d+", "*", name) for name in names}
+    counts = Counter(patterns.values())
+    groups = Counter(pattern if counts[pattern] > 1 else name for name, pattern in patterns.items())
+    shown = list(groups.items())[:_MAX_NAMES]
+    text = ", ".join(name if count == 1 else f"{name} ({count})" for name, count in shown)
+    remaining = len(names) - sum(count for _, count in shown)
+    return f"{text}, and {remaining:,} more" if remaining else text
+
+
+def counted(count: int, noun: str) -> str:
+    """A number with a noun in the singular or the plural, such as "3 tensors"."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _wrapped(label: str, text: str) -> str:
+    columns = shutil.get_terminal_size((_MAX_WIDTH, 0)).columns
+    return fill(
+        text,
+        width=max(min(columns, _MAX_WIDTH), _MIN_WIDTH),
+        initial_indent=label,
+        subsequent_indent=" " * len(label),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )

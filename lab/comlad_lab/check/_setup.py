@@ -1,0 +1,168 @@
+"""The experiment in which `comlad check` runs a script: the user's, or a minimal one."""
+
+import os
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from comlad.config import error_context, read_fields, read_toml, require
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
+from comlad.problems import External
+from comlad.rounds import Devices
+from comlad_lab.bandwidth.traffic import SITE_AGGREGATOR
+
+Tables = dict[str, Any]
+
+# Without an experiment, the script's schedules see a run of this length.
+_DEFAULT_ROUNDS = 100
+_CHECKED_ROUNDS = 4
+# These settings affect neither the script nor its messages. They may refer to files that only the
+# server has, or require more devices than --devices says.
+_IGNORED_KEYS = ("attack", "evaluation", "network", "start_from")
+_IGNORED_PROBLEM_KEYS = ("evaluate", "validation")
+_USED_DEVICE_KEYS = ("count", "command", "directory")
+
+
+@dataclass(frozen=True)
+class Setup:
+    """What to run, and as which device.
+
+    Attributes:
+        command: The script's command line.
+        directory: The script's working directory; None for the current one.
+        device: The id that the script receives.
+        experiment: The settings that the script can read.
+        tables: The same settings as TOML tables.
+        tables_directory: The directory from which the paths in `tables` start.
+        initial: The server's initial file; None if the script's own weights take its place.
+        defense: The effect of f > 0 on the server, if the experiment names no aggregator.
+    """
+
+    command: Sequence[str]
+    directory: str | None
+    device: int
+    experiment: Experiment
+    tables: Tables
+    tables_directory: Path
+    initial: Path | None
+    defense: str | None
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that the check runs."""
+        return min(self.experiment.rounds, _CHECKED_ROUNDS)
+
+
+def read_setup(
+    command: Sequence[str],
+    *,
+    path: Path | None,
+    assignments: Sequence[str],
+    device: int | None,
+    device_count: int | None,
+) -> Setup:
+    """Combine the options of `comlad check`; raises ConfigError if they are invalid."""
+    if command and command[0].endswith(".toml"):
+        message = f"{command[0]} is not a script; run comlad check --experiment {command[0]}"
+        raise ConfigError(message, key="COMMAND")
+    if device is None:
+        device = _device_from_environment()
+    require(device >= 0, "--device", device, "must not be negative")
+
+    tables: Tables = {
+        "name": "check",
+        "rounds": _DEFAULT_ROUNDS,
+        "devices": {"count": device + 1},
+        "problem": {"kind": "external"},
+        "step": {"learning_rate": 1.0},
+    }
+    tables_directory = Path.cwd()
+    if path is not None:
+        tables = read_toml(path)
+        tables_directory = path.parent.absolute()
+    if device_count is not None:
+        require(device_count >= 1, "--devices", device_count, "must be at least 1")
+        assignments = [*assignments, f"devices.count={device_count}"]
+    all_tables = changed_tables(tables, assignments, tables_directory)
+    tables = _site_tables(all_tables)
+
+    with error_context(f"{path}:") if path else nullcontext():
+        experiment = read_experiment(tables, tables_directory)
+        initial = _initial_file(experiment)
+        defense = _default_defense(all_tables, tables_directory)
+    count = experiment.devices.count
+    require(device < count, "--device", device, f"must be less than the {count} devices of the run")
+    hint = "check the script with --set rounds=4"
+    require(experiment.rounds >= 1, "rounds", experiment.rounds, "must be at least 1", hint)
+
+    directory = None
+    if not command:
+        command = experiment.devices.command or ()
+        directory = experiment.devices.directory
+    if not command:
+        message = "the script's command is missing; run comlad check -- python train.py"
+        raise ConfigError(message, key="COMMAND", code="missing")
+
+    return Setup(
+        command=command,
+        directory=directory,
+        device=device,
+        experiment=experiment,
+        tables=tables,
+        tables_directory=tables_directory,
+        initial=initial,
+        defense=defense,
+    )
+
+
+def _site_tables(tables: Tables) -> Tables:
+    """Remove the settings that only the server or the other devices need."""
+    used = {key: value for key, value in tables.items() if key not in _IGNORED_KEYS}
+    devices = used.get("devices")
+    if isinstance(devices, dict):
+        used["devices"] = {key: devices[key] for key in _USED_DEVICE_KEYS if key in devices}
+    problem = used.get("problem")
+    if isinstance(problem, dict):
+        used["problem"] = {key: problem[key] for key in problem if key not in _IGNORED_PROBLEM_KEYS}
+    return used | SITE_AGGREGATOR
+
+
+def _default_defense(tables: Tables, directory: Path) -> str | None:
+    """Describe the aggregator that f > 0 selects on the server, or why one must be named."""
+    aggregator = tables.get("aggregator", {})
+    if not isinstance(aggregator, dict) or "kind" in aggregator:
+        return None
+
+    with_defense = _site_tables(tables)
+    del with_defense["aggregator"]
+    if aggregator:
+        with_defense["aggregator"] = aggregator
+    try:
+        devices = read_fields(Devices, tables["devices"])
+        f = devices.tolerate or devices.tolerated
+        with_defense["devices"] = tables["devices"] | {"byzantine": 0, "tolerate": f}
+        return describe_default_defense(read_experiment(with_defense, directory))
+    except ConfigError as error:
+        if (error.key, error.code) == ("aggregator.kind", "missing"):
+            return str(error)
+        return None  # the server's other settings need not be valid on this machine
+
+
+def _device_from_environment() -> int:
+    text = os.environ.get("COMLAD_DEVICE") or "0"
+    require(text.isdecimal(), "COMLAD_DEVICE", text, "must be one device id", "or use --device")
+    return int(text)
+
+
+def _initial_file(experiment: Experiment) -> Path | None:
+    """The experiment's initial file, if this machine has it."""
+    problem = experiment.problem
+    if not isinstance(problem, External):
+        need = 'comlad check needs an experiment for scripts, with [problem] kind = "external"'
+        message = f"{need}; try any other experiment with comlad run --set rounds=4"
+        raise ConfigError(message, key="problem.kind", code="conflict")
+    path = Path(problem.initial)
+    return path if problem.initial and path.exists() else None

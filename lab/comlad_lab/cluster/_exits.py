@@ -1,0 +1,66 @@
+"""Decide what the exit of a device's container means for `make cluster-demo`."""
+
+from comlad.config import read_fields, read_toml
+from comlad.errors import ComladError
+from comlad.rounds import Devices, process_groups
+from comlad_lab.cluster._volumes import Variables, Volumes
+from comlad_server.records import read_summary
+from comlad_server.storage.audit_files import read_findings
+
+_SIGNAL_STATUSES = ("130", "137", "143")  # after docker stop or docker kill
+_FILTER_HINT = (
+    'if its program is a filter, set attack.kind = "filter", or give ATTACKER_IMAGE the line '
+    "LABEL comlad.attack=filter"
+)
+
+
+def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status: str) -> None:
+    """Print a line about a device that has exited, if the run's result still decides the demo.
+
+    An exit at the end of the run needs no line.
+
+    Args:
+        status: The exit status, or "out-of-memory".
+
+    Raises:
+        ComladError: The run cannot start, or it would wrongly appear to withstand an attack.
+    """
+    device = int(device_id)
+    tables = read_toml(volumes.plan / "experiment.toml")
+    devices = read_fields(Devices, tables["devices"])
+    summary = read_summary(volumes.results)
+    if status == "0" and (summary is not None or not devices.is_member(device)):
+        return
+
+    rounds_file = volumes.results / "rounds.jsonl"
+    has_started = rounds_file.exists() and rounds_file.stat().st_size > 0
+    if status in _SIGNAL_STATUSES:
+        effect = "the run continues if enough devices remain"
+        if not has_started:
+            effect = "the run cannot start without it, unless the experiment has a quorum"
+        print(f"device {device} was stopped; {effect}")
+        return
+
+    if "stopped" in (summary or {}):
+        print(f"device {device} has exited, because the run ended early")
+        return
+
+    findings = read_findings(volumes.results)
+    if any(finding.is_ban and finding.device == device for finding in findings):
+        print(f"device {device} has exited, because an audit excluded it")
+        return
+
+    ending = f"exited with status {status}"
+    if status == "out-of-memory":
+        ending = "ran out of memory (see DEVICE_MEMORY)"
+    _, attackers = process_groups(devices, tables["seed"], 1)
+    is_attacker = (device,) in attackers
+    # As under comlad run, an attacker may leave on purpose.
+    has_left = status == "0" and has_started
+    if is_attacker and not has_left:
+        problem = f"the attack has failed: Byzantine device {device} {ending}"
+        may_be_filter = not has_started and "kind" not in tables["attack"]
+        raise ComladError(f"{problem}; {_FILTER_HINT}" if may_be_filter else problem)
+    if not has_started:
+        raise ComladError(f"device {device} {ending} before the run started")
+    print(f"device {device} {ending}; the run continues if enough devices remain")

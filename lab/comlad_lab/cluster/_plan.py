@@ -1,0 +1,323 @@
+"""Resolve and validate the experiment of a Compose cluster.
+
+The experiment file is the source of truth. A variable changes a setting only if the user has set
+it, and `Plan.describe` shows each change. A variable that would have no effect is refused.
+"""
+
+import json
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from comlad.algorithms.attacks import Filter
+from comlad.config import (
+    DEVICE_ID,
+    error_context,
+    format_ids,
+    parse_ids,
+    read_toml,
+    require,
+)
+from comlad.errors import ConfigError
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    changed_tables,
+    read_experiment,
+    secrets_of,
+    write_experiment,
+)
+from comlad.problems.datasets import is_on_devices
+from comlad_lab.cluster._files import share_experiment
+from comlad_lab.cluster._volumes import Variables, Volumes
+from comlad_server.setup import PreparedRun, prepare, with_device_data
+
+# An image with this label declares that its command is a filter.
+_FILTER_LABEL = ("comlad.attack", "filter")
+_DEFAULT_COMMAND = ["comlad", "--help"]  # the CMD of deploy/docker/Dockerfile
+
+
+@dataclass(frozen=True, slots=True)
+class AttackerImage:
+    """The image in ATTACKER_IMAGE, as `docker image inspect` describes it.
+
+    Attributes:
+        command: Its ENTRYPOINT and CMD; empty if it has no program of its own.
+        directory: Its working directory.
+        is_filter: Whether its label declares that `command` is a filter.
+        has_comlad: Whether it was built on the comlad image.
+    """
+
+    name: str
+    command: list[str]
+    directory: str
+    is_filter: bool
+    has_comlad: bool
+
+    @classmethod
+    def from_variables(cls, variables: Variables) -> "AttackerImage | None":
+        name = variables.get("ATTACKER_IMAGE")
+        if not name:
+            return None
+        if not variables.get("ATTACKER_CONFIG"):
+            problem = "this Compose file runs all devices in the comlad image"
+            raise ConfigError(f"{problem}; use make cluster-demo ATTACKER_IMAGE={name}")
+
+        config = json.loads(variables["ATTACKER_CONFIG"])
+        labels = config.get("Labels") or {}
+        command = [*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())]
+        return cls(
+            name=name,
+            command=[] if command == _DEFAULT_COMMAND else command,
+            directory=config.get("WorkingDir") or "/",
+            is_filter=_FILTER_LABEL in labels.items(),
+            has_comlad=labels.get("org.opencontainers.image.title") == "comlad",
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Everything that the containers of a cluster need to agree on.
+
+    Attributes:
+        experiment: The experiment with the user's changes. Its paths are those in the containers.
+        file: The experiment file, from which relative paths start.
+        changes: The assignments that each variable has made, by the variable's name.
+        data: The path of the devices' local data with {device}, or None if they have none.
+        image: The image of the Byzantine devices, or None for the comlad image.
+        notes: Lines about the files that were copied for the containers.
+    """
+
+    experiment: Experiment
+    file: Path
+    changes: Mapping[str, Sequence[str]]
+    data: str | None
+    image: AttackerImage | None
+    notes: Sequence[str]
+
+    @property
+    def attack_directory(self) -> str:
+        """The working directory of an external attacker."""
+        if self.image is not None and "ATTACKER_IMAGE" in self.changes:
+            return self.image.directory
+        return str(self.file.parent)
+
+    def describe(self) -> list[str]:
+        """The effective settings, and the variables that have changed them."""
+        experiment = self.experiment
+        lines = [f"{self.file}: {experiment.devices.count} devices, {experiment.rounds} rounds"]
+        for variable, assignments in self.changes.items():
+            lines.append(f"  {variable} sets {', '.join(assignments)}")
+        lines.append(f"  Byzantine devices: {self._describe_attackers()}")
+        lines.append(f"  the defense assumes f = {experiment.devices.tolerated}")
+        return [*lines, *self.notes]
+
+    def _describe_attackers(self) -> str:
+        experiment = self.experiment
+        devices = experiment.devices
+        if not devices.byzantine_count:
+            return "none"
+        if devices.redraw:
+            who = f"{devices.byzantine_count}, redrawn in every round"
+        else:
+            who = format_ids(experiment.byzantine)
+
+        attack = experiment.attack
+        if isinstance(attack, ExternalAttack):
+            what = f"the external device `{shlex.join(attack.command)}`"
+        elif isinstance(attack, Filter):
+            what = f"the filter `{shlex.join(attack.command)}`"
+        else:
+            table = write_experiment(experiment)["attack"]
+            parameters = [f"{key}={value}" for key, value in table.items() if _is_own(attack, key)]
+            what = " ".join([table["kind"], *parameters])
+        where = f" in the image {self.image.name}" if self.image else ""
+        return f"{who}; attack: {what}{where}"
+
+
+def _is_own(attack: object, key: str) -> bool:
+    """Return True for a plain parameter of the attack's kind."""
+    return isinstance(getattr(attack, key, None), int | float | str)
+
+
+def read_plan(volumes: Volumes, variables: Variables) -> Plan:
+    """Apply the user's variables to the experiment file, and share its files with the containers.
+
+    Raises:
+        ConfigError: The file or a variable is invalid, or a cluster cannot run the experiment.
+    """
+    if table := variables.get("TABLE"):
+        is_positive = re.fullmatch(r"\d*\.?\d+", table) is not None and float(table) > 0
+        require(is_positive, "TABLE", table, "must be a number of seconds, such as 5")
+    if variables.get("SPLIT") and variables.get("DATA") != "own":
+        raise ConfigError("SPLIT has no effect by itself; add DATA=own", code="conflict")
+
+    name = variables.get("EXPERIMENT") or "experiment.toml"
+    is_relative = not Path(name).is_absolute() and ".." not in Path(name).parts
+    hint = "make cluster-demo accepts any path"
+    require(is_relative, "EXPERIMENT", name, "must be a relative path in EXPERIMENT_ROOT", hint)
+    source = volumes.experiment / name
+    tables = read_toml(source)
+
+    image = AttackerImage.from_variables(variables)
+    changes = _changes(variables, image, tables)
+    assignments = [assignment for group in changes.values() for assignment in group]
+    tables = changed_tables(tables, assignments, source.parent)
+
+    data = variables.get("DATA") or None
+    is_valid = data in (None, "own") or DEVICE_ID in str(data)
+    require(is_valid, "DATA", data, "must be 'own' or a path such as 'device-{device}.csv'")
+    root, notes = share_experiment(volumes, Path(name), tables, data)
+    file = root / name
+    if data == "own":
+        data = f"{volumes.data}/device-{DEVICE_ID}/samples.csv"
+    elif data is not None:
+        data = str(file.parent / data)
+
+    try:
+        experiment = read_experiment(tables, file.parent)
+    except ConfigError as error:
+        raise _explained(error, file, changes, tables) from error
+    plan = Plan(experiment, file=file, changes=changes, data=data, image=image, notes=notes)
+    _check_variables(plan)
+    _check_supported(plan)
+    return plan
+
+
+def load_data(plan: Plan) -> PreparedRun:
+    """Load all data of the run; raises ConfigError for anything that a container would refuse."""
+    experiment = plan.experiment
+    try:
+        with error_context(f"{plan.file}:"):
+            prepared = prepare(experiment)
+            if plan.data is not None:
+                prepared = with_device_data(prepared, plan.data)
+    except ConfigError as error:
+        names_mounted_file = str(error).count(str(plan.file.parent)) > 1
+        if error.code != "unreadable" or names_mounted_file:
+            raise
+        hint = "the containers can read only files with paths relative to the experiment file"
+        raise ConfigError(f"{error} ({hint})", key=error.key, code=error.code) from error
+
+    prepared.check_weights()
+    is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
+    if is_omniscient and experiment.devices.byzantine_count and plan.data is not None:
+        secrets_of(experiment).load_objective()  # raises the error that each attacker would
+    return prepared
+
+
+def _changes(
+    variables: Variables, image: AttackerImage | None, tables: Mapping[str, Any]
+) -> dict[str, list[str]]:
+    """Translate the variables that are set into assignments like those of --set."""
+    changes = {}
+    if count := variables.get("DEVICES"):
+        changes["DEVICES"] = [f"devices.count={count}"]
+    if "BYZANTINE" in variables:  # an empty list removes the attackers
+        text = variables["BYZANTINE"].strip()
+        ids = parse_ids("BYZANTINE", text) if text else ()
+        changes["BYZANTINE"] = [f"devices.byzantine={list(ids)}"]
+    if rounds := variables.get("ROUNDS"):
+        changes["ROUNDS"] = [f"rounds={rounds}"]
+
+    kind = variables.get("ATTACK")
+    parameters = _split_parameters(variables.get("ATTACK_PARAMETERS", ""))
+    if image is not None:
+        old_attack = tables.get("attack")
+        has_command = isinstance(old_attack, Mapping) and "command" in old_attack
+        sets_command = any(parameter.startswith("command=") for parameter in parameters)
+        if not sets_command and (image.is_filter or not has_command):
+            changes["ATTACKER_IMAGE"] = _attack_of(image, kind)
+    if kind:
+        changes["ATTACK"] = [f"attack.kind={kind}"]
+    if parameters:
+        changes["ATTACK_PARAMETERS"] = [f"attack.{parameter}" for parameter in parameters]
+    return changes
+
+
+def _split_parameters(text: str) -> list[str]:
+    """Split NAME=VALUE pairs at spaces. A value may contain spaces too, as in ["a", "b"]."""
+    if not text.strip():
+        return []
+    parameters = re.split(r"\s+(?=[\w.]+=)", text.strip())
+    is_valid = re.match(r"[\w.]+=", parameters[0]) is not None
+    require(is_valid, "ATTACK_PARAMETERS", text, "must be NAME=VALUE pairs, such as factor=-10")
+    return parameters
+
+
+def _attack_of(image: AttackerImage, kind: str | None) -> list[str]:
+    """The assignments that make an image's own command the attack."""
+    if not image.command:
+        problem = f"the image {image.name} has no program of its own"
+        raise ConfigError(f"{problem}; give it a CMD, as in examples/attacker/Dockerfile")
+    if kind and kind != "filter":
+        message = f"ATTACK={kind} would not run the program of ATTACKER_IMAGE; set only one of them"
+        raise ConfigError(message, code="conflict")
+
+    program, *arguments = image.command
+    if "/" in program:
+        program = str(Path(image.directory, program))
+    command = f"attack.command={json.dumps([program, *arguments], ensure_ascii=False)}"
+    if image.is_filter or kind == "filter":
+        return ["attack.kind=filter", command, f"attack.directory={image.directory}"]
+    return [command]
+
+
+def _explained(
+    error: ConfigError, file: Path, changes: Mapping[str, Sequence[str]], tables: Mapping[str, Any]
+) -> ConfigError:
+    """Name the variables that may have caused an error, and the variable that fixes it."""
+    source = f"{file} with {', '.join(changes)}" if changes else str(file)
+    message = f"{source}: {error}"
+    if error.key == "devices.byzantine" and "BYZANTINE" not in changes and "DEVICES" in changes:
+        message += "; choose the attackers' IDs, as in BYZANTINE=0, or none with BYZANTINE="
+    elif error.key == "attack" and "attack" not in tables and "BYZANTINE" in changes:
+        message = f"{source}: Byzantine devices need an attack; add ATTACK=sign-flip, for example"
+    return ConfigError(message, key=error.key, code=error.code)
+
+
+def _check_variables(plan: Plan) -> None:
+    """Refuse the variables that would have no effect."""
+    experiment = plan.experiment
+    attack_variables = [name for name in plan.changes if name in ("ATTACK", "ATTACK_PARAMETERS")]
+    if plan.image is not None:
+        attack_variables.append("ATTACKER_IMAGE")
+    if attack_variables and not experiment.devices.byzantine_count:
+        problem = f"{attack_variables[0]} has no effect, because no device is Byzantine"
+        raise ConfigError(f"{problem}; add their IDs, as in BYZANTINE=0", code="conflict")
+
+    if plan.data is not None and not is_on_devices(experiment.problem):
+        message = 'DATA requires an experiment with [problem] data = "devices"; unset DATA'
+        raise ConfigError(message, code="conflict")
+
+    image = plan.image
+    if image is None or isinstance(experiment.attack, ExternalAttack):
+        return
+    if not isinstance(experiment.attack, Filter):
+        message = "ATTACK would not run a program of ATTACKER_IMAGE; set only one of them"
+        raise ConfigError(message, code="conflict")
+    if not image.has_comlad:
+        problem = f"a filter runs under comlad-byzantine, which the image {image.name} lacks"
+        fix = "build it on the comlad image, as in examples/attacker/Dockerfile"
+        raise ConfigError(f"{problem}; {fix}", code="unavailable")
+
+
+def _check_supported(plan: Plan) -> None:
+    """Refuse the settings that the containers would not follow."""
+    experiment = plan.experiment
+    with error_context(f"{plan.file}:"):
+        experiment.check_compatibility("processes")
+        if experiment.privacy is not None:
+            experiment.privacy.check_simulated()  # one host has all data
+        if experiment.network is not None:
+            message = "containers do not emulate [network]; remove the table, or use comlad run"
+            raise ConfigError(message, key="network", code="conflict")
+        if experiment.uses_scripts and experiment.devices.command is None:
+            message = 'the containers need a script; set devices.command = ["python", "train.py"]'
+            raise ConfigError(message, key="devices.command", code="missing")
+        if is_on_devices(experiment.problem) and plan.data is None:
+            fix = "name their files relative to the experiment, as in DATA='device-{device}.csv'"
+            raise ConfigError(f"the devices hold their own data; {fix}", code="missing")

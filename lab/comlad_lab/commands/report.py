@@ -1,0 +1,236 @@
+"""`comlad report`: summarize a finished run, and optionally replay it."""
+
+import json
+import shutil
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
+from functools import partial
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+
+from comlad.errors import ComladError, ConfigError
+from comlad.system.files import write_file
+from comlad.system.printable import printable
+from comlad_lab.engines.replay import ReplayResult, replay_run
+from comlad_lab.output.tables import Table
+from comlad_lab.output.text import describe_faults, describe_outcome, devices_in_a_round
+from comlad_server.dashboard import write_dashboard
+from comlad_server.records import (
+    RoundRecord,
+    RunReader,
+    RunStatus,
+    device_table,
+    translate_read_errors,
+)
+
+_MAX_DEVICE_ROWS = 100
+_MIN_WIDTH = 80
+_MAX_WIDTH = 100
+_SECRET_NOISE_MESSAGE = "not possible: the privacy noise is secret"
+# An attacker can cause any number of distinct reasons for rejected replies, so their number is
+# limited in report.json.
+_MAX_REASONS = 50
+_MAX_PRINTED_REASONS = 12  # the limit in report.txt
+
+Reason = dict[str, Any]  # an entry of "reasons" in report.json
+
+
+def report(
+    directory: Path,
+    out: Path | None,
+    *,
+    replay: bool | ReplayResult | str,
+    data: str | None,
+    as_json: bool,
+) -> None:
+    """Write report.txt, report.json and dashboard.html, and print the report.
+
+    Args:
+        directory: The run's output directory.
+        out: The directory for the report; None for the run's directory.
+        replay: Also replay the run in this process, and compare the models. A caller that has
+            already tried passes the result, or the reason why there is none.
+        data: The devices' local data for the replay.
+        as_json: Print JSON instead of text.
+
+    Raises:
+        ConfigError: The directory does not contain a finished run.
+        ComladError: The replay produced a different model.
+    """
+    if data is not None and not replay:
+        raise ConfigError("--data requires --replay", key="--data", code="conflict")
+    run = _open_run(directory)
+    out = out or directory
+    reasons = _count_reasons(run.read())
+    summary = run.final_summary()
+    status = run.status()
+
+    is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
+    if replay is True:
+        replay = _SECRET_NOISE_MESSAGE if is_secret else replay_run(run, data)
+    replayed = replay if isinstance(replay, ReplayResult) else None
+    replay_text = str(replay) if replay else None
+
+    with translate_read_errors(directory / "summary.json"):
+        text = _format_report(summary, status, reasons, replay_text)
+    write_file(out / "report.txt", text)
+    dashboard = write_dashboard(directory, out=out)
+
+    contents = {"name": status.name, "directory": str(directory), **summary}
+    contents["by_device"] = status.to_json()["devices"]
+    contents["reasons"] = reasons
+    if replay:
+        contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": replay}
+    contents["dashboard"] = str(dashboard)
+    encoded = json.dumps(contents, indent=2)
+    write_file(out / "report.json", encoded + "\n")
+
+    print(encoded if as_json else f"{text}\ndashboard: {dashboard}")
+    if replayed is not None and not replayed.equal:
+        message = f"the replay of {directory} produced a different model"
+        raise ComladError(message, code="mismatch")
+
+
+def _open_run(directory: Path) -> RunReader:
+    if not (directory / "rounds.jsonl").exists():
+        message = f"{directory} is not a run directory: it has no rounds.jsonl"
+        raise ConfigError(message, code="unreadable")
+    return RunReader(directory)
+
+
+def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
+    """Count rejected and stray (late or duplicate) replies by device and reason.
+
+    The most frequent reasons come first.
+    """
+    rounds: dict[tuple[int, str, str], list[int]] = defaultdict(list)
+    for record in records:
+        for device, reason in record.participation.rejected.items():
+            rounds[device, "rejected", reason].append(record.round)
+        for device, reason in record.stray:
+            rounds[device, "stray", reason].append(record.round)
+
+    by_frequency = sorted(rounds, key=lambda key: len(rounds[key]), reverse=True)
+    entries = []
+    for device, kind, reason in by_frequency[:_MAX_REASONS]:
+        occurrences = rounds[device, kind, reason]
+        entry = {
+            "device": device,
+            "kind": kind,
+            "reason": reason,
+            "times": len(occurrences),
+            "rounds": (occurrences[0], occurrences[-1]),
+        }
+        entries.append(entry)
+    return entries
+
+
+def _format_report(
+    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[Reason], replay: str | None
+) -> str:
+    stream = StringIO()
+    console = Console(file=stream, width=_MAX_WIDTH, highlight=False, no_color=True, markup=False)
+
+    print(describe_outcome(summary), file=stream)
+    print(f"  model     sha256 {summary['model_sha256']}", file=stream)
+    if replay is not None:
+        print(f"  replay    {replay}", file=stream)
+    print(file=stream)
+
+    for line in _site_table(summary, status):
+        print(line, file=stream)
+
+    if status.rounds > 0:  # an evaluation has no replies, and no traffic in rounds
+        print(file=stream)
+        _bytes_table(summary).print(console)
+    for line in _device_tables(summary, status):
+        print(line, file=stream)
+
+    print(f"\nfaults: {describe_faults(summary['faults'])}", file=stream)
+    if reasons:
+        _reasons_table(reasons[:_MAX_PRINTED_REASONS]).print(console)
+    return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
+
+
+def _site_table(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+    """Return the lines of the table of sites, for the width of the terminal."""
+    width = min(shutil.get_terminal_size((_MAX_WIDTH, 0)).columns, _MAX_WIDTH)
+    table = partial(
+        device_table,
+        status,
+        limit=_MAX_DEVICE_ROWS,
+        width=max(width, _MIN_WIDTH),
+        marked=summary.get("configured_byzantine", ()),
+    )
+    lines = table(["state", "site", "staleness", "mean_staleness", "updates", "failure"])
+    without_updates = table(["state", "site", "staleness", "mean_staleness", "failure"])
+    is_measured = any(device.site.norm is not None for device in status.devices)
+    if is_measured and lines == without_updates:  # these columns did not fit
+        lines += ["", *table(["updates"])]
+    return lines
+
+
+def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+    """Return the lines of the tables of traffic and of claims. An empty line precedes each."""
+    byzantine = summary.get("configured_byzantine", ())
+    table = partial(device_table, status, limit=_MAX_DEVICE_ROWS, marked=byzantine)
+
+    lines = ["", *table(["replies", "layers"])] if status.rounds > 0 else []
+    if any(line.startswith("shared") for line in lines):
+        lines.append("shared: bytes sent once for all devices of a process, such as the model")
+    if byzantine:
+        lines.append("* configured as Byzantine")
+
+    # In these tables, a title replaces the first of the two heading lines.
+    if any(device.claimed.keys() & {"held_out", "cut_short"} for device in status.devices):
+        lines += ["", "claimed by the devices, not verified:"]
+        lines += table(["claimed"])[1:]
+    if any("metrics" in device.claimed for device in status.devices):
+        lines += ["", "latest metrics of the devices, not verified:"]
+        lines += table(["reported"])[1:]
+    return lines
+
+
+def _bytes_table(summary: Mapping[str, Any]) -> Table:
+    """The traffic of all devices by layer and direction: in total, and per round and device."""
+    device_rounds = summary["rounds"] * devices_in_a_round(summary)
+    setup = summary.get("setup", {})
+    unfinished = summary.get("unfinished", {}).get("bytes", {})
+
+    rows = []
+    for layer in summary["bytes"]["up"]:
+        row = [layer]
+        for direction in ("up", "down"):
+            total = summary["bytes"][direction][layer]
+            in_finished_rounds = total - unfinished.get(direction, {}).get(layer, 0)
+            row.append(f"{total:,}")
+            row.append(f"{in_finished_rounds / device_rounds:,.0f}" if device_rounds else "–")
+        for direction in ("up", "down"):
+            in_setup = setup.get(direction, {}).get(layer)
+            row.append("–" if in_setup is None else f"{in_setup:,}")
+        rows.append(row)
+
+    headings = [
+        "\nlayer",
+        "up:\ntotal",
+        "per round\nand device",
+        "down:\ntotal",
+        "per round\nand device",
+        "setup:\nup",
+        "\ndown",
+    ]
+    return Table(headings, rows)
+
+
+def _reasons_table(reasons: Iterable[Reason]) -> Table:
+    rows = []
+    for entry in reasons:
+        first, last = entry["rounds"]
+        text = f"{entry['kind']}: {printable(entry['reason'])}"
+        rounds = f"{first}" if first == last else f"{first}–{last}"
+        rows.append([text, str(entry["device"]), str(entry["times"]), rounds])
+    return Table(["reason", "device", "times", "rounds"], rows)

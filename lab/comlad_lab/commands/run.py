@@ -1,0 +1,119 @@
+"""`comlad run`: run an experiment file, show its progress and print its summary."""
+
+import json
+import logging
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from comlad.config import error_context, require
+from comlad.errors import ConfigError
+from comlad.experiment import describe_default_defense, read_experiment_file
+from comlad.problems import NeuralNetwork
+from comlad_lab.commands.dashboard import open_browser
+from comlad_lab.commands.track import Kind, check_installed, tracked
+from comlad_lab.engines.replay import (
+    check_replayable,
+    describe_decoding,
+    participation_in,
+    undecoded_in,
+    with_former_members,
+)
+from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
+from comlad_lab.output.progress import progress
+from comlad_lab.output.text import describe_summary
+from comlad_server.records import check_skipped_rounds
+from comlad_server.setup import prepare
+from comlad_server.storage.output_directory import default_directory
+
+logger = logging.getLogger(__name__)
+
+
+def run_file(
+    path: Path,
+    *,
+    assignments: Sequence[str],
+    out: Path | None,
+    replay: Path | None,
+    track: Kind | None,
+    as_json: bool,
+    **options: Any,
+) -> None:
+    """Run an experiment file, and print its summary.
+
+    Args:
+        path: The experiment file.
+        assignments: Overrides from --set, such as "rounds=20".
+        out: The output directory, or None for a directory under out/.
+        replay: The rounds.jsonl of a run whose missing and rejected replies are to be repeated.
+        track: The experiment tracker to log to, if any.
+        as_json: Whether to print only the summary, as JSON.
+        options: Fields of `RunSettings`.
+    """
+    settings = RunSettings(**options)
+    if settings.resume_from is not None:
+        settings = replace(settings, resume=True)
+    _check_options(settings, replay)
+    if track is not None:
+        check_installed(track, "--track")
+
+    experiment = read_experiment_file(path, assignments)
+    name = experiment.name
+    rounds = experiment.rounds
+    out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
+
+    if replay is not None:
+        check_replayable(experiment)
+        with error_context("--replay"):
+            recorded = participation_in(replay, experiment.devices.count, rounds)
+        settings = replace(settings, participation=recorded)
+        # Read the recorded rounds now, because the run may overwrite their file.
+        undecoded = undecoded_in(replay, rounds)
+        experiment = with_former_members(experiment, recorded)
+
+    with error_context(f"{path}:"):
+        prepared = prepare(experiment)
+    prepared = ready_to_run(prepared, out, settings)
+    if not as_json:
+        for line in prepared.describe():
+            print(line, flush=True)
+    elif defense := describe_default_defense(experiment):
+        print(defense, file=sys.stderr)
+
+    with tracked(track, out, hidden=as_json) as start_tracker:
+        is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
+        with progress(name, rounds, hidden=as_json, is_slow=is_slow) as show:
+
+            def watch(event: dict[str, Any]) -> None:
+                start_tracker()
+                if event["event"] == "dashboard":
+                    if not as_json:
+                        print(f"dashboard: {event['url']}", flush=True)
+                    open_browser(event["url"])
+                show(event)
+
+            summary = run_prepared(prepared, out, settings, watch)
+
+        if replay is not None:
+            replayed = undecoded_in(out / "rounds.jsonl", rounds)
+            difference = describe_decoding(undecoded, replayed)
+            if difference:
+                logger.warning("%s", difference)
+        print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
+    check_skipped_rounds(summary)
+
+
+def _check_options(settings: RunSettings, replay: Path | None) -> None:
+    per_process = settings.per_process
+    require(per_process >= 1, "--per-process", per_process, "must be at least 1")
+    every = settings.checkpoint_every
+    require(every is None or every >= 1, "--checkpoint-every", every, "must be at least 1")
+
+    if replay and settings.engine != "inprocess":
+        raise ConfigError("--replay requires --engine inprocess", key="--replay", code="conflict")
+    if settings.report and settings.data is None:
+        raise ConfigError("--report requires --data", key="--report", code="conflict")
+    if settings.keys and settings.engine != "processes":
+        raise ConfigError("--keys requires --engine processes", key="--keys", code="conflict")

@@ -1,0 +1,454 @@
+"""The subcommands of `comlad`: their help texts, options, and the functions that they call."""
+
+from argparse import ArgumentParser
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from types import MappingProxyType
+from typing import Any
+
+from comlad.config import add_change_options
+
+Option = Callable[[ArgumentParser], object]
+
+
+class Command:
+    """A subcommand, which passes its options to a function as keyword arguments.
+
+    The function may return a string or an iterator of lines to print.
+
+    Args:
+        name: The name on the command line.
+        function: "MODULE:NAME". It is imported on use, so that other commands start quickly.
+        summary: The line in `comlad --help`.
+        description: The paragraph in the command's own help.
+        options: Functions that each add an argument to the command's parser.
+        packages: The optional modules that the function requires.
+        settings: Maps each experiment key that the command supports to the name that its --set
+            option uses. None means that the command accepts all keys of an experiment.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        function: str,
+        summary: str,
+        description: str,
+        *options: Option,
+        packages: Sequence[str] = (),
+        settings: Mapping[str, str] | None = MappingProxyType({}),
+    ) -> None:
+        self.name = name
+        self.summary = summary
+        self.description = description
+        self.function = function
+        self.options = options
+        self.packages = packages
+        self.settings = settings
+
+
+def option(name: str, metavar: str | None, help: str, **settings: Any) -> Option:
+    """An argument that takes a value. Its default, if any, is appended to the help text."""
+    if "default" in settings:
+        help += " (default: %(default)s)"
+    return lambda parser: parser.add_argument(name, metavar=metavar, help=help, **settings)
+
+
+def repeated(name: str, metavar: str, help: str, **settings: Any) -> Option:
+    """An option that may be repeated; its values are collected in a list."""
+    meaning, marker, default = help.partition(" (default: ")
+    help = f"{meaning}; may be repeated{marker}{default}"
+    settings.update(action="append", default=[], help=help)
+    return lambda parser: parser.add_argument(name, metavar=metavar, **settings)
+
+
+def flag(name: str, help: str, dest: str | None = None, action: str = "store_true") -> Option:
+    """An option that takes no value."""
+    return lambda parser: parser.add_argument(name, help=help, dest=dest, action=action)
+
+
+STUDY_PACKAGES = ("matplotlib", "rich", "scipy")
+# The defaults of `comlad bandwidth`, each of which applies to only one of its two modes.
+BANDWIDTH_OUT = Path("out/bandwidth")
+ESTIMATED_DEVICES = 10
+TRACKERS = ("tensorboard", "mlflow", "wandb")
+_ENGINES = ("processes", "inprocess")
+# Maps experiment keys to their names in `comlad split --set`.
+_SPLIT_KEYS = {
+    "seed": "data_seed",
+    "problem.split": "split",
+    "problem.label": "label",
+    "problem.held_out": "held_out",
+}
+_JSON = flag("--json", "print the output as JSON", dest="as_json")
+_JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)", type=int)
+_DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
+_RUN_DIRECTORY = option("directory", "DIR", "output directory of the run", type=Path)
+
+COMMANDS = (
+    Command(
+        "demo",
+        "comlad_lab.commands.demo:demo",
+        "compare five methods under attack",
+        "Train on handwritten digits with a server and ten device processes, three of which "
+        "attack. Compares the accuracy and the bytes of five methods in tables and figures.",
+        option("--out", "DIR", "output directory", type=Path, default=Path("out/demo")),
+        option("--rounds", "T", "rounds per method", type=int, default=100),
+        option("--seed", "S", "random seed", type=int, default=0),
+        flag(
+            "--no-dashboard", "do not serve the dashboard", dest="dashboard", action="store_false"
+        ),
+        _JSON,
+        packages=(*STUDY_PACKAGES, "sklearn"),
+    ),
+    Command(
+        "run",
+        "comlad_lab.commands.run:run_file",
+        "run an experiment",
+        "Run an experiment and write summary.json, rounds.jsonl, model.npy and the resolved "
+        "experiment.toml to the output directory.",
+        option("path", "EXPERIMENT.toml", "experiment file", type=Path),
+        option(
+            "--engine",
+            None,
+            "run a server and device processes over gRPC, or simulate them in one process; both "
+            "produce the same model",
+            choices=_ENGINES,
+            default="processes",
+        ),
+        option("--per-process", "M", "devices per process", type=int, default=1),
+        add_change_options,
+        option("--keys", "DIR", "use mutual TLS with these certificates of comlad keys", type=Path),
+        option("--data", "DATA", "local data of the devices, such as hospital-{device}.csv"),
+        flag("--report", "make honest devices hold out part of --data and report metrics on it"),
+        option("--out", "DIR", "output directory (default: out/NAME, out/NAME-2, ...)", type=Path),
+        flag("--overwrite", "replace the results in --out"),
+        flag("--resume", "resume the run in --out from its last checkpoint, if it has one"),
+        option("--resume-from", "FILE", "resume from this checkpoint", type=Path),
+        option(
+            "--checkpoint-every",
+            "K",
+            "also write a checkpoint every K rounds, however slow that is (default: every minute "
+            "and every 50 rounds, within 5%% of the run's time)",
+            type=int,
+        ),
+        option(
+            "--replay",
+            "ROUNDS.jsonl",
+            "replay a networked run with the same missing and rejected replies; requires "
+            "--engine inprocess",
+            type=Path,
+        ),
+        option("--track", None, "log metrics to this tracker during the run", choices=TRACKERS),
+        flag("--open", "open the live dashboard in a browser", dest="dashboard"),
+        _JSON,
+        settings=None,
+    ),
+    Command(
+        "check",
+        "comlad_lab.check:check_script",
+        "find mistakes in a training script before it joins a run",
+        "Run a script that calls comlad.join for four rounds, without a server or a network. Print "
+        "its tensors, bytes per round and time per round. Check that it trains from the weights "
+        "that it receives, that frozen tensors stay unchanged, that its ranks agree, and that "
+        "state= restores it after a restart. Exits with status 1 if the script or a check fails.",
+        option(
+            "script",
+            "COMMAND",
+            "after --, the script, such as: -- python train.py (default: devices.command)",
+            nargs="*",
+        ),
+        option(
+            "--experiment",
+            "FILE",
+            "take run.config and the other settings from this file, and use its initial model if "
+            "that exists",
+            type=Path,
+        ),
+        repeated("--set", "TABLE.KEY=VALUE", "override a setting, such as script.epochs=2"),
+        option("--device", "ID", "the script's device ID (default: $COMLAD_DEVICE or 0)", type=int),
+        option(
+            "--devices",
+            "N",
+            "the script's run.device_count (default: from the experiment, or ID + 1)",
+            type=int,
+        ),
+        flag("--strict", "also exit with status 1 after a warning"),
+        flag("--verbose", "show the script's output"),
+        _JSON,
+        settings=None,
+    ),
+    Command(
+        "predict",
+        "comlad_lab.commands.predict:predict_file",
+        "apply a trained model to new samples",
+        "Print one CSV row per sample with the predicted label and the class probabilities. If the "
+        "samples have labels, the metrics are printed to stderr.",
+        option("run", "RUN", "output directory of the run", type=Path),
+        option("data", "DATA", "the samples, for example a .csv file; labels are optional"),
+        option("--out", "FILE", "write the predictions to this file", type=Path),
+        _JSON,
+    ),
+    Command(
+        "study",
+        "comlad_lab.study:run_studies",
+        "sweep an experiment and compare the results over seeds",
+        "Run every variant of a study file with several seeds, and write a report with tables "
+        "(Markdown, LaTeX, CSV), figures and raw results (CSV, JSON). Finished runs are reused. "
+        "Given run directories instead of a study file, compare those runs.",
+        option(
+            "paths",
+            "STUDY.toml",
+            "study files, built-in studies such as fig4.toml, or run directories",
+            nargs="+",
+            type=Path,
+        ),
+        option("--out", "DIR", "output directory (default: out/NAME or out/comparison)", type=Path),
+        _JOBS,
+        option("--on", "dask://HOST:PORT", "run on the Dask cluster with this scheduler"),
+        option("--shard", "I/N", "run only the I-th of N shards; all shards must share --out"),
+        option(
+            "--listen",
+            "HOST:PORT",
+            "serve the runs one after another to sites that wait at this address with "
+            "comlad-device --keep-running",
+        ),
+        option("--keys", "DIR", "with --listen, the server's certificate directory", type=Path),
+        flag("--insecure", "with --listen, accept remote sites without TLS"),
+        flag("--dry-run", "list the runs without running them"),
+        partial(add_change_options, note="The axes of the study take precedence"),
+        option("--seeds", "K", "number of seeds (default: from the file)", type=int),
+        option("--engine", None, "see comlad run (default: from the file)", choices=_ENGINES),
+        flag("--pdf", "also write the figures as PDF"),
+        _JSON,
+        packages=STUDY_PACKAGES,
+        settings=None,
+    ),
+    Command(
+        "reproduce",
+        "comlad_lab.commands.reproduce:reproduce",
+        "reproduce two papers and check their claims",
+        "Reproduce figures of the LAD paper or the experiments of the Byz-DM21 paper, and check "
+        "the papers' claims. Writes one directory per report, and the index reproduction.md. "
+        "Finished runs are reused.",
+        option("figures", "FIGURE", "fig2 to fig6 (LAD), dm21 (Byz-DM21), or all", nargs="+"),
+        option("--rounds", "T", "rounds (default: 5000; 800 for dm21 without --full)", type=int),
+        option("--seeds", "K", "number of seeds (default: 5; 3 for dm21 without --full)", type=int),
+        option("--out", "DIR", "output directory", type=Path, default=Path("out/reproduction")),
+        _JOBS,
+        flag("--extras", "add curves that are not in the paper"),
+        flag("--full", "run dm21 with all aggregators and compressors; takes hours"),
+        _JSON,
+        packages=(*STUDY_PACKAGES, "sklearn"),
+    ),
+    Command(
+        "bandwidth",
+        "comlad_lab.bandwidth.command:bandwidth",
+        "estimate or measure the time and traffic of methods on slow links",
+        "Run several methods on emulated links, and compare the time and the bytes that they need "
+        "to reach a target. Also shows how much of a round is download, computation, upload and "
+        "latency. Without experiment files, built-in methods train on handwritten digits. Requires "
+        "Linux, except with --loopback. With --parameters or a safetensors file, run nothing, and "
+        "estimate the bytes and transfer times of each preset instead.",
+        option(
+            "files",
+            "FILE",
+            "one experiment file per method, or a model's safetensors file for an estimate",
+            nargs="*",
+            type=Path,
+        ),
+        option(
+            "--parameters",
+            "COUNT|FILE",
+            "estimate for this many parameters, such as 1e9 or 7B, or for a safetensors file",
+        ),
+        option(
+            "--devices", "N", f"devices in an estimate (default: {ESTIMATED_DEVICES})", type=int
+        ),
+        repeated(
+            "--link",
+            "LINK",
+            "a profile such as dsl, keys of [network] such as lte,loss=0.01 or uplink=1mbit, or a "
+            "TOML file with a [network] table (default: the experiments' [network], or dsl, lte "
+            "and satellite)",
+            dest="links",
+        ),
+        flag("--loopback", "emulate no links, and only compare bytes"),
+        option("--accuracy", "A", "target accuracy (default: the best all runs reach)", type=float),
+        option("--target", "LOSS", "use a target loss instead of an accuracy", type=float),
+        option("--out", "DIR", f"output directory (default: {BANDWIDTH_OUT})", type=Path),
+        option("--rounds", "T", "rounds per method (default: from the experiments)", type=int),
+        option("--seed", "S", "random seed (default: from the experiments)", type=int),
+        _JSON,
+        settings=None,
+    ),
+    Command(
+        "keys",
+        "comlad_deploy.keys:manage_keys",
+        "create, sign or revoke mTLS certificates",
+        "The operator creates a certificate authority (--init). Each host creates its own key "
+        "(--request), the operator signs the request (--sign), and the host installs the "
+        "certificate (--install). For demos, --devices creates the authority and all missing keys "
+        "in one step.",
+        option("directory", "DIR", "directory of the authority, or of this host's key", type=Path),
+        flag("--init", "create only a certificate authority (CA), and print its fingerprint"),
+        flag("--request", "write DIR/request.csr, and create a private key if there is none"),
+        option("--sign", "NAME.csr", "sign a request, and write NAME.crt", type=Path),
+        option("--for", "I[,J-K]|server|watcher", "with --sign: the device IDs or the role"),
+        flag("--replace", "with --sign: revoke the different keys that have these IDs or role"),
+        option("--install", "NAME.crt", "check and install a signed certificate", type=Path),
+        option("--fingerprint", "HEX", "expected for the request (--sign) or the CA (--install)"),
+        flag("--list", "list the valid and the revoked certificates"),
+        option("--devices", "N", "create keys for the server, N devices and a watcher", type=int),
+        repeated("--group", "I-J", "devices that share a certificate, such as 0-4", dest="groups"),
+        option("--days", "D", "days until the certificates expire (default: 365)", type=int),
+        flag("--renew", "with --devices: replace all keys except the authority's"),
+        option(
+            "--revoke",
+            "I[,J-K]|watcher",
+            "revoke the certificates of devices, such as 3 or 0,4-6, or of the watcher; add "
+            "--devices to issue new ones",
+        ),
+        _JSON,
+    ),
+    Command(
+        "compose",
+        "comlad_deploy.compose:write_compose",
+        "write a Docker Compose file for a server and N devices",
+        "Write a Docker Compose file with containers for the server, the devices, certificate "
+        "creation and the report. The experiment.toml next to it must have the same number of "
+        "devices.",
+        _DEVICES,
+        flag("--own-data", 'give each device its own data volume, for data = "devices"'),
+        option("--out", "FILE", "output file (default: stdout)", type=Path),
+    ),
+    Command(
+        "kubernetes",
+        "comlad_deploy.kubernetes:write_kubernetes",
+        "write Kubernetes manifests for a server and N devices",
+        "Write a directory with the experiment, its files, and manifests for a server and one pod "
+        "per device. Prints the commands that start the run.",
+        option("--devices", "N", "override the device count; the quorum scales with it", type=int),
+        option("--byzantine", "B", "override the number of Byzantine devices", type=int),
+        option("--experiment", "FILE", "experiment file (default: Com-LAD on digits)", type=Path),
+        repeated("--set", "TABLE.KEY=VALUE", "override a setting"),
+        option("--namespace", "NAME", "Kubernetes namespace", default="comlad"),
+        option("--image", "NAME:TAG", "container image of all pods (default: comlad:VERSION)"),
+        option("--data", "DATA", "local data on the comlad-data volume, like device-{device}.csv"),
+        repeated(
+            "--file",
+            "FILE",
+            "extra file to include, such as a module that the experiment imports",
+            dest="files",
+            type=Path,
+        ),
+        repeated(
+            "--server-file",
+            "FILE",
+            "extra file that honest devices must not receive, such as validation samples",
+            dest="server_files",
+            type=Path,
+        ),
+        option("--out", "DIR", "output directory", type=Path, default=Path("kubernetes")),
+        settings=None,
+    ),
+    Command(
+        "split",
+        "comlad_lab.commands.split:split_data",
+        "split a dataset into one file per device",
+        "Write one file per device and a held-out file for the server, for use with data = "
+        '"devices". By default the split is non-IID (split=dirichlet, alpha=0.5). Prints the class '
+        "counts.",
+        option("data", "DATA", "a dataset name such as breast-cancer, or a file such as data.csv"),
+        _DEVICES,
+        repeated(
+            "--set",
+            "KEY=VALUE",
+            "a data option of [problem], such as label, held_out, split=iid, 'sizes=[188,60,35]' "
+            "or data_seed=1",
+        ),
+        option("--out", "DIR", "output directory", type=Path, default=Path()),
+        flag("--overwrite", "replace existing files"),
+        settings=_SPLIT_KEYS,
+    ),
+    Command(
+        "report",
+        "comlad_lab.commands.report:report",
+        "summarize a finished run",
+        "Summarize a run: its metrics, each device's traffic by layer, and missing, rejected and "
+        "stray (late or duplicate) replies. Writes report.txt, report.json and a dashboard, "
+        "dashboard.html.",
+        _RUN_DIRECTORY,
+        option("--out", "DIR", "output directory (default: the run's directory)", type=Path),
+        flag("--replay", "replay the run in one process; exit with status 1 if the model differs"),
+        option("--data", "DATA", "local data for --replay, such as hospital-{device}.csv"),
+        _JSON,
+        packages=["rich"],
+    ),
+    Command(
+        "verify",
+        "comlad_lab.commands.verify:verify",
+        "verify the log and findings of an audited run",
+        "Check that the log of an audited run is unmodified, and recompute the update of each "
+        "device that failed an audit. Exits with status 1 if a check fails.",
+        _RUN_DIRECTORY,
+        option(
+            "--rounds",
+            "K",
+            "also replay the run and check all updates of at least K random rounds",
+            type=int,
+            default=0,
+        ),
+    ),
+    Command(
+        "dashboard",
+        "comlad_lab.commands.dashboard:show_runs",
+        "show runs in the dashboard",
+        "Serve a dashboard with all finished and ongoing runs under a directory, until Ctrl-C. On "
+        "a non-loopback address, the URL contains an access token.",
+        option("directory", "DIR", "directory of runs", nargs="?", type=Path, default=Path("out")),
+        option("--listen", "HOST:PORT", "address (default: 127.0.0.1:8080, or a free port)"),
+        flag("--open", "open the dashboard in a browser", dest="in_browser"),
+    ),
+    Command(
+        "track",
+        "comlad_lab.commands.track:track",
+        "log runs to TensorBoard, MLflow or Weights & Biases",
+        "Log the metrics, traffic, timing and settings of runs or whole studies to a tracker. "
+        "TensorBoard files are written to each run's directory; view them with tensorboard "
+        "--logdir out.",
+        option("directories", "DIR", "output directory of a run or study", nargs="+", type=Path),
+        option("--to", None, "the tracker", dest="kind", choices=TRACKERS, default="tensorboard"),
+        flag("--follow", "keep logging an ongoing run until it ends"),
+    ),
+    Command(
+        "watch",
+        "comlad_lab.commands.watch:watch",
+        "show the live status of a server",
+        "Show the progress, traffic and devices of a running server until the run ends. Reconnects "
+        "if the connection is lost.",
+        option("server", "HOST:PORT", "server address"),
+        option("--keys", "DIR", "directory with the watcher's key and certificate", type=Path),
+        flag("--insecure", "connect to a remote server without TLS"),
+        flag("--once", "show one status and exit; fails if there is no answer within 5 seconds"),
+        _JSON,
+    ),
+    Command(
+        "list",
+        "comlad_lab.output.listing:list_components",
+        "list the available components",
+        "List every problem, coding, estimator, compressor, attack, aggregator and server "
+        "optimizer with its parameters, including those from other installed packages, and the "
+        "link profiles.",
+        option("family", "FAMILY", "list only this family, such as aggregators", nargs="?"),
+        _JSON,
+    ),
+    Command(
+        "completion",
+        "comlad_lab.cli:completion_script",
+        "print a script for tab completion",
+        'Print a completion script. For bash, add eval "$(comlad completion bash)" to ~/.bashrc.',
+        option("shell", None, "the shell", choices=("bash", "zsh", "tcsh")),
+        packages=("shtab",),
+    ),
+)

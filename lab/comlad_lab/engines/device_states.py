@@ -1,0 +1,109 @@
+"""Find the devices' states for a resumed run, and warn if they are missing.
+
+An in-process run stores the states in its checkpoints. Device processes save them to their own
+files. Neither engine reads the states of the other.
+"""
+
+import logging
+from pathlib import Path
+from typing import NamedTuple
+
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.experiment import Experiment, ExternalAttack
+from comlad_deploy.processes import device_processes
+from comlad_device.storage.state_files import has_saved_checkpoint
+from comlad_lab.engines.replay import attackers_have_state
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.checkpoint_files import DEVICE_STATES, list_checkpoints
+from comlad_server.storage.checkpoints import Checkpoint
+from comlad_server.storage.output_directory import summary_in
+
+logger = logging.getLogger(__name__)
+
+
+class Resume(NamedTuple):
+    """The point from which device processes resume a run."""
+
+    checkpoint: Path | None  # None selects the newest one
+    has_states: bool
+
+
+def state_directory(experiment: Experiment, out: Path) -> Path | None:
+    """The directory for the states of device processes; None if the server can restore them all."""
+    if experiment.device_state.has_script or _private_states(experiment):
+        return out.absolute() / DEVICE_STATES
+    return None
+
+
+def networked_resume(
+    prepared: PreparedRun, out: Path, found: Checkpoint, per_process: int, *, chosen: Path | None
+) -> Resume:
+    """Select the newest checkpoint for which all device processes have saved their states.
+
+    If all processes were killed during a checkpoint, only the server may have completed it.
+
+    Args:
+        found: The checkpoint that the user has `chosen`, or otherwise the newest one.
+    """
+    experiment = prepared.experiment
+    parent = state_directory(experiment, out)
+    if parent is None:
+        return Resume(chosen, has_states=True)
+    is_inprocess = bool(found.snapshot.device_states())  # any files are then outdated
+    if is_inprocess or found.run is None:
+        return Resume(chosen, has_states=False)
+    if experiment.device_state.has_script:  # a script reports a lost state itself
+        return Resume(chosen, has_states=parent.exists())
+
+    honest, byzantine = device_processes(experiment, per_process)
+    groups = honest if isinstance(experiment.attack, ExternalAttack) else honest + byzantine
+    run_id = found.run.id
+
+    def is_saved(round: int) -> bool:
+        return all(has_saved_checkpoint(parent, run_id, ids, round) for ids in groups)
+
+    if is_saved(found.snapshot.round):
+        return Resume(chosen, has_states=True)
+    summary = summary_in(out)
+    is_finished = summary and "stopped" not in summary  # its rounds must not be replaced
+    if chosen is None and not is_finished:
+        for path in list_checkpoints(parent.parent):
+            round = int(path.stem.removeprefix("round-"))
+            if is_saved(round):
+                return Resume(path, has_states=True)
+    return Resume(chosen, has_states=False)
+
+
+def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -> None:
+    """Warn if a run that resumes without its devices' states may give a different model."""
+    experiment = prepared.experiment
+    lost = _private_states(experiment)
+    if not lost or not 0 < round < experiment.rounds:
+        return
+
+    if are_large:
+        hint = "large states are kept only for unfinished runs resumed with the same --engine"
+    else:
+        hint = "to keep that state, start and resume a run with the same --engine and --per-process"
+    logger.warning(
+        "resumed after %d rounds without the devices' %s state, so the model may differ from an "
+        "uninterrupted run; %s",
+        round,
+        " and ".join(lost),
+        hint,
+    )
+
+
+def _private_states(experiment: Experiment) -> list[str]:
+    """The settings whose device state the server cannot restore, apart from a script's state."""
+    state = experiment.device_state
+    names = []
+    if state.has_optimizer:
+        names.append("[local] optimizer")
+    elif state.overlaps and not state.has_script:
+        names.append("[devices] overlap")
+    elif not (state.is_recoverable or state.has_script):
+        names.append(f"[estimator] {ESTIMATORS.kind_of(experiment.estimator)}")
+    if experiment.devices.byzantine_count and attackers_have_state(experiment):
+        names.append("[attack]")
+    return names

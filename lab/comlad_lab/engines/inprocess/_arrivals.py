@@ -1,0 +1,160 @@
+"""Arrival sources: they tell the coordinator when the replies of simulated devices arrive."""
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from comlad.errors import RoundError
+from comlad_lab.engines.inprocess._processes import SimulatedProcesses
+from comlad_server.coordinator import Action, Coordinator, Membership, Process, ReplyStatus, events
+from comlad_server.records import Participation
+from comlad_server.session import OpenRound
+
+# The empty record that stands in for a recorded round if the run is not a replay.
+UNRECORDED = Participation()
+
+
+def may_proceed(coordinator: Coordinator, now: float | None = None) -> bool:
+    """Send the coordinator a `Tick`, and return True if the round may open or close.
+
+    Raises:
+        RoundError: The run must stop.
+    """
+    for action in coordinator.handle(events.Tick(), now):
+        if isinstance(action, events.Stop):
+            raise action.error
+        if isinstance(action, events.MayOpen | events.MayClose):
+            return True
+    return False
+
+
+class ArrivalSource:
+    """Decides when replies arrive. In this base class, devices are never absent and take no time.
+
+    A round calls `begin`, `broadcast` and `exchange`, in this order.
+    """
+
+    now: float | None = None  # in simulated seconds; None if the source has no clock
+    is_replay = False
+
+    def begin(self, round: int, coordinator: Coordinator) -> Participation:
+        """Wait until a round may open. A replay returns the record of the round."""
+        if not coordinator.connected:
+            # All devices act in unison, so one exchange suffices.
+            everyone = tuple(coordinator.devices.members)
+            coordinator.handle(events.Joined(everyone))
+            coordinator.handle(events.Ready([everyone]))
+        if not may_proceed(coordinator):
+            reason = f"round {round}: too few devices are left for [devices] per_round"
+            raise RoundError(reason, code="too-few-replies")
+        return UNRECORDED
+
+    def broadcast(self, opened: OpenRound, coordinator: Coordinator) -> list[Action]:
+        """Start the open round, and return the actions that send it."""
+        return coordinator.handle(events.Planned(), self.now)
+
+    def exchange(self, network: SimulatedProcesses, sent: Sequence[Process]) -> None:
+        """Deliver replies until the round may close. `sent` lists the recipients of its plan."""
+        coordinator = network.coordinator
+        network.receive(sent)
+        coordinator.handle(events.Replied(sent))
+
+        now = None
+        while not may_proceed(coordinator, now):
+            if (pause := coordinator.pause) is not None:
+                reason = f"{pause.reason}, and waiting cannot help a run in a single process"
+                raise RoundError(f"round {pause.round}: {reason}", code="too-few-replies")
+            now = coordinator.next_wakeup()  # nothing else will arrive
+
+    def local_steps(self, round: int) -> Mapping[int, int]:
+        """Return the step count of each device that stops early because of [local] budget_s."""
+        return {}
+
+    def state(self) -> Mapping[str, Any]:
+        """A copy of the JSON values that a snapshot needs to continue after the last round."""
+        return {}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from the values that `state()` returned. They must not be empty."""
+
+
+class RecordedArrivals(ArrivalSource):
+    """Repeats the arrivals of a recorded run, including changes of the [devices] table.
+
+    Each device is a separate process, and is connected only in the rounds whose plan it received.
+    The record alone decides when rounds open and close, so the coordinator gets no `Tick`.
+    """
+
+    is_replay = True
+
+    def __init__(self, rounds: Sequence[Participation]) -> None:
+        self._rounds = rounds
+        # The step counts by the round in which they were computed, and then by device.
+        self._steps: dict[int, dict[int, int]] = defaultdict(dict)
+        for round, recorded in enumerate(rounds):
+            for device, steps in recorded.steps.items():
+                computed_in = recorded.arrived.get(device, round)
+                self._steps[computed_in][device] = steps
+
+    def local_steps(self, round: int) -> Mapping[int, int]:
+        return self._steps.get(round, {})
+
+    def begin(self, round: int, coordinator: Coordinator) -> Participation:
+        if round >= len(self._rounds):
+            raise RoundError(f"the recorded run was stopped after {round} rounds", code="stopped")
+        recorded = self._rounds[round]
+        if recorded.max_staleness != coordinator.devices.max_staleness:
+            coordinator.handle(events.StalenessChanged(recorded.max_staleness))
+        membership = recorded.membership
+        if membership is not None and membership != Membership.of(coordinator.devices):
+            coordinator.handle(events.MembershipChanged(membership))
+            coordinator.handle(events.Dismissed(membership.retired))
+
+        everyone = set(coordinator.devices.members)
+        sent = recorded.sent if recorded.max_staleness else everyone
+        # A device that the record mentions, but that was not sent this round, is busy with an
+        # earlier one. It may appear only in `recovered`, if its reply expires in this round.
+        mentioned = recorded.pending.union(recorded.arrived, recorded.rejected, recorded.recovered)
+        busy = mentioned - sent
+        # `Dismissed` abandons an exchange, whereas `Left` keeps it open.
+        coordinator.handle(events.Dismissed(everyone - busy))
+        for device in busy:
+            coordinator.handle(events.Left((device,)))
+        coordinator.handle(events.Ready([(device,) for device in sorted(sent)]))
+        return recorded
+
+    def broadcast(self, opened: OpenRound, coordinator: Coordinator) -> list[Action]:
+        """Start the open round, and repeat its recorded exclusions, rejections and reports."""
+        actions = super().broadcast(opened, coordinator)
+        recorded = self._rounds[opened.plan.round]
+        for device in recorded.excluded:
+            coordinator.handle(events.Excluded(device, recorded.rejected.get(device, "")))
+        for device, reason in recorded.rejected.items():
+            coordinator.handle(events.Rejected(device, reason))
+        opened.reports.update(recorded.reports)
+        return actions
+
+    def exchange(self, network: SimulatedProcesses, sent: Sequence[Process]) -> None:
+        coordinator = network.coordinator
+        recorded = self._rounds[network.opened.plan.round]
+        accepted = recorded.accepted(coordinator.devices.count)
+        senders = [process for process in coordinator.owed if not accepted.isdisjoint(process)]
+        network.receive(senders)
+        coordinator.handle(events.Declined(network.devices.declined))
+        self.end_exchanges(coordinator)
+        if not recorded.max_staleness:
+            network.count_empty_replies()
+
+    def end_exchanges(self, coordinator: Coordinator) -> None:
+        """End all exchanges that the record does not list as pending.
+
+        Call this after the server has received the updates of the open round.
+        """
+        cohort = coordinator.cohort
+        assert cohort is not None
+        recorded = self._rounds[cohort.round]
+        arrived = recorded.accepted(coordinator.devices.count).union(recorded.arrived)
+        senders = [process for process in coordinator.owed if not arrived.isdisjoint(process)]
+        coordinator.handle(events.Replied(senders))
+        abandoned = cohort.with_status(ReplyStatus.BUSY) - recorded.pending
+        coordinator.handle(events.Dismissed(abandoned))

@@ -1,0 +1,132 @@
+"""The simulated device processes of one round: they carry messages, and count their bytes."""
+
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass
+
+from comlad.wire import Direction, encode_report, parse_report
+from comlad_lab.engines.inprocess._simulated_devices import SimulatedDevices
+from comlad_lab.engines.inprocess._simulated_updates import SimulatedUpdates
+from comlad_server.coordinator import Action, Coordinator, Process, events
+from comlad_server.session import OpenRound
+
+
+@dataclass(eq=False)
+class SimulatedProcesses:
+    """Performs the coordinator's actions, and passes replies to the server's inbox.
+
+    A *group* is a set of devices that the coordinator treats as one process. An `ArrivalSource` may
+    choose any groups, such as a single one for all devices. Bytes are always counted for the
+    `processes` that a networked run would have.
+    """
+
+    opened: OpenRound
+    coordinator: Coordinator
+    devices: SimulatedDevices
+    updates: SimulatedUpdates
+    processes: Sequence[Process]  # without the banned processes
+    # The `Broadcast.model_id` of each process's current model. `send` updates it in place.
+    models: dict[Process, int | None]
+    is_replay: bool
+
+    def __post_init__(self) -> None:
+        self._device_count = self.opened.replies.method.device_count
+        self._models_before = dict(self.models)
+
+    def send(self, actions: Iterable[Action]) -> list[Process]:
+        """Perform the `Send` actions, and return the groups that were sent the open round."""
+        groups: list[Process] = []
+        for action in actions:
+            if isinstance(action, events.Send):
+                groups += action.processes
+        if not groups:
+            return groups
+
+        opened = self.opened
+        devices = self._owing_devices(groups)
+        processes = self._processes_of(devices)
+        opened.broadcast.count_simulated(processes, self.models, opened.byte_count)
+        self.models.update(dict.fromkeys(processes, opened.broadcast.model_id))
+        self.updates.send(devices)
+        return groups
+
+    def message_bytes(self, process: Process) -> tuple[int, int]:
+        """Return the sizes of a process's `Round` and `Reply` messages, right after `send`."""
+        opened = self.opened
+        down = opened.broadcast.size(process, self._models_before[process])
+        return down, self.updates.reply_bytes(process)
+
+    def receive(self, groups: Iterable[Process]) -> None:
+        """Pass the updates of these groups to the server, unless they have expired.
+
+        The caller must then tell the coordinator that the groups have `Replied`.
+        """
+        owed = self.coordinator.owed
+        devices = self._owing_devices([group for group in groups if not owed[group].is_expired])
+        if declined := devices & self.devices.declined:
+            self.coordinator.handle(events.Declined(declined))
+        ready_devices = self.updates.receive(devices)
+        self._pass_to_inbox(ready_devices)
+
+    def deliver(self, arrivals: Mapping[Process, float]) -> list[Process]:
+        """Deliver replies at their times, and return the groups that are sent the open round."""
+        self.receive(arrivals)
+        actions: list[Action] = []
+        for group, time in arrivals.items():
+            actions += self.coordinator.handle(events.Replied([group]), time)
+        return self.send(actions)
+
+    def count_expired(self, process: Process, size: int) -> None:
+        """Count the message bytes of a reply that has arrived too late."""
+        self.opened.byte_count.add_message(Direction.UP, [process], size)
+
+    def count_empty_replies(self) -> None:
+        """Count an empty reply for each process that was sent the round and has not replied."""
+        cohort = self.opened.cohort
+        asked = self._processes_of(cohort.sent)
+        silent = [process for process in asked if cohort.arrived.isdisjoint(process)]
+        no_payloads = [None] * self._device_count
+        self.opened.inbox.receive_simulated(silent, no_payloads)
+
+    def finish(self) -> None:
+        """Compute and deliver the attacks that wait for the end of the round."""
+        senders = self.updates.finish()
+        if senders:
+            self._pass_to_inbox(senders)
+
+    def _owing_devices(self, groups: Iterable[Process]) -> set[int]:
+        """The devices that owe a reply in these groups."""
+        devices: set[int] = set()
+        for group in groups:
+            devices.update(self.coordinator.owed[group].devices)
+        return devices
+
+    def _pass_to_inbox(self, devices: set[int]) -> None:
+        computed = self.devices.payloads
+        payloads = [computed.get(i) if i in devices else None for i in range(self._device_count)]
+        processes = self._processes_of(devices)
+        self.opened.inbox.receive_simulated(processes, payloads)
+        if self.devices.metrics:
+            for process in processes:
+                self._send_report(process, devices)
+
+    def _send_report(self, process: Process, devices: set[int]) -> None:
+        """Send the `Report` message that precedes the reply, and consume the devices' metrics."""
+        opened = self.opened
+        computed = self.devices.metrics
+        metrics = [computed.pop(i, {}) if i in devices else {} for i in process]
+        if not any(metrics):
+            return
+
+        # All devices of a process answer the same round.
+        first_sender = min(devices.intersection(process))
+        round = opened.cohort.round_of(first_sender)
+        message = encode_report(round, metrics)
+        opened.byte_count.add_message(Direction.UP, [process], len(message))
+        if not self.is_replay:  # a replay uses the recorded reports
+            _, reports = parse_report(message, process)
+            opened.reports.update(reports)
+
+    def _processes_of(self, devices: Set[int]) -> Sequence[Process]:
+        if len(devices) == self._device_count:
+            return self.processes
+        return [process for process in self.processes if not devices.isdisjoint(process)]

@@ -1,0 +1,199 @@
+"""The devices of a simulation: their states, and their replies until these reach the server.
+
+`SimulatedUpdates` decides when a device computes its reply. The device's state changes only once
+the reply has been accepted, so a resumed run can recompute a reply in transit from its plan.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from comlad.algorithms.compression import Payload
+from comlad.rounds import (
+    NO_STATE,
+    Assignment,
+    CommittedStates,
+    DeviceGroup,
+    DeviceState,
+    DeviceStates,
+    RoundPlan,
+    ServerState,
+    device_messages,
+    is_omniscient,
+    states_after_round,
+)
+from comlad.rounds.stages import Failure
+from comlad_device.training.train_ahead import next_assignment, slots_ahead, train_ahead
+from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.records import Participation
+from comlad_server.session import OpenRound
+
+Observer = Callable[[Assignment, Sequence[Payload | None]], object]
+
+
+@dataclass(eq=False)
+class SimulatedDevices:
+    """Runs all N devices, and keeps their states and their replies in transit.
+
+    Args:
+        group: The devices, including the attack.
+        coordinator: Receives the events that the simulated devices cause.
+        attackers: The devices that are Byzantine in every round.
+        states: The devices' states after their last accepted replies.
+        committed: Keeps the private states for audits; None if audits do not need them.
+        observe: Called with each assignment that devices compute, and their payloads.
+        local_steps: Given a round, returns the step count of each device that stops early.
+        rounds: The number of rounds of the run.
+    """
+
+    group: DeviceGroup
+    coordinator: Coordinator
+    attackers: frozenset[int]
+    states: DeviceStates
+    committed: CommittedStates | None
+    observe: Observer
+    local_steps: Callable[[int], Mapping[int, int]]
+    rounds: int
+
+    def __post_init__(self) -> None:
+        # The attackers whose attack reads the honest updates.
+        self.omniscient: frozenset[int] = frozenset()
+        if is_omniscient(self.group):
+            self.omniscient = self.attackers
+        # The attackers that were separate processes in a replayed run.
+        self.remote: frozenset[int] = frozenset()
+        self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
+        self.declined: set[int] = set()  # the scripts that skipped their latest round
+        self.failures: dict[int, Failure] = {}  # of scripts, since the current round opened
+        self.ahead: set[int] = set()  # the devices that train ahead after their latest reply
+        self.metrics: dict[int, Mapping[str, float]] = {}  # reported with the computed replies
+        # The states that the devices will have if their computed replies are accepted.
+        self.after: dict[int, DeviceState] = {}
+        # Maps a remote omniscient attacker to the states of the honest devices that it simulates.
+        self.simulated_by: dict[int, DeviceStates] = {}
+
+    def open(self, opened: OpenRound, recorded: Participation) -> None:
+        """Start a round: recover lost states, and drop the replies that can no longer count."""
+        cohort = opened.cohort
+        self.failures = {}
+        self.remote = self.attackers if recorded.was_networked else frozenset()
+        if opened.plan.last_accepted is not None:
+            self._recover(opened, recorded.recovered)
+        if self.payloads:
+            self.advance_remote_attacks(busy=cohort.earlier_rounds)
+            self.keep_replies(cohort.earlier_rounds.keys() - cohort.recovered)
+
+    def advance_states(self, cohort: Cohort, state: ServerState, pending: Collection[int]) -> None:
+        """Advance the states of the devices whose replies were accepted."""
+        after = {**self.states, **self.after}
+        for device in pending:
+            after.pop(device, None)
+        if after:
+            missing = set(cohort.devices).difference(cohort.arrived, cohort.rejected)
+            new_states = states_after_round(
+                before=self.states,
+                after=after,
+                server_state=state,
+                missing=missing,
+                earlier_rounds=cohort.earlier_rounds,
+            )
+            # `new_states` omits the pending devices, which keep their current states.
+            if pending:
+                new_states = {**self.states, **new_states}
+            self.states = new_states
+
+    def advance_remote_attacks(self, busy: Collection[int]) -> None:
+        """Advance the attack state of idle attacker processes, even if their replies expired."""
+        finished_attackers = self.remote.intersection(self.after).difference(busy)
+        for device in finished_attackers:
+            state = self.states.get(device, NO_STATE)._replace(attack=self.after[device].attack)
+            self.states = {**self.states, device: state}
+
+    def keep_replies(self, devices: Collection[int]) -> None:
+        """Keep the computed replies of these devices, and drop the rest."""
+        self.payloads = {
+            device: self.payloads[device] for device in devices if device in self.payloads
+        }
+        self.after = {device: self.after[device] for device in devices if device in self.after}
+
+    def compute(self, group: DeviceGroup, plan: RoundPlan, before: DeviceStates) -> DeviceStates:
+        """Compute and store the replies of a plan's participants.
+
+        Returns the states of all devices after these replies. The caller adds them to `after`.
+        """
+        assignment = plan.assignment_for(group.devices)
+        group = group.select_slots(assignment.slots)
+        if not group.devices:
+            return before
+        local = group.method.local
+        steps = self.local_steps(plan.round)
+        if steps:
+            counts = [steps.get(device, 0) for device in group.devices]  # 0 means all steps
+            assignment = assignment.with_steps(counts, full_steps=local.settings.steps)
+
+        payloads, after = device_messages(group, assignment, before)
+        self.observe(assignment, payloads)
+        if local.evaluator is not None:
+            for device in group.devices:
+                self.metrics[device] = local.evaluator.round_metrics(
+                    device, plan.round, plan.model, plan.buffers
+                )
+        self.declined.difference_update(group.devices)
+        self.declined.update(local.declining_devices(group.devices))
+        self.failures.update(local.script_failures(group.devices))
+        self._train_ahead(group, assignment, payloads, after)
+
+        if self.committed is not None:
+            payloads = self.committed(group.devices, payloads, before, after)
+        self.payloads.update(zip(group.devices, payloads, strict=True))
+        return after
+
+    def finish(self, final: ServerState) -> list[int]:
+        """Return the scripts to their states after the run; the result lists the lost ones."""
+        local = self.group.method.local
+        lost = []
+        for device in self.group.devices:
+            if device in self.coordinator.devices.retired:  # it has no script
+                continue
+            state = self.states.get(device, NO_STATE).estimator
+            local.continue_from(device, state)
+            if device in final.last_accepted and local.lacks_state(device, state):
+                lost.append(device)
+        return lost
+
+    def _train_ahead(
+        self,
+        group: DeviceGroup,
+        assignment: Assignment,
+        payloads: Sequence[Payload | None],
+        after: DeviceStates,
+    ) -> None:
+        """Start the scripts' next round, as a device process does.
+
+        A script may have state that comlad cannot roll back, so it must train the same rounds in
+        both engines. Built-in training has no such state, and can wait for the round's plan.
+        """
+        slots = slots_ahead(group.method, assignment, payloads, self.rounds)
+        self.ahead = {group.devices[slot] for slot in slots}
+        if slots and group.method.state.has_script:
+            train_ahead(group.select_slots(slots), next_assignment(assignment, slots), after)
+
+    def _recover(self, opened: OpenRound, lost: Collection[int]) -> None:
+        """Replace lost estimator states with the server's copies.
+
+        A state is also lost if a device has none although one of its replies was accepted, for
+        example when an in-process run resumes a networked one.
+        """
+        method = self.group.method
+        states = dict(self.states)
+        for device in opened.cohort.devices:
+            plan = opened.replies.plan_of(device)
+            state = states.get(device, NO_STATE)
+            if not plan.last_accepted:
+                continue
+            has_replied = plan.last_accepted[device].next_round > 0
+            if has_replied and (device in lost or method.lacks_state(device, state.estimator)):
+                server_copy = opened.estimator_states.get(device, {})
+                recovered = method.estimator.recover(server_copy, plan.model)
+                states[device] = state._replace(estimator=recovered)
+                self.coordinator.handle(events.Recovered(device))
+        self.states = states

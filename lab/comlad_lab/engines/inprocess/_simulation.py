@@ -1,0 +1,300 @@
+"""A whole run in one process: the server's session and all devices, without a network.
+
+The model is bit-identical to that of a networked run, and the same message bytes are counted.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from comlad.rounds import RoundPlan, SiteReport, process_groups
+from comlad.rounds.stages import Scripts, SentModel
+from comlad.wire import (
+    ByteCount,
+    Direction,
+    count_state_message,
+    encode_report,
+    encode_state_request,
+    parse_report,
+    state_chunks,
+)
+from comlad_lab.engines.inprocess._arrivals import ArrivalSource, RecordedArrivals
+from comlad_lab.engines.inprocess._clock import SimulatedClock
+from comlad_lab.engines.inprocess._processes import SimulatedProcesses
+from comlad_lab.engines.inprocess._simulated_devices import Observer, SimulatedDevices
+from comlad_lab.engines.inprocess._simulated_updates import simulate_updates
+from comlad_server.coordinator import Process, events
+from comlad_server.records import Participation, RoundRecord
+from comlad_server.rounds import Compute, FetchStates, Plans, Work
+from comlad_server.session import ClosedRound, Job, OpenRound, Session, Snapshot
+
+
+class _Transit(NamedTuple):
+    """The state of the messages in transit; see `Snapshot.with_transit`."""
+
+    plans: Plans
+    clock: dict[str, object]
+    sent: SentModel | None
+    delta_base: RoundPlan | None
+
+
+class Simulation:
+    """Runs a job with all its devices in this process.
+
+    Limit BLAS to one thread, as in any run, because the number of threads changes the rounding.
+
+    Args:
+        job: The run.
+        per_process: The number of devices per simulated process; they share a message and a link.
+        participation: Replays a recorded run: each round's missing and rejected replies, sample
+            counts and findings.
+        arrivals: Decides when replies arrive, unless a run is replayed (default: the simulated
+            clock if the job has a fleet, otherwise all at once).
+        snapshot: The snapshot from which the run resumes.
+        observe: Called with each assignment that devices compute, and their payloads.
+
+    Raises:
+        ConfigError: The attack is an external program, or the snapshot does not fit the job.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        *,
+        per_process: int = 1,
+        participation: Sequence[Participation] | None = None,
+        arrivals: ArrivalSource | None = None,
+        snapshot: Snapshot | None = None,
+        observe: Observer = lambda *_: None,
+    ) -> None:
+        self.session = Session(job, snapshot)
+        self.session.site_notes.versions.update(job.method.local.script_versions())
+        self._samples = job.samples
+        coordinator = self.session.coordinator
+        honest, byzantine = process_groups(coordinator.devices, job.method.seed, per_process)
+        fleet = job.fleet
+        if fleet is not None:
+            honest = fleet.network.split(honest)
+            byzantine = fleet.network.split(byzantine)
+        self._processes = [*honest, *byzantine]
+        self._process_of = {device: process for process in self._processes for device in process}
+
+        if participation is not None:
+            arrivals = RecordedArrivals(participation)
+        elif arrivals is None and fleet is not None:
+            arrivals = SimulatedClock(fleet, self._processes, job.method.local.settings)
+        self.arrivals = arrivals or ArrivalSource()
+
+        attackers: frozenset[int] = frozenset()  # the devices that are Byzantine in every round
+        if not coordinator.devices.redraw:
+            attackers = attackers.union(*byzantine)
+        self._devices = SimulatedDevices(
+            group=job.device_group(),
+            coordinator=coordinator,
+            attackers=attackers,
+            states={} if snapshot is None else snapshot.device_states(),
+            committed=job.committed_states(),
+            observe=observe,
+            local_steps=self.arrivals.local_steps,
+            rounds=job.rounds,
+        )
+        known_model = _known_model(job, self.session)
+        self._models: dict[Process, int | None] = dict.fromkeys(self._processes, known_model)
+
+        if snapshot is not None:
+            self._restore_transit(snapshot)
+        self.recorded_round_count: int | None  # None while a round is being recorded
+        self._mark_recorded()
+
+    def run_round(self) -> ClosedRound:
+        """Run the next round; raises RoundError if too few replies are accepted."""
+        session = self.session
+        coordinator = session.coordinator
+        source = self.arrivals
+        round = session.state.round
+        recorded = source.begin(round, coordinator)
+        self._disconnect(coordinator.roster.departed(round))
+
+        opened = session.open_round(recorded.participants)
+        actions = source.broadcast(opened, coordinator)
+        if source.is_replay:
+            for hook in session.hooks:
+                hook.replay(recorded)
+        self._claim_samples(opened, recorded)
+        self._devices.open(opened, recorded)
+        updates = simulate_updates(self._devices, opened, recorded, is_replay=source.is_replay)
+        updates.open()
+
+        network = SimulatedProcesses(
+            opened=opened,
+            coordinator=coordinator,
+            devices=self._devices,
+            updates=updates,
+            processes=self._processes,
+            models=self._models,
+            is_replay=source.is_replay,
+        )
+        recipients = network.send(actions)
+        source.exchange(network, recipients)
+        network.finish()
+        session.site_notes.add_failures(self._devices.failures)
+
+        for hook in session.hooks:
+            self._perform(hook.work_before_close(), opened.byte_count)
+        closed = session.close_round(opened)
+        for hook in session.hooks:
+            self._perform(hook.work_after_close(), opened.byte_count)
+        updates.close(closed.state, closed.pending)
+        return closed
+
+    def record(self, closed: ClosedRound, seconds: float = 0.0) -> RoundRecord:
+        """Record the round that `run_round` returned, and evaluate the model if that is due."""
+        self.recorded_round_count = None
+        record = self.session.record(closed, seconds, self.arrivals.now)
+        self._mark_recorded()
+        return record
+
+    def finish(self) -> None:
+        """Give the final model to the devices, and add their metrics to the summary."""
+        session = self.session
+        evaluator = session.method.local.evaluator
+        if session.failure is not None or evaluator is None:
+            return
+
+        final = session.recorded_state
+        session.add_final_lost_states(self._devices.finish(final))
+        sends_model = session.coordinator.devices.final_model
+        vectors = (final.model, final.buffers) if sends_model else (np.empty(0), np.empty(0))
+        reports: dict[int, SiteReport] = {}
+        for process in self._processes:
+            metrics = [evaluator.final_metrics(device, *vectors) for device in process]
+            # Encoding applies the same checks as in a networked run.
+            message = encode_report(session.state.round, metrics)
+            _, process_reports = parse_report(message, process)
+            reports.update(process_reports)
+            session.site_notes.add_failures(session.method.local.script_failures(process))
+        with_local_tensors = [device for device in reports if evaluator.has_local_tensors(device)]
+        session.add_final_reports(reports, with_local_tensors=with_local_tensors)
+        if isinstance(evaluator, Scripts):
+            evaluator.send_best(session.best if sends_model else None)
+
+    def snapshot(self) -> Snapshot:
+        """The state of the server and the devices after the last recorded round."""
+        assert self.recorded_round_count is not None
+        snapshot = self.session.snapshot(self._recorded_states)
+        transit = self._recorded_transit
+        return snapshot.with_transit(
+            plans=transit.plans,
+            clock=transit.clock,
+            sent=transit.sent,
+            delta_base=transit.delta_base,
+        )
+
+    def _claim_samples(self, opened: OpenRound, recorded: Participation) -> None:
+        """Tell the coordinator and the round's record which sample counts the devices claim.
+
+        A replay uses the recorded counts. Devices that never joined have claimed nothing, and the
+        count in a script's rejected reply still affects the cap.
+        """
+        samples = self._samples
+        if recorded.samples:
+            accepted = recorded.accepted(self.session.method.device_count) & samples.keys()
+            configured = {device: samples[device] for device in accepted}
+            samples = {**configured, **recorded.samples}
+        opened.samples = samples
+        self.session.coordinator.handle(events.Claimed(samples))
+
+    def _perform(self, work: Iterable[Work], byte_count: ByteCount) -> None:
+        """Do the work of a hook at once. Announcements are dropped, because records repeat them."""
+        for item in work:
+            if isinstance(item, FetchStates):
+                self._fetch_states(item, byte_count)
+            elif isinstance(item, Compute):
+                item.function()
+
+    def _fetch_states(self, fetch: FetchStates, byte_count: ByteCount) -> None:
+        """Take states from the simulated devices, and count the messages that would carry them."""
+        committed = self._devices.committed
+        for request in fetch.requests:
+            assert committed is not None
+            device = request.device
+            state = committed.find(device, request.digest)
+            assert state is not None  # simulated devices never lose or withhold a state
+            fetch.states[device] = state
+
+            process = self._process_of[device]
+            message = encode_state_request(request)
+            count_state_message(byte_count, Direction.DOWN, process, device, message)
+            for chunk in state_chunks(request, state):
+                count_state_message(byte_count, Direction.UP, process, device, chunk)
+
+    def _mark_recorded(self) -> None:
+        """Keep the state that `snapshot` needs, because the next round may be interrupted."""
+        session = self.session
+        coordinator = session.coordinator
+        self._recorded_states = self._devices.states
+        arrivals = self.arrivals.state()
+        clock: dict[str, object] = {}
+        if arrivals or coordinator.pending:
+            clock = {"arrivals": arrivals, "coordinator": coordinator.state()}
+
+        sent = None
+        delta_base = None
+        if arrivals:  # the sizes of the downloads affect the arrivals, and thus the model
+            clock["models"] = list(self._models.items())
+            sent = session.state.sent
+            delta_base = session.delta_base
+        self._recorded_transit = _Transit(
+            plans=session.plans, clock=clock, sent=sent, delta_base=delta_base
+        )
+        self.recorded_round_count = session.state.round
+
+    def _restore_transit(self, snapshot: Snapshot) -> None:
+        """Continue the exchanges that were in progress when a simulation was saved."""
+        session = self.session
+        clock = snapshot.summary.get("clock")
+        if not clock:
+            return
+        session.plans = snapshot.busy_plans()
+        session.coordinator.restore(clock["coordinator"])
+        if clock["arrivals"]:
+            self.arrivals.restore(clock["arrivals"])
+            for process, model_id in clock["models"]:
+                self._models[tuple(process)] = model_id
+
+    def _disconnect(self, departed: set[int]) -> None:
+        """End the processes whose devices are all banned, and stop their attacks."""
+        if not departed:
+            return
+        remaining = [process for process in self._processes if not departed.issuperset(process)]
+        if len(remaining) == len(self._processes):
+            return
+        self._processes = remaining
+
+        devices = self._devices
+        # Banned honest devices are still computed, because an omniscient attacker simulates them.
+        banned_attackers = devices.attackers.difference(*self._processes)
+        slots = [
+            slot
+            for slot, device in enumerate(devices.group.devices)
+            if device not in banned_attackers
+        ]
+        devices.group = devices.group.select_slots(slots)
+
+
+def _known_model(job: Job, session: Session) -> int | None:
+    """Return the id of the model that all devices have when they join; None if there is none.
+
+    This is the initial model, or the previous round's model if the run is resumed.
+    """
+    sent = session.state.sent
+    if sent is None:
+        return None
+    if session.state.round == 0:
+        return sent.id if job.shares_initial_model else None
+
+    all_had_previous_round = session.coordinator.devices.per_round is None
+    if sent.updates and all_had_previous_round:
+        return sent.updates[-1].base
+    return None

@@ -1,0 +1,258 @@
+"""Replay a recorded run in this process, with the same missing and rejected replies."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+
+from threadpoolctl import threadpool_limits
+
+from comlad.algorithms.attacks import Filter, StatefulAttack, closing_attack
+from comlad.config import error_context, format_ids
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, ExternalAttack, read_experiment
+from comlad_deploy.scripts import begin_period, running_scripts
+from comlad_device.launcher.process import OutdatedScriptError
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import (
+    Participation,
+    RoundRecord,
+    RunReader,
+    model_sha256,
+    read_participation,
+    translate_read_errors,
+)
+from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.storage.run_file import RunInfo
+
+_ATTACKER_STATE_LIMITATION = (
+    "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
+    "a replay cannot be exact if that process lost a round, or if it or the server was restarted"
+)
+_FILTER_LIMITATION = (
+    "a replay is exact only if the filter program is unchanged and deterministic, and if no "
+    "program that remembers earlier rounds has missed a round or was restarted"
+)
+_SCRIPT_STATE_LIMITATION = (
+    "a replay is exact only if the script is deterministic, and if no script with an optimizer "
+    "state or a random generator has missed a round or was restarted"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayResult:
+    """The comparison of a replay with its recorded run. `str` explains it in one line.
+
+    Attributes:
+        equal: Whether the replay produced exactly the recorded model.
+        model_sha256: The digest of the model that the replay produced.
+        absences: The number of missing and rejected replies, which the replay also omitted.
+        changed_data: The IDs of the devices whose sample count has changed since the run.
+        decoding: A sentence about the rounds that only one of the two runs could decode, or "".
+        limitation: A sentence about why this run may not be exactly replayable, or "".
+    """
+
+    equal: bool
+    model_sha256: str
+    absences: int
+    changed_data: Sequence[int]
+    decoding: str
+    limitation: str
+
+    def __str__(self) -> str:
+        text = "in one process"
+        if self.absences:
+            text += f", omitting the {self.absences} missing or rejected replies"
+        if self.equal:
+            return f"{text}: the same model, bit for bit"
+
+        parts = [f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"]
+        if self.decoding:
+            parts.append(self.decoding)
+        if self.changed_data:
+            ids = format_ids(self.changed_data)
+            parts.append(f"the sample counts of devices {ids} have changed since the run")
+        if self.limitation:
+            parts.append(self.limitation)
+        return "; ".join(parts)
+
+
+def replay_run(run: RunReader, data: str | None) -> ReplayResult:
+    """Replay a finished run, and compare the resulting model with the recorded one.
+
+    Args:
+        run: A reader that has already read all rounds, so that its totals are complete.
+        data: The devices' local data, such as "hospital-{device}.csv", if the run used any.
+    """
+    totals = run.totals
+    file = run.directory / "rounds.jsonl"
+    participation = participation_in(file, totals.devices, totals.rounds)
+    with error_context(f"{run.directory / 'experiment.toml'}:"):
+        experiment = read_experiment(run.experiment, run.directory.absolute())
+        check_replayable(experiment)
+        prepared = prepare(with_former_members(experiment, participation))
+    if experiment.uses_scripts and experiment.devices.command is None:
+        problem = "the run has not recorded the command of its scripts"
+        command = f"comlad run EXPERIMENT.toml --engine inprocess --replay {file}"
+        message = f"{problem}; set devices.command in its experiment file, and use {command}"
+        raise ConfigError(message, key="devices.command", code="missing")
+    if data is not None:
+        prepared = with_recorded_data(prepared, data, participation)
+
+    recorded_run = RunInfo.from_table(run.final_summary()) or RunInfo.new()
+    try:
+        simulation, undecoded = _replay_rounds(prepared, participation, recorded_run)
+    except OutdatedScriptError as error:
+        message = f"cannot replay a run whose settings changed when it was resumed: {error}"
+        raise ConfigError(message, key="--replay", code="conflict") from error
+
+    recorded_undecoded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
+    state = simulation.session.state
+    digest = model_sha256(state.model, state.buffers)
+    equal = digest == run.final_summary()["model_sha256"]
+    return ReplayResult(
+        equal=equal,
+        model_sha256=digest,
+        absences=totals.faults["missing"] + totals.faults["rejected"],
+        changed_data=_devices_with_changed_data(prepared, participation),
+        decoding=describe_decoding(recorded_undecoded, undecoded),
+        limitation="" if equal else _limitation(prepared.experiment, participation),
+    )
+
+
+def _replay_rounds(
+    prepared: PreparedRun, participation: Sequence[Participation], recorded_run: RunInfo
+) -> tuple[Simulation, list[int]]:
+    """Run the recorded rounds; also return the rounds in which decoding failed."""
+    # The replay has its own id, so that a script does not overwrite the files of the original.
+    replay = RunInfo.new().continued(prepared.experiment, from_round=0)
+    if recorded_run.script_history:
+        replay = replace(replay, script_history=recorded_run.script_history[:1])
+    periods = {period.from_round: period for period in recorded_run.script_history}
+
+    undecoded = []
+    # The number of BLAS threads affects floating-point rounding.
+    with (
+        threadpool_limits(1),
+        running_scripts(prepared, run=replay),
+        closing_attack(prepared.experiment.attack),
+    ):
+        simulation = Simulation(prepared, participation=participation)
+        for round in range(len(participation)):
+            if round in periods:
+                begin_period(prepared, replay.id, periods[round])
+            if simulation.run_round().outcome.decode_failed:
+                undecoded.append(round)
+    return simulation, undecoded
+
+
+def _devices_with_changed_data(
+    prepared: PreparedRun, participation: Sequence[Participation]
+) -> list[int]:
+    """The devices whose sample count in the replay differs from a recorded count."""
+    counts = dict(enumerate(prepared.all_data.train.get("sizes", ())))
+    changed = set()
+    for recorded in participation:
+        for device, samples in recorded.samples.items():
+            if device in counts and counts[device] != samples:
+                changed.add(device)
+    return sorted(changed)
+
+
+def _limitation(experiment: Experiment, participation: Sequence[Participation]) -> str:
+    """Explain why the recorded files may not suffice for an exact replay, or return ""."""
+    if experiment.uses_scripts:
+        return _SCRIPT_STATE_LIMITATION
+    was_networked = any(recorded.was_networked for recorded in participation)
+    if was_networked and attackers_have_state(experiment):
+        return _ATTACKER_STATE_LIMITATION
+    if isinstance(experiment.attack, Filter):
+        return _FILTER_LIMITATION
+    return ""
+
+
+def attackers_have_state(experiment: Experiment) -> bool:
+    """Return True if attackers have their own state, or simulate that of the honest devices."""
+    is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
+    simulates = is_omniscient and experiment.device_state.on_devices
+    uses_uplink = getattr(experiment.attack, "uses_uplink", False)
+    predicts = uses_uplink and experiment.device_state.is_stateful
+    return isinstance(experiment.attack, StatefulAttack) or bool(simulates or predicts)
+
+
+def check_replayable(experiment: Experiment) -> None:
+    """Raise ConfigError if the experiment has an attacker that a replay cannot simulate."""
+    if isinstance(experiment.attack, ExternalAttack):
+        problem = "a replay cannot simulate the external attacker of [attack] command"
+        raise ConfigError(f"{problem}; remove --replay", key="attack.command", code="conflict")
+
+
+def with_former_members(
+    experiment: Experiment, participation: Sequence[Participation]
+) -> Experiment:
+    """Bring back the devices that retired during a recorded run, which its replay has to run."""
+    first = participation[0].membership if participation else None
+    if first is None:
+        return experiment
+    return replace(experiment, devices=replace(experiment.devices, retired=first.retired))
+
+
+def with_recorded_data(
+    prepared: PreparedRun, source: str, participation: Sequence[Participation]
+) -> PreparedRun:
+    """Load the local data that a replay needs from `source`.
+
+    Only the devices with an accepted reply are loaded, because the others may never have connected.
+    If the attack uses the honest vectors, all devices are loaded.
+    """
+    accepted: set[int] = set()
+    holding_out: set[int] = set()
+    for recorded in participation:
+        accepted.update(recorded.accepted(prepared.experiment.devices.count))
+        holding_out.update(recorded.held_out)
+    reporting = frozenset(holding_out & accepted)
+
+    is_omniscient = getattr(prepared.experiment.attack, "uses_honest_vectors", False)
+    devices = None if is_omniscient else sorted(accepted)  # None loads every device
+    return with_device_data(prepared, source, reporting, devices)
+
+
+def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participation, ...]:
+    """Read from rounds.jsonl which devices took part in each of the first `rounds` rounds.
+
+    Raises:
+        ConfigError: The file is unreadable or has fewer rounds.
+    """
+    with (
+        translate_read_errors(file),
+        error_context(f"{file}:"),
+        file.open(encoding="utf-8") as lines,
+    ):
+        return read_participation(lines, devices, rounds)
+
+
+def undecoded_in(file: Path, rounds: int) -> list[int]:
+    """The rounds in which decoding failed, among the first `rounds` lines of rounds.jsonl."""
+    with translate_read_errors(file), file.open(encoding="utf-8") as lines:
+        records = (RoundRecord.from_json(json.loads(line)) for line in islice(lines, rounds))
+        return [record.round for record in records if record.decode_failed]
+
+
+def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:
+    """Describe the rounds that only one of a run and its replay could decode, or return "".
+
+    Args:
+        recorded: The rounds in which decoding failed in the original run.
+        replayed: The rounds in which decoding failed in the replay.
+    """
+    differences = []
+    only_recorded = sorted(set(recorded) - set(replayed))
+    if only_recorded:
+        ids = format_ids(only_recorded)
+        differences.append(f"the replay decoded rounds {ids}, but the original run did not")
+    only_replayed = sorted(set(replayed) - set(recorded))
+    if only_replayed:
+        ids = format_ids(only_replayed)
+        differences.append(f"the original run decoded rounds {ids}, but the replay did not")
+    return "; ".join(differences)

@@ -1,0 +1,400 @@
+"""Run an experiment with either engine: in this process, or as a server and device processes."""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from threadpoolctl import threadpool_limits
+
+from comlad.algorithms.attacks import closing_attack
+from comlad.errors import RoundError
+from comlad.rounds import process_groups
+from comlad_deploy.fork_server import ForkServer
+from comlad_deploy.processes import Watch, check_per_process, run_processes
+from comlad_deploy.scripts import running_scripts
+from comlad_lab.engines.device_states import networked_resume, state_directory, warn_of_lost_states
+from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
+from comlad_lab.engines.needs import resource_warnings
+from comlad_lab.engines.replay import with_recorded_data
+from comlad_server.dashboard import Dashboard
+from comlad_server.records import Participation, RoundRecord
+from comlad_server.records.restarts import Restart
+from comlad_server.setup import PreparedRun, run_warnings, with_device_data
+from comlad_server.storage.audit_files import write_audits
+from comlad_server.storage.checkpoint_files import drop_sent_model, remove_device_states
+from comlad_server.storage.checkpoints import (
+    Checkpoint,
+    Checkpoints,
+    find_checkpoint,
+    with_checkpoint_scales,
+)
+from comlad_server.storage.output_directory import check_no_results, finished_summary
+from comlad_server.storage.result_files import Results, identify_run, versions
+
+logger = logging.getLogger(__name__)
+
+Engine = Literal["processes", "inprocess"]
+
+_DASHBOARD_ADDRESS = "127.0.0.1:0"
+# If the devices' states exceed this total size, they are deleted when the run finishes.
+_LARGE_STATES_BYTES = 10**8
+
+
+@dataclass(frozen=True, slots=True)
+class RunSettings:
+    """How an experiment is run. Most fields are options of `comlad run`.
+
+    Args:
+        engine: "inprocess" simulates the devices; "processes" runs them over gRPC.
+        per_process: The number of devices that one process runs.
+        data: The devices' local data, such as "hospital-{device}.csv".
+        report: Whether honest devices hold out part of `data` and report metrics on it.
+        checkpoint_every: The largest number of rounds between checkpoints. None selects the default
+            schedule, and 0 disables checkpoints.
+        resume: Whether to continue from a checkpoint.
+        resume_from: The checkpoint to continue from (default: the latest one).
+        overwrite: Whether to replace existing results.
+        keys: The directory written by `comlad keys`. It enables mutual TLS.
+        dashboard: Whether to serve the dashboard on localhost. The "dashboard" event has its URL.
+        strict: Whether to end the run if the training script of any device fails.
+        participation: For a replay, the devices that took part in each recorded round.
+        fork_server: Starts the processes of the run; see `run_processes`.
+    """
+
+    engine: Engine = "inprocess"
+    per_process: int = 1
+    data: str | None = None
+    report: bool = False
+    checkpoint_every: int | None = 0
+    resume: bool = False
+    resume_from: Path | None = None
+    overwrite: bool = False
+    keys: Path | None = None
+    dashboard: bool = False
+    strict: bool = False
+    participation: Sequence[Participation] | None = None
+    fork_server: ForkServer | None = None
+
+
+def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) -> PreparedRun:
+    """Complete a prepared experiment for these settings, check it, and log its warnings.
+
+    The result includes the devices' local data and, for a resumed run, the feature scales that are
+    stored in the checkpoint.
+
+    Raises:
+        ConfigError: The data or the checkpoint cannot be used with the experiment.
+    """
+    data = settings.data
+    recorded = settings.participation
+    if settings.resume:
+        prepared = with_checkpoint_scales(directory, prepared, settings.resume_from)
+    if data is not None and recorded is not None:
+        prepared = with_recorded_data(prepared, data, recorded)
+    elif data is not None:
+        prepared = with_local_data(prepared, data, report=settings.report)
+
+    prepared.check_device_data()
+    # A replay uses the recorded weights, which need no check.
+    weight_warnings = prepared.check_weights() if recorded is None else []
+    for warning in (*run_warnings(prepared), *weight_warnings):
+        logger.warning("warning: %s", warning)
+    return prepared
+
+
+def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> PreparedRun:
+    """Load the devices' local data. With `report`, honest devices hold out evaluation samples."""
+    honest_groups, _ = process_groups(
+        prepared.experiment.devices, prepared.experiment.seed, per_process=1
+    )
+    reporting: set[int] = set()
+    if report:
+        for group in honest_groups:
+            reporting.update(group)
+    return with_device_data(prepared, data, frozenset(reporting))
+
+
+def run_prepared(
+    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
+) -> dict[str, Any]:
+    """Run an experiment, write its results to `directory`, and return its summary.
+
+    Call `ready_to_run` first. `watch` receives the run's events, such as one for each round.
+
+    Raises:
+        ConfigError: The directory contains results that would be overwritten.
+        RoundError: A run in this process failed. Its results so far are written.
+        ComladError: A process of a networked run failed.
+    """
+    if settings.dashboard:
+        Dashboard.check_platform()  # before anything is written
+
+    if settings.resume and settings.resume_from is None:
+        summary = finished_summary(directory, prepared)
+        if summary:
+            logger.warning("the run in %s has already finished; keeping its results", directory)
+            return summary
+
+    resumed = None
+    if settings.resume:
+        resumed = find_checkpoint(directory, prepared, settings.resume_from)
+    if not settings.overwrite:
+        check_no_results(directory, resumed, resume=settings.resume)
+
+    if settings.engine == "inprocess":
+        return _run_simulated(prepared, directory, settings, watch, resumed)
+
+    has_states = True
+    if resumed is not None:
+        resume_from, has_states = networked_resume(
+            prepared, directory, resumed, settings.per_process, chosen=settings.resume_from
+        )
+        settings = replace(settings, resume_from=resume_from)
+    # Free the checkpoint's memory. The server process reads the checkpoint itself.
+    del resumed
+    return _run_networked(prepared, directory, settings, watch, has_states=has_states)
+
+
+def _run_networked(
+    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch, *, has_states: bool
+) -> dict[str, Any]:
+    options = []
+    if settings.checkpoint_every is not None:
+        options.append(f"--checkpoint-every={settings.checkpoint_every}")
+    if settings.resume:
+        options.append("--resume")
+    if settings.overwrite:
+        options.append("--overwrite")
+    if settings.resume_from:
+        options.append(f"--resume-from={settings.resume_from}")
+
+    # A browser cannot reach a server in an emulated network, so this process serves the dashboard
+    # instead.
+    is_emulated = prepared.experiment.network is not None
+    if settings.dashboard and not is_emulated:
+        options.append(f"--dashboard={_DASHBOARD_ADDRESS}")
+    dashboard_stack = ExitStack()
+
+    def observe(event: dict[str, Any]) -> None:
+        if event["event"] == "resumed":
+            if not logger.isEnabledFor(logging.INFO):  # otherwise the server's own log is shown
+                Restart.from_event(event).log()
+            if not has_states:
+                warn_of_lost_states(prepared, event["round"], are_large=_has_large_states(prepared))
+        watch(event)
+        if event["event"] == "listening" and settings.dashboard and is_emulated:
+            _serve_dashboard(dashboard_stack, directory, watch)
+
+    saves_checkpoints = settings.checkpoint_every != 0
+    work = run_processes(
+        prepared,
+        directory,
+        settings.per_process,
+        observe,
+        server_options=options,
+        state=state_directory(prepared.experiment, directory) if saves_checkpoints else None,
+        keys=settings.keys,
+        strict=settings.strict,
+        fork_server=settings.fork_server,
+    )
+    with dashboard_stack:
+        summary = run_until_signal(work)
+    _drop_large_states(prepared, directory, summary)
+    return summary
+
+
+def _run_simulated(
+    prepared: PreparedRun,
+    out: Path,
+    settings: RunSettings,
+    watch: Watch,
+    resumed: Checkpoint | None,
+) -> dict[str, Any]:
+    experiment = prepared.experiment
+    # This call raises ConfigError for an external `attack.command`, which cannot be simulated. It
+    # must happen before anything is written.
+    prepared.device_group()
+    check_per_process(experiment, settings.per_process)
+    if settings.participation is None:
+        if prepared.fleet is not None:
+            prepared.fleet.network.links(experiment.devices.count)  # raises for an invalid trace
+        for warning in experiment.simulation_warnings():
+            logger.warning("%s", warning)
+    if resumed is not None and not resumed.snapshot.device_states():
+        warn_of_lost_states(prepared, resumed.snapshot.round, are_large=_has_large_states(prepared))
+    saves_checkpoints = settings.checkpoint_every != 0
+    for warning in resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints):
+        logger.warning("%s", warning)
+
+    resume = settings.resume
+    overwrite = settings.overwrite
+    run = identify_run(out, experiment, resumed, resume=resume, overwrite=overwrite)
+    with (
+        ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
+        defer_interrupts() as check,  # raises if a signal has arrived
+        running_scripts(prepared, check, strict=settings.strict, run=run),
+        closing_attack(experiment.attack),
+        Results(out, experiment, resumed, resume, overwrite=overwrite, run=run) as results,
+    ):
+        if settings.dashboard:
+            _serve_dashboard(dashboard_stack, out, watch)
+        summary = run_inprocess(prepared, results, settings, watch, before_round=check)
+        _drop_large_states(prepared, out, summary)
+        return summary
+
+
+def run_inprocess(
+    prepared: PreparedRun,
+    results: Results,
+    settings: RunSettings,
+    watch: Watch = lambda _: None,
+    *,
+    before_round: Callable[[], None] = lambda: None,
+) -> dict[str, Any]:
+    """Simulate the remaining rounds, and return the summary.
+
+    The results are written even if the run fails.
+
+    Args:
+        prepared: The result of `ready_to_run`.
+        results: The open output files, and the checkpoint to resume from, if any.
+        settings: The checkpoint interval, the devices per process, and any recorded participation.
+        watch: Called with each event.
+        before_round: Called before each round. It may raise an exception to stop the run.
+
+    Raises:
+        RoundError: A round failed, for example because the model diverged.
+    """
+    is_replay = settings.participation is not None
+    engine_warnings = [] if is_replay else prepared.experiment.simulation_warnings()
+    results.write_start_facts(prepared, engine_warnings)
+
+    every = settings.checkpoint_every
+    checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
+    earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
+    if results.restart is not None:
+        results.restart.log()
+        watch(results.restart.event())
+
+    with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
+        simulation = Simulation(
+            prepared,
+            per_process=settings.per_process,
+            participation=settings.participation,
+            snapshot=results.take_snapshot(),
+        )
+        session = simulation.session
+        for notice in session.membership_notices():
+            logger.warning("%s", notice)
+        started = time.perf_counter() - earlier_seconds
+
+        def save_checkpoint(at_the_end: bool = False) -> None:
+            # The run may have ended in the middle of a round, or before the round was written.
+            is_between_rounds = (
+                session.is_resumable and simulation.recorded_round_count == results.rounds
+            )
+            if is_between_rounds and checkpoints.due(results.rounds, at_the_end):
+                seconds = time.perf_counter() - started
+                _save_checkpoint(prepared, simulation, results, checkpoints, seconds=seconds)
+            for warning in checkpoints.take_warnings():
+                logger.warning("%s", warning)
+
+        try:
+            while not session.is_over:
+                before_round()
+                round_started = time.perf_counter()
+                closed = simulation.run_round()
+                record = simulation.record(closed, time.perf_counter() - round_started)
+                _publish_round(record, simulation, results, watch)
+                save_checkpoint()
+            # Save before `finish` collects the devices' final reports, because a resumed run
+            # collects them again.
+            save_checkpoint(at_the_end=True)
+            simulation.finish()
+        except RoundError as error:
+            session.failure = error
+        except BaseException as error:
+            interrupted = isinstance(error, KeyboardInterrupt)
+            session.failure = RoundError("interrupted" if interrupted else f"failed: {error}")
+            raise
+        finally:
+            save_checkpoint(at_the_end=True)
+            summary = session.summary("inprocess", time.perf_counter() - started, versions())
+            summary |= checkpoints.summary()
+            if results.totals.restarts:
+                summary["resumed"] = results.totals.restarts
+            summary |= results.run.to_table()
+            results.finish_run(prepared, session, summary)
+
+    if session.failure is not None:
+        raise session.failure
+    return summary
+
+
+def _save_checkpoint(
+    prepared: PreparedRun,
+    simulation: Simulation,
+    results: Results,
+    checkpoints: Checkpoints,
+    *,
+    seconds: float,
+) -> None:
+    """Write a checkpoint of a run that has lasted `seconds` so far, or log why that failed."""
+    session = simulation.session
+    omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
+    snapshot = session.snapshot() if omits_devices else simulation.snapshot()
+    totals = {"seconds": seconds, "resumed": results.totals.restarts}
+    checkpoint = Checkpoint(snapshot, results.rounds_bytes(), totals, run=results.run)
+    try:
+        checkpoints.save(checkpoint, results.sync)
+    except OSError as error:
+        logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
+
+
+def _publish_round(
+    record: RoundRecord, simulation: Simulation, results: Results, watch: Watch
+) -> None:
+    """Write a round and its audit findings to the run's directory, and send its events."""
+    for finding in write_audits(results.directory, simulation.session.hooks):
+        logger.warning("%s", finding.sentence)
+    results.add_round(record)
+    if simulation.session.method.state.has_script:
+        for device in sorted(record.participation.recovered):
+            logger.warning(
+                "device %d has lost its state, so its script continues from a fresh state; "
+                "resume with the same --engine, state= and keep_local",
+                device,
+            )
+
+    rollback = record.participation.rollback
+    if rollback is not None:
+        logger.warning("%s", rollback.sentence)
+        watch({"event": "rollback", **rollback._asdict()})
+    watch({"event": "round", **record.progress()})
+
+
+def _has_large_states(prepared: PreparedRun) -> bool:
+    """Return True if the devices' training states are too large to keep after a run finishes."""
+    method = prepared.method
+    state = method.state
+    total_bytes = method.device_count * state.vector_count * method.width * method.dtype.itemsize
+    keeps_models = state.has_optimizer or state.overlaps
+    return keeps_models and not state.has_script and total_bytes > _LARGE_STATES_BYTES
+
+
+def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
+    dashboard = Dashboard(_DASHBOARD_ADDRESS)
+    stack.enter_context(dashboard.served(directory))
+    watch({"event": "dashboard", "url": dashboard.url})
+
+
+def _drop_large_states(prepared: PreparedRun, directory: Path, summary: dict[str, Any]) -> None:
+    """Delete large device states once a run has finished. A stopped run keeps them."""
+    if "stopped" not in summary and _has_large_states(prepared):
+        remove_device_states(directory)
+        drop_sent_model(directory, summary["rounds"])

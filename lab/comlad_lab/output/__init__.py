@@ -1,0 +1,1 @@
+"""Text, tables, figures and progress bars, in the style that all commands share."""

@@ -1,0 +1,162 @@
+"""Show the progress of a run or study in a notebook, on a terminal, or as plain lines."""
+
+import logging
+import math
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from html import escape
+from importlib.util import find_spec
+from threading import Event, Thread
+from typing import Any
+
+from comlad_server.records import describe_metrics, site_metrics
+
+# Updates the display with the number of finished steps and a description.
+Show = Callable[[int, str], object]
+
+_NOTEBOOK_REFRESH_S = 0.2
+_LINE_INTERVAL_S = 30.0
+_METRIC_FORMATS = {
+    "loss": ".4g",
+    "held_out_loss": ".4g",
+    "accuracy": ".3f",
+    "perplexity": ".4g",
+    "attack_success_rate": ".3f",
+}
+_MAX_SITE_METRICS = 3
+
+
+@contextmanager
+def progress(
+    name: str, rounds: int, hidden: bool = False, is_slow: bool = False
+) -> Iterator[Callable[[dict[str, Any]], None]]:
+    """Show the progress of a run, and yield the callback that receives the run's events.
+
+    Args:
+        name: The name of the run.
+        rounds: The number of planned rounds.
+        hidden: Whether to show nothing.
+        is_slow: Whether to print a line every 30 seconds if there is no terminal or notebook.
+    """
+    display = None if hidden else progress_bar(rounds)
+    if display is None and is_slow and not hidden:
+        display = _periodic_lines(rounds)
+    if display is None:
+        yield lambda event: None
+        return
+
+    done = 0
+    discarded = 0  # the rounds that rollbacks have undone
+    texts = {"name": name}
+
+    def watch(event: dict[str, Any]) -> None:
+        nonlocal done, discarded
+        if event.get("event") == "rollback":
+            discarded += event["discarded"]
+        elif event.get("event") == "round":
+            done = event["round"] + 1 - discarded
+            texts.update(metric_texts(event))
+            show(done, ", ".join(texts.values()))
+
+    def show_evaluation(record: logging.LogRecord) -> bool:
+        show(done, ", ".join([*texts.values(), record.getMessage()]))
+        return False  # as a logging filter, this keeps the record out of the log
+
+    logger = logging.getLogger("comlad.evaluation")  # long evaluations log their progress
+    with display as show:
+        show(done, name)
+        logger.setLevel(logging.INFO)
+        logger.addFilter(show_evaluation)
+        try:
+            yield watch
+        finally:
+            logger.removeFilter(show_evaluation)
+            logger.setLevel(logging.NOTSET)
+
+
+def metric_texts(event: dict[str, Any]) -> dict[str, str]:
+    """Format the metrics of a round's event, by name."""
+    values = {**event.get("metrics", {}), **event}
+    texts = {}
+    for metric, number_format in _METRIC_FORMATS.items():
+        if metric in values:
+            value = math.nan if values[metric] is None else values[metric]
+            texts[metric] = f"{metric} {value:{number_format}}"
+
+    if event.get("sites"):
+        site_texts = describe_metrics(site_metrics(event["sites"]))
+        texts["sites"] = ", ".join(site_texts[:_MAX_SITE_METRICS])
+    return texts
+
+
+def progress_bar(total: int) -> AbstractContextManager[Show] | None:
+    """Return a progress bar with `total` steps, or None without a notebook or a terminal."""
+    if "IPython" in sys.modules and hasattr(sys.modules["IPython"].get_ipython(), "kernel"):
+        return _notebook_bar(total)
+    if sys.stderr.isatty() and find_spec("rich"):
+        return _terminal_bar(total)
+    return None
+
+
+@contextmanager
+def _terminal_bar(total: int) -> Iterator[Show]:
+    from rich import progress as bars
+    from rich.console import Console
+    from rich.table import Column
+
+    columns = (
+        bars.BarColumn(bar_width=16),
+        bars.MofNCompleteColumn(),
+        bars.TimeRemainingColumn(),
+        bars.TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False)),
+    )
+    with bars.Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+        task = bar.add_task("", total=total)
+        yield lambda done, description: bar.update(task, completed=done, description=description)
+
+
+@contextmanager
+def _periodic_lines(rounds: int) -> Iterator[Show]:
+    started = time.monotonic()
+    ended = Event()
+    line = ""
+
+    def show(done: int, text: str) -> None:
+        nonlocal line
+        line = f"{done} of {rounds} rounds: {text}"
+
+    def repeat() -> None:
+        while not ended.wait(_LINE_INTERVAL_S):
+            print(f"{time.monotonic() - started:.0f} s, {line}", file=sys.stderr)
+
+    Thread(target=repeat, daemon=True).start()
+    try:
+        yield show
+    finally:
+        ended.set()
+
+
+@contextmanager
+def _notebook_bar(total: int) -> Iterator[Show]:
+    """Show a plain HTML progress bar. The notebook bars of rich and tqdm require ipywidgets."""
+    from IPython.display import display
+
+    empty = {"text/html": "", "text/plain": ""}
+    handle = display(empty, raw=True, display_id=True)
+    due = 0.0
+
+    def show(done: int, text: str) -> None:
+        nonlocal due
+        now = time.monotonic()
+        if now >= due:
+            due = now + _NOTEBOOK_REFRESH_S
+            text = f"{done}/{total} {text}"
+            bar = f'<progress value="{done}" max="{total}"></progress> {escape(text)}'
+            handle.update({"text/html": bar, "text/plain": text}, raw=True)
+
+    try:
+        yield show
+    finally:
+        handle.update(empty, raw=True)

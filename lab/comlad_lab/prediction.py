@@ -1,0 +1,259 @@
+"""Load the trained model of a run, and predict the labels of new samples.
+
+Examples:
+    model = load_model("out/my-run")
+    labels = model.predict("new.csv").labels
+"""
+
+import json
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from threadpoolctl import threadpool_limits
+
+from comlad.config import error_context, load_references, read_toml, require_packages
+from comlad.errors import ConfigError, describe_exception
+from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
+from comlad.problems.datasets import (
+    Encoding,
+    SampleData,
+    evaluation_data,
+    far_columns,
+    read_new_samples,
+)
+from comlad.system.threads import restoring_torch_threads
+from comlad_server.records import translate_read_errors
+from comlad_server.setup import read_start_buffers
+from comlad_server.storage.model_description import largest_magnitude, means_and_factors
+
+__all__ = ["Model", "Prediction", "load_model"]
+
+logger = logging.getLogger(__name__)
+
+# Warn if the range of unscaled samples differs from the range in training by more than this factor.
+_MAX_RANGE_RATIO = 20
+# The keys of [problem] that describe the training data, which a prediction must not depend on.
+_DATA_KEYS = {"data", "label", "owner", "standardize", "class_weights", *SampleData.DEVICE_KEYS}
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Prediction:
+    """The predictions of a model for m samples and, in a classification, K classes.
+
+    Args:
+        labels: The predicted classes (integers, booleans or strings), or regression outputs in the
+            unit of the training labels; shape (m,).
+        probabilities: The softmax of the outputs, shape (m, K); None in a regression.
+        metrics: "accuracy", "balanced_accuracy", "f1" and "auc", or "r2" and "rmse". Empty unless
+            every sample has a label that the model knows.
+        recall: The recall of each class; empty if there are no metrics.
+        unscored: The reason why `metrics` is empty, or "" if the samples were scored.
+    """
+
+    labels: NDArray[Any]
+    probabilities: NDArray[np.float64] | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+    recall: dict[str, float] = field(default_factory=dict)
+    unscored: str = ""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Model:
+    """A trained model together with its preprocessing.
+
+    Args:
+        problem: The problem's settings, without its data.
+        objective: The objective that computes the model's outputs.
+        encoding: The columns, scales and classes with which the model was trained.
+        parameters: The flat vector of parameters after the last round.
+        largest: The largest absolute input value in the run's held-out samples; None if there were
+            none, or if they were standardized.
+    """
+
+    problem: SampleData
+    objective: PredictingObjective
+    encoding: Encoding
+    parameters: NDArray[np.float64]
+    largest: float | None = None
+
+    def predict(self, samples: Any) -> Prediction:
+        """Predict labels for raw samples, which must have the same units as the training data.
+
+        Logs a warning if the units seem to differ.
+
+        Args:
+            samples: Any source that the key `data` accepts, such as a .csv file; a DataFrame; or an
+                array of shape (m, …). Tables may have extra columns, in any order.
+
+        Raises:
+            ConfigError: The samples cannot be read or do not fit the model.
+        """
+        encoding = self.encoding
+        source, raw = read_new_samples(samples, encoding.label, encoding.columns)
+        features = encoding.arranged_features(source, raw)
+
+        true_labels = np.zeros(len(features))  # a placeholder, unless the samples can be scored
+        unscored = ""
+        if encoding.classes is None and self.problem.has_raw_labels():
+            unscored = "only the custom loss defines how outputs relate to labels"
+        elif not raw.has_labels:
+            unscored = "not every sample has a label"
+        else:
+            try:
+                true_labels = encoding.arranged_labels(source, raw.labels)
+            except ConfigError as error:  # an unknown label only prevents scoring
+                unscored = str(error)
+
+        arrays = self.problem.encoded(encoding, features, true_labels)
+        outputs = self._outputs(arrays["features"])
+        for warning in self._warnings(features, arrays["features"]):
+            logger.warning("%s", warning)
+
+        metrics = {}
+        recall = {}
+        if not unscored:
+            metrics = scores(outputs, arrays["labels"], encoding)
+            if encoding.classes is not None:
+                recall = recalls(outputs, true_labels, encoding.classes)
+        return Prediction(
+            labels=encoding.decoded(outputs),
+            probabilities=None if encoding.classes is None else _softmax(outputs),
+            metrics=metrics,
+            recall=recall,
+            unscored=unscored,
+        )
+
+    def to_sklearn(self) -> Any:
+        """Convert a linear model to scikit-learn's LogisticRegression or LinearRegression.
+
+        The estimator takes raw rows, because standardization is folded into its coefficients. It
+        does not depend on comlad.
+
+        Raises:
+            ConfigError: The model is not linear, its data is not tabular, it uses `unit_rows`, or
+                scikit-learn is not installed.
+        """
+        require_packages("converting a model", "sklearn")
+        from sklearn.linear_model import LinearRegression, LogisticRegression
+
+        problem = self.problem
+        encoding = self.encoding
+        is_tabular = len(encoding.shape) == 1 and not getattr(problem, "unit_rows", False)
+        if not isinstance(problem, LinearProblem) or not is_tabular:
+            message = "only linear models on tabular data, without unit_rows, can be converted"
+            raise ConfigError(message, code="conflict")
+
+        # Fold the standardization into the coefficients. With K outputs and P features, `weights`
+        # has the shape (K, P) and `bias` has the shape (K,).
+        coefficients = problem.coefficients(self.parameters, encoding.shape[0])
+        means, factors = means_and_factors(encoding)
+        weights = coefficients[:-1].T * factors
+        bias = coefficients[-1] - (weights * means).sum(axis=1)
+
+        if encoding.classes is None:
+            estimator = LinearRegression()
+            unit = encoding.label_scale.deviations[0] if encoding.label_scale else 1
+            weights = weights[0] * unit
+            bias = encoding.decoded(bias[None])[0]
+        else:
+            estimator = LogisticRegression()
+            # scikit-learn's metrics expect probabilities in ascending class order.
+            order = np.argsort(encoding.class_values)
+            estimator.classes_ = encoding.class_values[order]
+            weights = weights[order]
+            bias = bias[order]
+            if len(order) == 2:  # a binary estimator has one row, for the log-odds
+                weights = np.diff(weights, axis=0)
+                bias = np.diff(bias)
+
+        estimator.coef_ = weights
+        estimator.intercept_ = bias
+        estimator.n_features_in_ = encoding.shape[0]
+        if encoding.columns is not None:
+            estimator.feature_names_in_ = np.array(encoding.columns, object)
+        return estimator
+
+    def _outputs(self, inputs: NDArray[Any]) -> NDArray[Any]:
+        try:
+            # Use one BLAS thread, as the run did, so that the rounding is the same.
+            with restoring_torch_threads(), threadpool_limits(1):
+                outputs = self.objective.outputs(self.parameters, inputs)
+        except Exception as error:  # from a custom network, such as an index outside an embedding
+            message = f"the model failed on these samples ({describe_exception(error)})"
+            raise ConfigError(message, key="data", code="failed") from error
+        if outputs is None:
+            message = "predictions require one output per class, or a single regression output"
+            raise ConfigError(message, key="model", code="mismatch")
+        if not np.isfinite(outputs).all():
+            raise ConfigError("the run diverged, so the outputs are not finite", code="diverged")
+        return outputs
+
+    def _warnings(self, features: NDArray[Any], inputs: NDArray[Any]) -> Iterator[str]:
+        """Yield warnings if the samples seem to have different units than the training data.
+
+        `features` has the raw values, and `inputs` has the same samples after encoding.
+        """
+        if far := far_columns(self.encoding, features):
+            yield f"{far}: the values are far outside the training range; check the units"
+        if self.largest:
+            largest = largest_magnitude(inputs)
+            factor = largest / self.largest
+            are_images = features.ndim > 2
+            is_too_large = factor > _MAX_RANGE_RATIO
+            is_too_small = are_images and factor < 1 / _MAX_RANGE_RATIO
+            if is_too_large or is_too_small:
+                yield (
+                    f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in training; "
+                    "use the same range (only uint8 images are divided by 255)"
+                )
+
+
+@restoring_torch_threads()
+def load_model(directory: str | Path) -> Model:
+    """Load the final model from a run directory.
+
+    If the experiment references a Python file, such as a custom network, that file is executed.
+
+    Raises:
+        ConfigError: The directory contains no model that predicts labels, or its files disagree.
+    """
+    directory = Path(directory)
+    description_file = directory / "model.json"
+    if not description_file.is_file():
+        hint = "it is written when a classification or regression run finishes"
+        raise ConfigError(f"{description_file} does not exist; {hint}", code="unreadable")
+    with translate_read_errors(description_file):
+        description = json.loads(description_file.read_text("utf-8"))
+        encoding = Encoding.from_json(description)
+    with translate_read_errors(directory / "model.npy"):
+        parameters = np.load(directory / "model.npy", allow_pickle=False)
+
+    experiment_file = directory / "experiment.toml"
+    table = read_toml(experiment_file).get("problem", {})
+    with error_context(f"{experiment_file}: [problem]"):
+        settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
+        problem: Any = PROBLEMS.read(load_references(settings, directory))
+        objective = problem.objective(evaluation_data(problem, encoding, test={}, subsets=1))
+    if parameters.shape != (objective.dimension,):
+        expected = f"experiment.toml describes {objective.dimension} parameters"
+        message = f"model.npy has shape {parameters.shape}, but {expected}"
+        raise ConfigError(message, code="mismatch")
+
+    buffers = read_start_buffers(str(directory), objective.initial_buffers())
+    return Model(
+        problem=problem,
+        objective=objective.with_buffers(buffers),
+        encoding=encoding,
+        parameters=parameters,
+        largest=description.get("largest"),
+    )
+
+
+def _softmax(logits: NDArray[Any]) -> NDArray[np.float64]:
+    odds = np.exp(logits - logits.max(axis=1, keepdims=True), dtype=np.float64)
+    return np.asarray(odds / odds.sum(axis=1, keepdims=True))

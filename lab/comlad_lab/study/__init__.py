@@ -1,0 +1,64 @@
+"""Studies: sweep an experiment over named axes and seeds, and report tables, figures and claims.
+
+An *axis* maps *labels* to overrides of the experiment. A *variant* is one combination of labels,
+with one label from each axis. A *run* trains one variant with one seed.
+
+Read `_command.py` first: it reads a study (`_file.py`), computes its missing runs (`_runner.py`)
+and writes the report (`_report.py`). The built-in studies are in `shipped/`.
+"""
+
+from typing import TYPE_CHECKING
+
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._claims import Claim, Comparison
+from comlad_lab.study._command import (
+    Changes,
+    complete_study,
+    finish_study,
+    report_results,
+    run_studies,
+)
+from comlad_lab.study._file import Study, find_study, read_study, study_file
+from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._options import Best, TableOptions
+from comlad_lab.study._report import Report
+from comlad_lab.study._run_result import CurvePoint, RunResult
+from comlad_lab.study._runner import Runner, RunOptions
+from comlad_lab.study._simulator import Simulator
+
+# Importing a report imports matplotlib, which would delay the start of every worker process.
+if TYPE_CHECKING:
+    from comlad_lab.study._report import Report
+else:
+
+    def __getattr__(name: str) -> object:
+        if name != "Report":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from comlad_lab.study._report import Report
+
+        return Report
+
+
+__all__ = [
+    "Best",
+    "Cells",
+    "Changes",
+    "Claim",
+    "Comparison",
+    "CurvePoint",
+    "Report",
+    "RunOptions",
+    "RunResult",
+    "Runner",
+    "Simulator",
+    "Study",
+    "StudyResults",
+    "TableOptions",
+    "complete_study",
+    "find_study",
+    "finish_study",
+    "read_study",
+    "report_results",
+    "run_studies",
+    "study_file",
+]

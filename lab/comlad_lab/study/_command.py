@@ -1,0 +1,350 @@
+"""`comlad study`: compute the missing runs of a study, then write and print its results."""
+
+import json
+import logging
+import re
+import shlex
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from comlad.config import require
+from comlad.errors import ConfigError, RoundError
+from comlad_lab.engines.run import Engine
+from comlad_lab.study._file import Study, Tables, find_study, read_study
+from comlad_lab.study._grid import StudyResults, Trial
+from comlad_lab.study._run_result import RunResult, read_run
+from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
+from comlad_lab.study._search import with_strongest_attacks
+from comlad_lab.study._sites import WaitingSites
+from comlad_lab.study._tuning import Choices
+
+if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
+    from comlad_lab.study._report import Report
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Changes:
+    """Command-line overrides of a study file.
+
+    Args:
+        assignments: Overrides of the experiment, such as "coding.load=3".
+        seeds: The number of seeds; the runs use the seeds 0 to `seeds` − 1.
+        engine: The engine to use instead of the study's.
+        seed: The only seed to run; takes precedence over `seeds`.
+        pdf: Whether to write the figures as PDF too.
+        sites: The real federation that computes the runs.
+    """
+
+    assignments: Sequence[str] = ()
+    seeds: int | None = None
+    engine: Engine | None = None
+    seed: int | None = None
+    pdf: bool = False
+    sites: WaitingSites | None = None
+
+    def read(self, path: Path | Tables) -> Study:
+        """Read a study from a file or from tables, and apply the overrides."""
+        study = read_study(path, self.assignments)
+        if self.seeds is not None:
+            require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
+            study = replace(study, seeds=tuple(range(self.seeds)))
+        if self.seed is not None:
+            require(0 <= self.seed < 2**63, "--seed", self.seed, "must be between 0 and 2^63 − 1")
+            study = replace(study, seeds=(self.seed,))
+        if self.sites is not None:
+            study = replace(study, engine="processes", sites=self.sites)
+        return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
+
+    def read_checked(self, path: Path | Tables) -> Study:
+        """Like `read`, but raise ConfigError if an axis makes an assignment ineffective."""
+        study = self.read(path)
+        for assignment in self.assignments:
+            other_assignments = [other for other in self.assignments if other != assignment]
+            study_without_assignment = replace(self, assignments=other_assignments).read(path)
+            changes_experiment = study_without_assignment.experiment != study.experiment
+            if not changes_experiment:
+                continue
+            if list(study_without_assignment.variants()) == list(study.variants()):
+                message = f"--set {assignment} has no effect because an axis overrides that key"
+                raise ConfigError(message, key="--set", code="conflict")
+        return study
+
+    def command(self, path: Path) -> str:
+        """The command line that runs a study file with these overrides."""
+        words = ["comlad", "study", path.name]
+        for assignment in self.assignments:
+            words += ["--set", assignment]
+        if self.seeds:
+            words += ["--seeds", str(self.seeds)]
+        if self.engine:
+            words += ["--engine", self.engine]
+        if self.sites is not None:
+            words += self.sites.options()
+        return shlex.join(words)
+
+
+def run_studies(
+    paths: Sequence[Path], out: Path | None, dry_run: bool, as_json: bool, **settings: Any
+) -> None:
+    """Run study files, or compare runs if all paths are directories.
+
+    Args:
+        paths: Study files, names of built-in studies, or output directories of runs.
+        out: The output directory (default: out/NAME). Several studies each get a subdirectory.
+        dry_run: Whether to list the runs instead of computing them.
+        as_json: Whether to print the results as JSON instead of tables.
+        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of `WaitingSites`,
+            and any other fields of `Changes`.
+    """
+    if all(path.is_dir() for path in paths):
+        inapplicable_values = [
+            value for name, value in settings.items() if name not in ("pdf", "jobs")
+        ]
+        if dry_run or any(inapplicable_values):
+            message = "finished runs can only be compared; use only --out, --pdf and --json"
+            raise ConfigError(message, code="conflict")
+        compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
+        return
+
+    sites = _take_sites(settings)
+    options = RunOptions(
+        jobs=settings.pop("jobs"), on=settings.pop("on"), shard=settings.pop("shard")
+    )
+    changes = Changes(**settings, sites=sites)
+    for path in map(find_study, paths):
+        study = changes.read_checked(path)
+        if out is None:
+            directory = Path("out", study.name)
+        elif len(paths) > 1:
+            directory = out / path.stem
+        else:
+            directory = out
+
+        if dry_run:
+            _list_runs(study, directory, options)
+            continue
+
+        command = changes.command(path)
+        try:
+            results = finish_study(study, options, directory, as_json=as_json, command=command)
+            results.log_warnings()
+        except UnfinishedShardsError:
+            print("other shards have not finished yet; the last one to finish writes the results")
+            if study.tune is not None:
+                fix = "start all shards again to run it with the tuned values"
+                print(f"this study uses [tune]: {fix}")
+
+
+def _take_sites(settings: dict[str, Any]) -> WaitingSites | None:
+    """Remove --listen and its related options from `settings`, and check them."""
+    listen = settings.pop("listen", None)
+    keys = settings.pop("keys", None)
+    insecure = settings.pop("insecure", False)
+    if listen is None:
+        if keys is not None or insecure:
+            message = "--keys and --insecure require --listen HOST:PORT"
+            raise ConfigError(message, key="--listen", code="missing")
+        return None
+
+    for name in ("engine", "jobs", "on", "shard"):
+        if settings.get(name) is not None:
+            problem = f"--{name} cannot be combined with --listen"
+            reason = "the sites compute one run after another"
+            raise ConfigError(f"{problem}, because {reason}", key=f"--{name}", code="conflict")
+    return WaitingSites(listen, keys=keys, insecure=insecure)
+
+
+def _list_runs(study: Study, out: Path, options: RunOptions) -> None:
+    """Print the runs of a dry run. Runs that depend on the results of others cannot be listed."""
+    first_phase = study if study.tune is None else study.tuning()
+    Runner(first_phase, out, options).describe()
+    if study.search is not None:
+        print("the runs of [search] are not listed because each depends on earlier results")
+
+
+def finish_study(
+    study: Study, options: RunOptions, out: Path, as_json: bool, command: str
+) -> StudyResults:
+    """Compute the missing runs of a study, then write and print its report.
+
+    Args:
+        study: The study to run.
+        options: Where and how the runs are computed.
+        out: The directory for the report and the cached runs.
+        as_json: Whether to print JSON instead of tables and progress.
+        command: The command line that the report quotes for reproducing it.
+
+    Raises:
+        RoundError: Every run failed.
+    """
+    results = complete_study(study, out, replace(options, hidden=as_json))
+    report_results(results, out, as_json=as_json, command=command)
+    return results
+
+
+def report_results(results: StudyResults, out: Path, *, as_json: bool, command: str) -> None:
+    """Write and print the report of a study; see `finish_study`."""
+    from comlad_lab.study._report import Report
+
+    report = Report(results, command)
+    _warn_of_dropped_runs(report, out)
+    _write_and_print(report, out, as_json)
+
+
+def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults:
+    """Compute the missing runs of a study, including those of [tune] and [search].
+
+    Finished runs are cached in `out`/runs. A run that fails is recorded in the results.
+
+    Raises:
+        ConfigError: No variant is valid, or the study names an unknown metric.
+        UnfinishedShardsError: Runs of other shards are still missing.
+    """
+    tuning = None
+    if study.tune is not None:
+        tuning = Runner(study.tuning(), out, options).run()
+        study = study.with_choice(Choices(tuning).labels())
+
+    trials: list[Trial] = []
+    if study.search is not None:
+        study, trials = with_strongest_attacks(study, out, options)
+
+    results = Runner(study, out, options).run(warn=tuning is None)  # tuning has already warned
+    return replace(results, tuning=tuning, trials=trials)
+
+
+@dataclass(frozen=True, slots=True)
+class _SeedGroup:
+    """Finished runs that differ only in their seed."""
+
+    directory: Path  # the output directory of the group's first run
+    experiment: Tables  # without the seed
+    runs: dict[int, RunResult]  # maps each seed to its result
+
+
+def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False) -> None:
+    """Write and print a table that compares the output directories of `comlad run`.
+
+    Runs that differ only in their seed share a row. A second run with the same seed, for example
+    on different device data, gets its own row.
+
+    Raises:
+        ConfigError: The rows do not all have the same seeds.
+    """
+    from comlad_lab.study._report import Report
+
+    runs_by_directory = {directory: read_run(directory) for directory in runs}
+    groups = _with_labels(_group_by_experiment(runs_by_directory))
+    seeds = _common_seeds(groups)
+
+    overrides_by_label = {}
+    results: dict[tuple[str, ...], list[RunResult]] = {}
+    for label, group in groups.items():
+        # Keep the parts of the experiment that the figure captions describe.
+        overrides_by_label[label] = {
+            key: group.experiment.get(key, {}) for key in ("problem", "devices", "attack")
+        }
+        results[(label,)] = [group.runs[seed] for seed in seeds]
+
+    last_experiment, _ = list(runs_by_directory.values())[-1]
+    study = Study(
+        name=out.name,
+        experiment={"rounds": last_experiment["rounds"]},
+        directory=Path(),
+        axes={"experiment": overrides_by_label},
+        seeds=seeds,
+        pdf=pdf,
+    )
+    _write_and_print(Report(StudyResults(study, results)), out, as_json)
+
+
+def _group_by_experiment(
+    runs_by_directory: Mapping[Path, tuple[Tables, RunResult]],
+) -> list[_SeedGroup]:
+    """Group the runs whose experiments differ only in the seed."""
+    start_seed_pairs = {
+        (tables.get("start_from"), tables["seed"]) for tables, _ in runs_by_directory.values()
+    }
+    seeds_per_start = Counter(start for start, _ in start_seed_pairs)
+
+    groups: dict[str, _SeedGroup] = {}
+    for directory, (tables, result) in runs_by_directory.items():
+        experiment = dict(tables)
+        seed = experiment.pop("seed")
+
+        # Each seed may start from its own model. Replace the seed in such a path with a placeholder
+        # (out/clean-0 becomes out/clean-{seed}), so that these runs share a group.
+        start = experiment.get("start_from")
+        if start and seeds_per_start[start] == 1:
+            # This matches the last number that equals the seed, including any leading zeros.
+            seed_pattern = rf"(.*\D)0*{seed}(?!\d)"
+            experiment["start_from"] = re.sub(seed_pattern, r"\1{seed}", start)
+
+        key = json.dumps(experiment, sort_keys=True)
+        # A second run with the same experiment and seed starts a new group.
+        while key in groups and seed in groups[key].runs:
+            key += " again"
+        group = groups.setdefault(key, _SeedGroup(directory, experiment, runs={}))
+        group.runs[seed] = result
+    return list(groups.values())
+
+
+def _with_labels(groups: Sequence[_SeedGroup]) -> dict[str, _SeedGroup]:
+    """Label each group with its experiment's name or, if that is ambiguous, with its directory."""
+    name_counts = Counter(group.experiment["name"] for group in groups)
+    labeled = {}
+    for group in groups:
+        name = group.experiment["name"]
+        label = name if name_counts[name] == 1 else str(group.directory)
+        labeled[label] = group
+    return labeled
+
+
+def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
+    """Return the seeds that every group has. Raises ConfigError if the groups differ."""
+    seeds_by_label = {label: tuple(sorted(group.runs)) for label, group in groups.items()}
+    distinct_seed_sets = set(seeds_by_label.values())
+    if len(distinct_seed_sets) > 1:
+        listing = "; ".join(
+            f"{label}: {', '.join(map(str, seeds))}" for label, seeds in seeds_by_label.items()
+        )
+        message = f"all experiments must have been run with the same seeds, but found {listing}"
+        raise ConfigError(message, key="seeds", code="mismatch")
+    return distinct_seed_sets.pop()
+
+
+def _warn_of_dropped_runs(report: "Report", out: Path) -> None:
+    """Warn if the report in `out` contains runs that the new report lacks."""
+
+    def finished_runs(results: dict[str, Any]) -> set[str]:
+        return {
+            json.dumps([run["seed"], run["rounds"], run["metrics"]], sort_keys=True)
+            for run in results["runs"]
+            if run["failure"] is None
+        }
+
+    with suppress(OSError, ValueError, KeyError, TypeError):  # there is no readable report
+        previous = json.loads((out / "results.json").read_bytes())
+        dropped_runs = finished_runs(previous) - finished_runs(report.to_json())
+        if dropped_runs:
+            message = "replacing the report in %s; its earlier runs are kept in %s"
+            logger.warning(message, out, out / "runs")
+
+
+def _write_and_print(report: "Report", out: Path, as_json: bool) -> None:
+    """Write and print the results; raises RoundError if every run failed."""
+    report.write(out)
+    if as_json:
+        print(json.dumps(report.to_json(curves=False), indent=2))
+    else:
+        report.print(out)
+
+    if not report.results.finished:
+        page = out / f"{report.results.study.name}.md"
+        raise RoundError(f"every run failed; see {page}")

@@ -1,0 +1,523 @@
+"""Read study files, which sweep an experiment over named axes and seeds.
+
+An *axis* is one thing that the study varies, such as the aggregator. Each of its *labels* names a
+set of overrides of the experiment. A *variant* is a combination of one label from each axis.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from comlad.algorithms.attacks import Filter
+from comlad.config import (
+    error_context,
+    invalid_value_error,
+    load_references,
+    read_fields,
+    read_toml,
+    require,
+)
+from comlad.errors import ConfigError
+from comlad.experiment import (
+    Experiment,
+    changed_tables,
+    replaces_table,
+    selects_external_attack,
+    with_kept_tolerance,
+)
+from comlad_lab.engines.run import Engine
+from comlad_lab.output.listing import REGISTRIES
+from comlad_lab.study._options import Search, TableOptions, Tuning
+from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._sites import WaitingSites
+
+# The nested dicts of a parsed TOML file, or of a part of one.
+Tables = Mapping[str, Any]
+
+# Each axis becomes a column of the CSV files, so it must not have the name of one of these columns.
+# Custom metrics and site metrics are checked later, once a run has reported them.
+_RESERVED_COLUMNS = {
+    # results.csv
+    "seed", "rounds", "clock", "failure", "model_sha256", *RunResult().totals,
+    # The built-in metrics
+    "loss", "held_out_loss", "accuracy", "balanced_accuracy", "f1", "auc", "r2", "rmse",
+    "perplexity", "attack_success_rate", "gradient_norm", "estimate_error",
+    # table.csv and search.csv
+    "value", "mean", "standard_error", "standard_deviation", "seeds", "worst",
+    "is_best", "is_within_noise", "chosen_as",
+}  # fmt: skip
+
+# Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
+_FIRST_TUNING_SEED = 1_000_000
+
+# [search] adds these two labels to the "attack" axis. Each has a placeholder attack until the
+# search has found the actual one.
+BEST_DEFAULT = "best default"
+SEARCHED = "searched"
+_PLACEHOLDER_ATTACKS = {BEST_DEFAULT: "sign-flip", SEARCHED: "shift"}
+
+
+@dataclass(frozen=True, slots=True)
+class Variant:
+    """One point of the grid: its label on each axis, and its experiment without a seed."""
+
+    labels: Mapping[str, str]
+    tables: Tables
+
+    def __str__(self) -> str:
+        return ", ".join(self.labels.values()) or str(self.tables["name"])
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Settings:
+    """The top-level keys of a study file that `Study` keeps as they are written.
+
+    docs/guides/studies.md describes them.
+    """
+
+    title: str = ""
+    text: str = ""  # the introduction of the report, in Markdown
+    curves: tuple[str, ...] = ()  # the metrics to plot over the rounds
+    pdf: bool = False
+    histogram: bool = False  # whether to plot the class distribution of each device
+    claims: str | None = None  # "FILE.py:FUNCTION"
+    claims_after: tuple[int, ...] = ()  # earlier rounds at which the claims are also evaluated
+    engine: Engine = "inprocess"
+    data: str | None = None  # the devices' local data; may contain {seed} and {device}
+    report: bool = False  # whether honest devices report metrics on held-out local data
+
+
+@dataclass(frozen=True)
+class Study(_Settings):
+    """A sweep of an experiment over named axes and seeds.
+
+    Args:
+        name: The name of the study, which is also the stem of its report's file name.
+        experiment: The experiment to which the axes apply their overrides.
+        directory: The directory to which paths in the experiment are relative.
+        axes: The overrides of each label, indexed as `axes[axis][label]`.
+        seeds: Every variant runs once with each of these seeds.
+        tables: The result tables of the report.
+        tune: The `[tune]` table, if any.
+        search: The `[search]` table, if any.
+        chosen: The outcome of tuning and searching. Maps the labels of a variant to the name of the
+            choice and the overrides that apply it.
+        sites: The real federation that computes the runs; None if the study starts its own devices.
+
+    Raises:
+        ConfigError: The seeds, axes and tables are inconsistent.
+    """
+
+    name: str
+    experiment: Tables
+    directory: Path
+    axes: Mapping[str, Mapping[str, Tables]] = field(default_factory=dict)
+    seeds: tuple[int, ...] = (0, 1, 2)
+    tables: tuple[TableOptions, ...] = (TableOptions(),)
+    tune: Tuning | None = None
+    search: Search | None = None
+    chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
+    sites: WaitingSites | None = None
+
+    def __post_init__(self) -> None:
+        require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
+        require(len(self.seeds) > 0, "seeds", self.seeds, "must contain at least one seed")
+        if self.report:
+            require(bool(self.data), "report", self.report, "requires the key data")
+        is_unique = len(set(self.seeds)) == len(self.seeds)
+        require(is_unique, "seeds", self.seeds, "must not contain duplicates")
+
+        require_free_axis_names(self.axes, _RESERVED_COLUMNS)
+        for axis, labels in self.axes.items():
+            if not labels:
+                message = f'[axis.{axis}] is empty; add labels such as "d = 3" = {{ … }}'
+                raise ConfigError(message, key=f"axis.{axis}", code="missing")
+
+        self._check_relative_targets()
+        self._check_axis_roles()
+        if self.sites is not None:
+            self._check_keys_for_sites()
+
+    def _check_keys_for_sites(self) -> None:
+        for key, value in (("data", self.data), ("search", self.search)):
+            if value is not None:
+                problem = f"the key {key} cannot be combined with --listen"
+                reason = "each site chooses its own data and program"
+                raise ConfigError(f"{problem}, because {reason}", key=key, code="conflict")
+
+    def _check_relative_targets(self) -> None:
+        all_labels = [label for labels in self.axes.values() for label in labels]
+        for table in self.tables:
+            label = table.relative_to
+            if label is not None:
+                occurs_once = all_labels.count(label) == 1
+                require(
+                    occurs_once, "[table] relative_to", label, "must be a label of exactly one axis"
+                )
+
+        if self.tables and self.tables[0].relative_to:
+            for name, options in (("tune", self.tune), ("search", self.search)):
+                if options is not None and options.by is None:
+                    message = (
+                        f"[{name}] requires the key by, because the first table has relative_to"
+                    )
+                    raise ConfigError(message, key=f"{name}.by", code="missing")
+
+    def _check_axis_roles(self) -> None:
+        """Check that [tune] and each [table] name only known axes, and each at most once."""
+        tuned_axes = []
+        if self.tune is not None:
+            tuned_axes = [self.tune.axis]
+            self._require_distinct_axes(tuned_axes + self.tune.worst_axes)
+        for table in self.tables:
+            self._require_distinct_axes(table.axes + tuned_axes)
+
+    def _require_distinct_axes(self, axes: list[str]) -> None:
+        for axis in axes:
+            require_known("axis", axis, self.axes)
+            if axes.count(axis) > 1:
+                message = f"axis {axis!r} has two roles in [table] or [tune]; give it only one"
+                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+
+    def variants(self) -> Iterator[Variant]:
+        """All points of the grid; the first axis varies slowest.
+
+        Raises:
+            ConfigError: Some variants simulate their time from a [network] table and others
+                measure it, so that their times cannot be compared.
+        """
+        clock_kinds: set[str] = set()
+        for labels in product(*self.axes.values()):
+            variant = self._variant(labels)
+            is_simulated = "network" in variant.tables and self.engine == "inprocess"
+            clock_kinds.add("simulated" if is_simulated else "measured")
+            if len(clock_kinds) > 1:
+                message = "only some variants have a [network], so only their time is simulated"
+                fix = "add a [network] table to the experiment"
+                raise ConfigError(f"{message}; {fix}", key="network", code="conflict")
+            yield variant
+
+    def _variant(self, labels: tuple[str, ...]) -> Variant:
+        """Apply the overrides of each label in turn, then those of `tune` and `search`."""
+        labels_by_axis = dict(zip(self.axes, labels, strict=True))
+        tables = {"name": self.name, **self.experiment}
+        last_tables_with_attackers = tables
+        for axis, label in labels_by_axis.items():
+            tables = _with_overrides(tables, self.axes[axis][label])
+            if _subtable(tables, "devices").get("byzantine"):
+                last_tables_with_attackers = tables
+
+        if labels in self.chosen:
+            _, overrides = self.chosen[labels]
+            tables = _with_overrides(tables, overrides)
+
+        # A label that removes the attackers must not also weaken the defense. Keep the number of
+        # tolerated devices from the last version of the experiment that still had attackers.
+        return Variant(labels_by_axis, with_kept_tolerance(last_tables_with_attackers, tables))
+
+    def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
+        """The experiment of one run, and the source of its devices' local data, if any."""
+        tables = {**variant.tables, "name": str(variant), "seed": seed}
+        if self.data is None:
+            return tables, None
+        return tables, self.data.replace("{seed}", str(seed))
+
+    def tuning(self) -> "Study":
+        """Return the same study with the separate seeds on which `[tune]` compares its labels."""
+        assert self.tune is not None
+        seeds = self.tune.seeds or len(self.seeds)
+        if isinstance(seeds, int):
+            seeds = tuple(_FIRST_TUNING_SEED + seed for seed in range(seeds))
+        return replace(self, seeds=seeds)
+
+    def with_choice(self, labels: Mapping[tuple[str, ...], str]) -> "Study":
+        """Drop the tuned axis, and apply the chosen label to each variant instead.
+
+        Args:
+            labels: Maps the labels on all other axes to the chosen label on the tuned axis.
+        """
+        assert self.tune is not None
+        position = list(self.axes).index(self.tune.axis)
+        later_axes = list(self.axes.values())[position + 1 :]
+
+        chosen = {}
+        for variant, label in labels.items():
+            overrides = self.axes[self.tune.axis][label]
+            # Reapply the later axes, so that the result is exactly the experiment that was tuned.
+            later_labels = variant[position:]  # `variant` has no label for the tuned axis
+            for later_axis, later_label in zip(later_axes, later_labels, strict=True):
+                overrides = _with_overrides(overrides, later_axis[later_label])
+            chosen[variant] = (label, overrides)
+
+        other_axes = {axis: table for axis, table in self.axes.items() if axis != self.tune.axis}
+        return replace(self, axes=other_axes, chosen=chosen, tune=None)
+
+
+@dataclass(frozen=True)
+class _StudyKeys(_Settings):
+    """The top-level keys of a study file, as they are written."""
+
+    name: str | None = None
+    seeds: int | tuple[int, ...] = 3
+
+
+# The keys of a study file that `read_study` handles itself, rather than through `_StudyKeys`.
+_NESTED_KEYS = ("from", "experiment", "network", "axis", "table", "tune", "search")
+_FILE_HINT = 'to use an experiment file, write experiment = {{ from = "{}" }}'
+_EXPERIMENT_KEYS = {key.name for key in fields(Experiment)} - {"name"}
+
+
+def study_file(name: str) -> Path:
+    """The path of a built-in study, such as "fig4"."""
+    return Path(__file__).with_name("shipped") / f"{name}.toml"
+
+
+def find_study(path: Path) -> Path:
+    """The path itself or, if it does not exist, the built-in study with that name."""
+    is_bare_name = path.name == str(path) and path.suffix in ("", ".toml")
+    if not is_bare_name or path.exists():
+        return path
+
+    built_in = study_file(path.stem)
+    return built_in if built_in.exists() else path
+
+
+def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
+    """Read a study, and load the Python files of its claims and table values.
+
+    Args:
+        source: A study file, or its tables with paths relative to the current directory.
+        assignments: Overrides of the study's experiment, such as "rounds=20".
+
+    Raises:
+        ConfigError: The study is invalid. Its experiments are checked later, by `Runner`.
+    """
+    if isinstance(source, Path):
+        path = source
+        unmerged: Tables = read_toml(source)
+    else:
+        path = Path("study")
+        unmerged = source
+    tables, directory = _merge_into_base_file(unmerged, path.parent.absolute(), key="from")
+
+    for assignment in assignments:
+        key, _, _ = assignment.partition("=")
+        if key.strip() in ("seed", "name"):
+            message = f"remove --set {assignment}: a study sets the seed and name of each run"
+            raise ConfigError(message, key="--set", code="conflict")
+
+    with error_context(f"{path}:"):
+        _refuse_misplaced_experiment(tables, unmerged, path)
+        top_level = {key: value for key, value in tables.items() if key not in _NESTED_KEYS}
+        keys = read_fields(_StudyKeys, top_level, _NESTED_KEYS)
+
+        experiment, experiment_directory = _merge_into_base_file(
+            _subtable(tables, "experiment"), directory, key="[experiment] from"
+        )
+        if "network" in tables:
+            experiment = _with_overrides(experiment, {"network": _subtable(tables, "network")})
+        experiment = changed_tables(experiment, assignments, experiment_directory)
+
+        result_tables = tables.get("table")
+        if not isinstance(result_tables, list):  # a single [table] instead of several [[table]]
+            result_tables = [_subtable(tables, "table")]
+        axes = _read_axes(tables)
+
+        # Start from the top-level keys, and convert those that `Study` stores in a different form.
+        settings = dict(vars(keys))
+        settings["name"] = keys.name or path.stem
+        if isinstance(keys.seeds, int):
+            settings["seeds"] = tuple(range(keys.seeds))
+        if keys.data:
+            settings["data"] = str(directory / keys.data)
+        settings["tables"] = tuple(_table_options(table, directory) for table in result_tables)
+
+        for name, options in (("tune", Tuning), ("search", Search)):
+            if name in tables:
+                with error_context(f"[{name}]"):
+                    table = load_references(_subtable(tables, name), directory)
+                    settings[name] = read_fields(options, table)
+        if keys.claims is not None:
+            # If only a file is given, its function is named `claims`.
+            claims = keys.claims if ":" in keys.claims else f"{keys.claims}:claims"
+            settings.update(load_references({"claims": claims}, directory))
+
+        return Study(experiment=experiment, directory=experiment_directory, axes=axes, **settings)
+
+
+def _refuse_misplaced_experiment(tables: Tables, unmerged: Tables, path: Path) -> None:
+    """Raise ConfigError if the experiment is anywhere but in the `[experiment]` table.
+
+    Args:
+        tables: The study, merged into the file that its key `from` names.
+        unmerged: The study before that merge.
+        path: The study's file.
+    """
+    misplaced = sorted(key for key in tables if key in _EXPERIMENT_KEYS and key not in _NESTED_KEYS)
+    if misplaced:
+        key = misplaced[0]
+        if key not in unmerged:
+            message = f"`from` must name a study file; {_FILE_HINT.format(unmerged['from'])}"
+            raise ConfigError(message, key="from", code="conflict")
+        is_experiment = "problem" in tables and not {"experiment", "axis"} & tables.keys()
+        if is_experiment:
+            line = f'experiment = {{ from = "{path.name}" }}'
+            fix = f"run it with comlad run, or write a study file with {line}"
+            message = f"this is an experiment, not a study; {fix}"
+            raise ConfigError(message, key=key, code="unknown-name")
+        fix = "use 'seeds'" if key == "seed" else "in a study, put it in [experiment]"
+        raise ConfigError(f"unknown key {key!r}; {fix}", key=key, code="unknown-name")
+
+    experiment = tables.get("experiment")
+    if isinstance(experiment, str):
+        hint = _FILE_HINT.format(experiment)
+        raise invalid_value_error(
+            "experiment", experiment, "must be a table", hint, code="wrong-type"
+        )
+
+
+def _read_axes(tables: Tables) -> dict[str, Mapping[str, Tables]]:
+    """The axes of a study, including the labels that `[search]` adds to the "attack" axis."""
+    axes = {axis: _read_labels(axis, labels) for axis, labels in _subtable(tables, "axis").items()}
+    if "search" in tables:
+        attacks = dict(axes.get("attack", {}))
+        for label, kind in _PLACEHOLDER_ATTACKS.items():
+            if label in attacks:
+                message = f"rename the label {label!r} of [axis.attack]: [search] reserves it"
+                raise ConfigError(message, key="axis.attack", code="conflict")
+            attacks[label] = {"attack": {"kind": kind}}
+        axes["attack"] = attacks
+    return axes
+
+
+def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[dict[str, Any], Path]:
+    """Apply the tables as overrides to the file that their key `from` names, if they have one.
+
+    Args:
+        tables: A study or an experiment, which may contain the key `from`.
+        directory: The directory to which the path in `from` is relative.
+        key: The name of the key `from` in error messages.
+
+    Returns:
+        The merged tables, and the directory to which paths in them are relative.
+    """
+    changes = dict(tables)
+    source = changes.pop("from", None)
+    if source is None:
+        return changes, directory
+
+    require(isinstance(source, str), key, source, "must be a file path", code="wrong-type")
+    path = directory / source
+    base = read_toml(path)
+    require("from" not in base, key, source, "must be a file that does not use `from` itself")
+    return _with_overrides(base, changes), path.parent
+
+
+def _table_options(table: Tables, directory: Path) -> TableOptions:
+    with error_context("[table]"):
+        table = load_references(table, directory)
+        values = table.get("value")
+        if isinstance(values, list):  # load_references skips strings inside lists
+            loaded = [load_references({"value": value}, directory)["value"] for value in values]
+            table = {**table, "value": loaded}
+        return read_fields(TableOptions, table)
+
+
+def _subtable(tables: Tables, name: str) -> dict[str, Any]:
+    table: dict[str, Any] = tables.get(name, {})
+    require(isinstance(table, dict), name, table, "must be a table", code="wrong-type")
+    return table
+
+
+def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
+    """Check an axis, and return the overrides of each of its labels.
+
+    An entry such as `every = "attacks"` expands to one label for each kind in that family.
+    """
+    require(isinstance(labels, dict), f"axis.{axis}", labels, "must be a table", code="wrong-type")
+
+    expanded: dict[str, Any] = {}
+    family = labels.get("every")
+    if isinstance(family, str):
+        families = [name for name in REGISTRIES if name != "preaggregators"]
+        require_known(f"[axis.{axis}] every", family, families)
+        table_name = family.removesuffix("s")  # "attacks" are configured in [attack]
+        expanded = {kind: {table_name: {"kind": kind}} for kind in _kinds_of(family)}
+        labels = {label: change for label, change in labels.items() if label != "every"}
+
+    for label, change in labels.items():
+        place = f'[axis.{axis}] "{label}"'
+        if not isinstance(change, dict):
+            message = f"{place} must be a table of overrides, such as {{ coding.load = 3 }}"
+            raise ConfigError(message, key=f"axis.{axis}", code="wrong-type")
+        for reserved in ("seed", "name"):
+            if reserved in change:
+                message = f"{place} cannot set {reserved}: the study sets it for each run"
+                raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+    return {**expanded, **labels}
+
+
+def _kinds_of(family: str) -> list[str]:
+    """The kinds in a family, except the built-in ones that need validation data or a program."""
+    registry = REGISTRIES[family]
+    kinds = []
+    for kind in registry.kinds():
+        component = registry.builtin.get(kind)
+        needs_validation = getattr(component, "uses_validation", False)
+        if not (needs_validation or component is Filter):
+            kinds.append(kind)
+    return kinds
+
+
+def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:
+    """Raise ConfigError if an axis has the name of a column of the result files."""
+    for axis in axes:
+        if axis in columns:
+            message = f"rename [axis.{axis}]: the result files have a column with that name"
+            raise ConfigError(message, key=f"axis.{axis}", code="conflict")
+
+
+def require_known(key: str, name: str, known: Collection[str], hint: str = "") -> None:
+    """Raise ConfigError for the setting `key` unless `name` is one of `known`."""
+    require(name in known, key, name, f"must be one of {list(known)}", hint, code="unknown-name")
+
+
+def _with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:
+    """Apply overrides: a table with a `kind` replaces the old table; other tables are merged.
+
+    `parent` is "script." inside [script], where `kind` is an ordinary setting.
+    """
+    result = dict(tables)
+    for key, change in changes.items():
+        old: Any = result.get(key)
+        # A preset may be written as a bare name. Expand it, so that its keys can be overridden.
+        if parent + key == "preset" and isinstance(old, str):
+            old = {"kind": old}
+
+        are_tables = isinstance(old, Mapping) and isinstance(change, Mapping)
+        if are_tables and not _replaces(parent + key, old, change):
+            inner_parent = "script." if key == "script" else parent
+            result[key] = _with_overrides(old, change, inner_parent)
+        else:
+            result[key] = change
+    return result
+
+
+def _replaces(name: str, old: Tables, change: Tables) -> bool:
+    """Return True if `change` selects a different component for the table `name`."""
+    if name == "attack" and selects_external_attack(change, old):
+        return True
+    return replaces_table(name, change)
+
+
+def leaves(value: Any, key: str = "") -> Iterator[tuple[str, Any]]:
+    """Flatten nested tables and lists into pairs such as ("step.learning_rate", 0.1)."""
+    if isinstance(value, list):
+        value = dict(enumerate(value))
+    if isinstance(value, Mapping):
+        for name, inner in value.items():
+            yield from leaves(inner, f"{key}.{name}".lstrip("."))
+    else:
+        yield key, value

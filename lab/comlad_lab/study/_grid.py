@@ -1,0 +1,210 @@
+"""The results of all runs of a study, indexed by the labels of its axes.
+
+A *variant* is one combination of labels on the axes, and has one run per seed.
+"""
+
+import json
+import logging
+import math
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.config import is_reference, unknown_name_error
+from comlad.errors import ConfigError
+from comlad.rounds import is_local_metric
+from comlad_lab.study._file import Study, Tables, require_known
+from comlad_lab.study._run_result import Measure, RunResult, measure
+
+logger = logging.getLogger(__name__)
+
+_MAX_LOGGED_WARNINGS = 8
+
+
+class Values(dict[Any, NDArray[np.float64]]):
+    """Maps each variant to an array with one value per seed.
+
+    The key is the variant's label, or a tuple of labels if the study has several axes. An unknown
+    key raises ConfigError.
+    """
+
+    def __missing__(self, labels: object) -> NDArray[np.float64]:
+        raise unknown_name_error("labels", str(labels), map(str, self))
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """An attack that `[search]` tried against a method.
+
+    Attributes:
+        method: The variant under attack, as its label on each axis except "attack".
+        attack: The [attack] table.
+        is_default: Whether the attack has its default parameters. This is never set for `shift`.
+        values: The value that the attack tries to make worse, for each search seed.
+        harm: The strength of the attack; higher is stronger. It is infinite if the attack made a
+            run fail, and NaN if a run could not start.
+        failure: The error message of the first failed run, if any.
+        chosen_as: The labels of the "attack" axis under which the study reports this attack.
+    """
+
+    method: Mapping[str, str]
+    attack: Tables
+    is_default: bool = False
+    values: tuple[float, ...] = ()
+    harm: float = math.nan
+    failure: str | None = None
+    chosen_as: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        """The attack and its parameters, such as "alie, z = 1.5"."""
+        parameters = [
+            f"{key} = {json.dumps(value)}" for key, value in self.attack.items() if key != "kind"
+        ]
+        return ", ".join([self.attack["kind"], *sorted(parameters)])
+
+
+@dataclass(eq=False, repr=False)
+class StudyResults:
+    """The results of a study.
+
+    Attributes:
+        study: The study that was run.
+        runs: Maps the labels of each variant, in the order of the axes, to one run per seed.
+        tuning: The results of the grid that `[tune]` chose from, if any.
+        trials: The attacks that `[search]` tried.
+        finished: All runs that did not fail.
+        metrics: The names of the metrics of the finished runs.
+    """
+
+    study: Study
+    runs: Mapping[tuple[str, ...], Sequence[RunResult]]
+    tuning: "StudyResults | None" = None
+    trials: Sequence[Trial] = ()
+
+    def __post_init__(self) -> None:
+        self.finished: list[RunResult] = []
+        for runs in self.runs.values():
+            self.finished += [run for run in runs if run.failure is None]
+        self.metrics = list(dict.fromkeys(name for run in self.finished for name in run.metrics))
+
+    @property
+    def default_metric(self) -> str:
+        """The metric that a table shows unless it names one.
+
+        Accuracy is preferred over perplexity, and perplexity over loss. Metrics that the devices
+        report (site metrics) are used only if the server has measured none of these, and local
+        metrics only if there is no other.
+        """
+        for name in ("accuracy", "perplexity", "loss", "site_accuracy", "site_loss"):
+            if name in self.metrics:
+                return name
+        return min(self.metrics, key=is_local_metric, default="loss")
+
+    @property
+    def seconds_name(self) -> str:
+        """The unit of time, for captions and axis labels."""
+        is_simulated = any(run.is_simulated for run in self.finished)
+        return "simulated seconds" if is_simulated else "seconds"
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds of the longest finished run."""
+        return max((run.rounds[-1] for run in self.finished), default=0)
+
+    @property
+    def versions(self) -> dict[str, str]:
+        """The version of each library that computed the runs, such as "1.0 or 1.1" if mixed."""
+        runs = [run for _, _, run in self.all_runs() if run.has_begun]
+        names = dict.fromkeys(name for run in runs for name in run.versions)
+        descriptions = {}
+        for name in names:
+            distinct_versions = {run.versions.get(name, "unknown") for run in runs}
+            descriptions[name] = " or ".join(sorted(distinct_versions))
+        return descriptions
+
+    def all_runs(self) -> Iterator[tuple[dict[str, str], int, RunResult]]:
+        """Yield the labels by axis, the seed and the result of every run."""
+        for labels, runs in self.runs.items():
+            for seed, run in zip(self.study.seeds, runs, strict=True):
+                yield dict(zip(self.study.axes, labels, strict=True)), seed, run
+
+    def log_warnings(self) -> None:
+        """Log the warnings of one example run per variant, with the most widespread ones first."""
+        run_counts: Counter[str] = Counter()
+        example_run_names: dict[str, str] = {}  # by the text of the warning
+        for labels, runs in self.runs.items():
+            run_by_seed = dict(zip(self.study.seeds, runs, strict=True))
+            for run in runs:
+                run_counts.update(set(run.warnings))
+            example_seed = max(run_by_seed, key=lambda seed: len(run_by_seed[seed].warnings))
+            for text in run_by_seed[example_seed].warnings:
+                run_name = ", ".join([*labels, f"seed {example_seed}"])
+                example_run_names.setdefault(text, run_name)
+
+        total_runs = len(self.runs) * len(self.study.seeds)
+        shown = sorted(example_run_names, key=lambda text: -run_counts[text])[:_MAX_LOGGED_WARNINGS]
+        for text in shown:
+            count = run_counts[text]
+            frequency = f"{count} of {total_runs} runs, such as " if count > 1 else ""
+            logger.warning("%s%s: %s", frequency, example_run_names[text], text)
+
+        omitted_count = len(run_counts) - len(shown)
+        if omitted_count:
+            noun = "warnings" if omitted_count > 1 else "warning"
+            logger.warning("results.json lists %d more %s", omitted_count, noun)
+
+    def check_value(self, key: str, name: str) -> None:
+        """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""
+        totals = RunResult().totals
+        if not self.finished or is_reference(name) or name in totals:
+            return
+        if not self.metrics:
+            fix = "pass evaluate= to comlad.join in the script, or evaluate the model on the server"
+            raise ConfigError(f"the runs have no metric to compare; {fix}", key=key, code="missing")
+        require_known(key, name, [*self.metrics, *totals])
+
+    def each(self, value: Measure) -> Values:
+        """Compute one number for every run, and return an array over the seeds for each variant.
+
+        The number is infinite if the run diverged, and NaN if it failed for a different reason.
+
+        Args:
+            value: The name of a final metric, such as "loss", or a function of a `RunResult`.
+
+        Raises:
+            ConfigError: The runs have no metric with this name.
+        """
+        if isinstance(value, str):
+            self.check_value("value", value)
+
+        values = Values()
+        for labels, runs in self.runs.items():
+            key = labels[0] if len(labels) == 1 else labels
+            values[key] = np.array([measure(value, run) for run in runs])
+        return values
+
+    def where(self, **labels: str) -> "StudyResults":
+        """Select results by label, such as `where(method="mean")`, and drop the selected axes."""
+        axes = self.study.axes
+        for axis, label in labels.items():
+            require_known("axis", axis, axes)
+            require_known(axis, label, axes[axis])
+
+        remaining_axes = {axis: changes for axis, changes in axes.items() if axis not in labels}
+        runs: dict[tuple[str, ...], list[RunResult]] = {}
+        for variant, _, run in self.all_runs():
+            if all(variant[axis] == label for axis, label in labels.items()):
+                remaining_labels = tuple(variant[axis] for axis in remaining_axes)
+                runs.setdefault(remaining_labels, []).append(run)
+        return StudyResults(replace(self.study, axes=remaining_axes, tables=(), chosen={}), runs)
+
+    def until(self, rounds: float) -> "StudyResults":
+        """The results as they were after a given number of rounds."""
+        earlier = {
+            labels: [run.until(rounds) for run in runs] for labels, runs in self.runs.items()
+        }
+        return StudyResults(self.study, earlier)

@@ -1,0 +1,421 @@
+"""Write and print the report of a study: tables, figures, raw results and a Markdown page."""
+
+import json
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rich.console import Console
+
+from comlad.config import unknown_name_error
+from comlad.system.files import to_csv, write_file
+from comlad_lab.output.figures import StyledFigure
+from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
+from comlad_lab.output.tables import Table
+from comlad_lab.study import _plots as plots
+from comlad_lab.study import _result_tables as tables
+from comlad_lab.study._cells import Cells
+from comlad_lab.study._claims import judge
+from comlad_lab.study._file import require_free_axis_names, require_known
+from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._options import TableOptions
+from comlad_lab.study._run_result import RunResult, to_json
+from comlad_lab.study._tuning import Choices
+from comlad_lab.study._workers import RunJob
+
+# Maps each kind of figure to the function that draws it, and to the sentence that its caption adds.
+_TABLE_FIGURES = {
+    "heatmap": (plots.draw_heat_map, "Darker is better."),
+    "points": (plots.draw_points, "Ticks: individual seeds."),
+    "time": (plots.draw_times, "Colors: the parts of a mean round."),
+}
+_ATTACK_SUCCESS_RATE = "attack_success_rate"
+
+
+class _PlannedFigure(NamedTuple):
+    """A figure that is drawn only when it is needed."""
+
+    caption: str
+    draw: Callable[[], StyledFigure]
+
+
+class Report:
+    """The report of a study: its tables, figures, claims and raw results.
+
+    Args:
+        results: The results of the study.
+        command: The command line that reproduces the study. The report quotes it.
+
+    Raises:
+        ConfigError: A table names an unknown value, or the study's claims function fails.
+    """
+
+    def __init__(self, results: StudyResults, command: str = "") -> None:
+        require_free_axis_names(results.study.axes, results.metrics)
+        self.results = results
+        self.claims = judge(results)
+        self._command = command
+        self._choices = None if results.tuning is None else Choices(results.tuning)
+
+        self._tables = [
+            Cells(results, _with_default_value(options, results))
+            for options in _with_success_rates(results)
+        ]
+        self._figure_names: dict[Cells, str] = {}  # only for the tables that have a figure
+        for number, cells in enumerate(self._tables, start=1):
+            kind = _figure_kind(cells)
+            if kind is not None:
+                self._figure_names[cells] = kind if number == 1 else f"{kind}-{number}"
+
+        # The axis whose labels each get a row of panels in the curve plots.
+        self._panel_axis = self._tables[0].across
+        axes = list(results.study.axes)
+        if self._panel_axis is None and len(axes) > 1:
+            self._panel_axis = axes[0]
+
+    def write(self, out: Path) -> None:
+        """Write the tables, the raw results, the figures and the Markdown report to a directory."""
+        study = self.results.study
+        markdown = [tables.study_table(cells, _bold).to_markdown() for cells in self._tables]
+        write_file(out / "table.md", "\n\n".join(markdown) + "\n")
+        write_file(out / "table.tex", self.latex())
+        write_file(out / "table.csv", to_csv(self.cell_rows()))
+
+        write_file(out / "results.csv", to_csv(self.run_rows()))
+        write_file(out / "results.json", json.dumps(self.to_json()) + "\n")
+        if self.results.tuning is not None:
+            write_file(out / "tuning.csv", to_csv(tables.results_rows(self.results.tuning)))
+        if self.results.trials:
+            write_file(out / "search.csv", to_csv(tables.search_rows(self.results)))
+
+        for name in self.figures:
+            figure = self.figure(name)
+            figure.save_reproducibly(out / f"{name}.png")
+            if study.pdf:
+                figure.save_reproducibly(out / f"{name}.pdf")
+        write_file(out / f"{study.name}.md", self.page())
+
+    def latex(self) -> str:
+        """All tables in LaTeX; they require the booktabs package."""
+        return "\n".join(tables.to_latex(cells) for cells in self._tables)
+
+    def cell_rows(self) -> Iterator[dict[str, Any]]:
+        """The rows of table.csv, one per cell."""
+        for cells in self._tables:
+            yield from tables.cell_rows(cells)
+
+    def run_rows(self) -> Iterator[dict[str, Any]]:
+        """The rows of results.csv, one per run."""
+        return tables.results_rows(self.results)
+
+    def figure(self, name: str) -> StyledFigure:
+        """Draw one of `figures`, with its heading; raises ConfigError for an unknown name."""
+        if name not in self.figures:
+            raise unknown_name_error("figure", name, self.figures)
+
+        study = self.results.study
+        planned = self.figures[name]
+        figure = planned.draw()
+        subtitle = f"{planned.caption}\n{tables.conditions(study)}."
+        figure.add_heading(study.title or study.name, subtitle)
+        return figure
+
+    @cached_property
+    def figures(self) -> dict[str, _PlannedFigure]:
+        """Maps the name of each figure to its caption and the function that draws it."""
+        results = self.results
+        figures = {}
+        for cells, name in self._figure_names.items():
+            kind, _, _ = name.partition("-")
+            draw, legend = _TABLE_FIGURES[kind]
+            description = tables.measured(cells, with_error=kind == "points")
+            figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells))
+
+        seed_count = len(results.study.seeds)
+        over_seeds = f": mean over {seed_count} seeds" if seed_count > 1 else ", for a single seed"
+        for index, metric in enumerate(self._curve_metrics()):
+            name = "curves" if index == 0 else f"curves-{metric}"
+            caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
+            if seed_count > 1:
+                caption += " Bands: minimum to maximum."
+            draw_curves = partial(plots.draw_curves, results, metric, self._panel_axis)
+            figures[name] = _PlannedFigure(caption, draw_curves)
+
+        if results.study.engine == "processes" and results.rounds > 0:
+            caption = f"Bytes per device, in both directions{over_seeds}."
+            figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
+        if results.study.histogram and results.finished:
+            caption = "Training samples of each device, by class."
+            figures["classes"] = _PlannedFigure(
+                caption, lambda: draw_histograms(_class_counts(results))
+            )
+        return figures
+
+    def to_json(self, curves: bool = True) -> dict[str, Any]:
+        """Return the contents of results.json; `curves=False` keeps only the last evaluations."""
+        study = self.results.study
+        choices = {} if self._choices is None else self._choices.methods
+        chosen = {", ".join(variant): label for variant, (label, _) in study.chosen.items()}
+        methods_at_grid_end = [
+            ", ".join(method) for method, choice in choices.items() if choice.is_at_end
+        ]
+        return {
+            "name": study.name,
+            "title": study.title,
+            "seeds": list(study.seeds),
+            "experiment": dict(study.experiment),
+            "chosen": chosen,
+            "chosen_at_end": methods_at_grid_end,
+            "claims": [claim.to_json() for claim in self.claims],
+            "runs": [
+                {"labels": labels, "seed": seed, **to_json(run, curves)}
+                for labels, seed, run in self.results.all_runs()
+            ],
+            "versions": self.results.versions,
+        }
+
+    def page(self, level: int = 1) -> str:
+        """The report in Markdown, with a heading of the given level."""
+        study = self.results.study
+        blocks = [f"{'#' * level} {study.title or study.name}", study.text.strip()]
+        blocks += self._claim_blocks()
+        for cells in self._tables:
+            blocks += self._table_blocks(cells)
+        for table, caption in self._extra_tables(_bold):
+            blocks += [table.to_markdown(), caption]
+
+        shown_with_tables = self._figure_names.values()
+        blocks += [self._image(name) for name in self.figures if name not in shown_with_tables]
+
+        for heading, lines in self._caveats():
+            blocks += [heading, "\n".join(lines)]
+        blocks.append(self._footer())
+        return "\n\n".join(block for block in blocks if block)
+
+    def print(self, out: Path) -> None:
+        """Print the tables, failures and claims, and name the output directory."""
+        console = Console(highlight=False, markup=False)
+        captioned_tables = [
+            (tables.study_table(cells, lambda text: f"* {text}"), tables.caption(cells, "*"))
+            for cells in self._tables
+            if cells.options.form != "heat map"
+        ]
+        captioned_tables += self._extra_tables(emphasize=str)
+        for table, caption in captioned_tables:
+            table.print(console)
+            console.print(f"\n{caption}\n", style="dim")
+
+        for heading, lines in self._caveats():
+            console.print(heading, *lines, "", sep="\n")
+
+        for claim in self.claims:
+            if claim.holds:
+                console.print(f"holds  {claim.text}")
+            else:
+                console.print(f"FAILS  {claim.text}")
+                for text in (claim.measured, *claim.reasons):
+                    console.print(f"       {text}")
+        if self.claims:
+            print(f"{self._claims_summary()}\n")
+        print(f"results in {out}")
+
+    def failures(self) -> Iterator[str]:
+        """One line per failure message, with the affected variants and seeds."""
+        return self._lines_by_message(lambda run: run.failure)
+
+    def _caveats(self) -> Iterator[tuple[str, list[str]]]:
+        """Yield a heading and a list for each kind of run whose numbers are not comparable."""
+        failures = list(self.failures())
+        if failures:
+            yield "Failed runs:", failures
+        partial_runs = list(self._lines_by_message(lambda run: run.partial_coverage))
+        if partial_runs:
+            yield "Runs whose last site metrics do not cover all sites:", partial_runs
+
+        finished = self.results.finished
+        unscored_runs = list(self._lines_by_message(_describe_last_score))
+        if unscored_runs and not all(map(_describe_last_score, finished)):
+            yield "Runs without metrics of their final model:", unscored_runs
+        # The cache key of any other run covers its scripts, so they differ only on purpose.
+        versions = {tuple(run.script_versions) for run in finished}
+        if self.results.study.sites is not None and len(versions) > 1:
+            lines = self._lines_by_message(lambda run: ", ".join(run.script_versions))
+            yield "The sites ran different versions of the script in these runs:", list(lines)
+
+    def _lines_by_message(self, message_of: Callable[[RunResult], str | None]) -> Iterator[str]:
+        # The affected seeds, indexed as `affected[message][variant]`.
+        affected: dict[str, dict[str, list[str]]] = {}
+        for labels, seed, run in self.results.all_runs():
+            if message := message_of(run):
+                variants = affected.setdefault(message, {})
+                variants.setdefault(", ".join(labels.values()), []).append(str(seed))
+
+        for message, variants in affected.items():
+            runs = [f"{name} (seed {', '.join(seeds)})".strip() for name, seeds in variants.items()]
+            yield f"- {'; '.join(runs)}: {message}"
+
+    def _claims_summary(self) -> str:
+        holding = [claim for claim in self.claims if claim.holds]
+        return f"{len(holding)} of {len(self.claims)} claims hold."
+
+    def _claim_blocks(self) -> Iterator[str]:
+        if self.claims:
+            yield self._claims_summary()
+            yield tables.claims_table(self.claims).to_markdown()
+
+        explained = [claim for claim in self.claims if claim.reasons]
+        if explained:
+            yield "Why some claims do not hold:"
+            yield "\n".join(f"- *{claim.text}*: {' '.join(claim.reasons)}" for claim in explained)
+
+    def _table_blocks(self, cells: Cells) -> Iterator[str]:
+        if cells.options.title:
+            yield _bold(cells.options.title)
+        if cells.options.form != "heat map":
+            yield tables.study_table(cells, _bold).to_markdown()
+        if cells in self._figure_names:
+            yield self._image(self._figure_names[cells])
+        yield tables.caption(cells)
+
+    def _footer(self) -> str:
+        """The command, the number of runs and the library versions."""
+        versions = dict(self.results.versions)
+        versions.pop("numpy", None)  # "build" includes the numpy version
+        libraries = ", ".join(f"{name} {version}" for name, version in versions.items())
+        origin = f"`{self._command}`: " if self._command else ""
+        count = len(self.results.runs) * len(self.results.study.seeds)
+        return f"{origin}{count} runs; {libraries or 'versions unknown'}.\n"
+
+    def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
+        """The tables, with captions, about tuning, the search, round times and traffic."""
+        if self._choices is not None:
+            yield tables.tuning_table(self._choices, emphasize)
+        if self.results.trials:
+            yield tables.search_table(self.results)
+        if any(run.round_seconds for run in self.results.finished):
+            yield tables.parts_table(self.results)
+        if self.results.study.engine == "processes":
+            yield tables.traffic_table(self.results)
+
+    def _image(self, name: str) -> str:
+        """Return the Markdown that shows a figure, with the start of its caption as alt text."""
+        before_colon, _, _ = self.figures[name].caption.partition(":")
+        first_sentence, _, _ = before_colon.partition(". ")
+        return f"![{first_sentence.rstrip('.')}]({name}.png)"
+
+    def _curve_metrics(self) -> Iterable[str]:
+        """The metric of each curve plot; empty if there are no curves, or too many."""
+        study = self.results.study
+        available_metrics = self.results.metrics
+        if self.results.rounds == 0 or not available_metrics:
+            return ()
+        if all(cells.options.form == "points" for cells in self._tables):
+            return ()
+        panel_count = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])
+        if len(self.results.runs) > plots.MAX_CURVES * panel_count:
+            return ()
+
+        for metric in study.curves:
+            require_known("curves", metric, available_metrics)
+
+        table_values = [value for cells in self._tables for value in cells.values]
+        wanted = dict.fromkeys(study.curves or table_values)
+        metrics = [metric for metric in wanted if metric in available_metrics]
+        return metrics or [self.results.default_metric]
+
+
+def _figure_kind(cells: Cells) -> str | None:
+    """The key of a table's figure in `_TABLE_FIGURES`; None if it has no figure."""
+    options = cells.options
+    has_round_times = any(run.round_seconds for run in cells.results.finished)
+    is_plain = not (options.form or options.worst or options.mean) and len(cells.values) == 1
+    shows_time_to_target = cells.at == "seconds" and cells.target is not None
+    if has_round_times and is_plain and shows_time_to_target:
+        return "time"
+    if options.form == "points":
+        return "points"
+
+    is_grid = cells.across is not None and bool(cells.rows)
+    if is_grid and options.form != "table":
+        return "heatmap"
+    return None
+
+
+def _with_default_value(table: TableOptions, results: StudyResults) -> TableOptions:
+    """Make a table that names no value show the bytes if the runs have finished without metrics."""
+    lacks_metrics = bool(results.finished) and not results.metrics
+    if lacks_metrics and table.value is None and table.target is None:
+        return replace(table, value="uplink_bytes")
+    return table
+
+
+def _with_success_rates(results: StudyResults) -> Iterator[TableOptions]:
+    """Yield the tables of the study, with added tables of the attack success rate.
+
+    Accuracy alone does not reveal a backdoor. If the runs measured an attack success rate and no
+    table shows it, each table of the default metric is followed by one of that rate.
+    """
+    has_rate_by_run = [_ATTACK_SUCCESS_RATE in run.metrics for run in results.finished]
+    is_already_shown = any(
+        _ATTACK_SUCCESS_RATE in str(table.value) for table in results.study.tables
+    )
+    needs_rate_table = any(has_rate_by_run) and not is_already_shown
+
+    for table in results.study.tables:
+        yield table
+
+        is_default = table.value is None and table.target is None
+        # The worst or mean rate is undefined unless all variants have one.
+        is_defined = all(has_rate_by_run) or not (table.worst or table.mean)
+        if needs_rate_table and is_default and is_defined:
+            title = "Attack success rate (lower is better)"
+            yield replace(table, value=_ATTACK_SUCCESS_RATE, title=title, best=None)
+
+
+def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
+    """Return the class counts of the first seed for each panel of the histogram, by title.
+
+    There is one panel for each combination of labels on the axes that change [problem].
+    """
+    study = results.study
+    seed = study.seeds[0]
+    problem_axes = []
+    for axis, labels in study.axes.items():
+        if any("problem" in overrides for overrides in labels.values()):
+            problem_axes.append(axis)
+
+    panels = {}
+    for variant in study.variants():
+        problem_labels = [variant.labels[axis] for axis in problem_axes]
+        title = ", ".join([*problem_labels, f"seed {seed}"])
+        first_run = results.runs[tuple(variant.labels.values())][0]
+        if title in panels or not first_run.has_begun:
+            continue
+
+        experiment, data = study.run_of(variant, seed)
+        job = RunJob(
+            key="",  # the job only loads data, so it needs no cache key
+            name=title,
+            tables=experiment,
+            directory=study.directory,
+            engine=study.engine,
+            data=data,
+        )
+        prepared = job.prepare()
+        panels[title] = count_classes(prepared.experiment, prepared.all_data)
+    return panels
+
+
+def _bold(text: str) -> str:
+    return f"**{text}**"
+
+
+def _describe_last_score(run: RunResult) -> str | None:
+    """Say how old the last metrics of a finished run are; None if they are those of its end."""
+    if run.failure is None and not run.metrics:
+        return "never measured"
+    if run.failure is not None or run.rounds[-1] >= run.closed:
+        return None
+    return f"measured after {run.rounds[-1]} of {run.closed} rounds"

@@ -1,0 +1,505 @@
+"""Build the tables of a study, their captions, and the rows of its CSV files."""
+
+import math
+import unicodedata
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import fields
+from pathlib import Path
+from statistics import fmean
+from typing import Any
+
+from comlad.config import DEVICE_ID, is_reference, loaded_function
+from comlad.problems import PROBLEMS
+from comlad.wire import readable_bytes
+from comlad_lab.output.figures import ROUND_PARTS
+from comlad_lab.output.tables import Table
+from comlad_lab.study._cells import ROUND_BYTES, SAVINGS, TESTED_SEEDS, Cell, Cells
+from comlad_lab.study._claims import Claim
+from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
+from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._tuning import Choices
+
+_PROTOCOL_LAYERS = ("payload", "message", "tcp", "link")
+
+# The column heading of each kind of protocol overhead. A tilde marks an estimate.
+_OVERHEAD_HEADINGS = {
+    "grpc_prefix": "gRPC\nprefix",
+    "http2_frames": "HTTP/2\nframes ~",
+    "rest": "\nother ~",
+}
+
+_SETUP_MEANING = "one-time TCP traffic per device, such as the download of the dataset"
+
+_PARTS_CAPTION = (
+    "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
+    "and upload: the link is busy. Latency: one round trip. Stalls: the link is idle during a "
+    "transfer, as in TCP slow start, loss recovery or an outage. Server: aggregation. Other: the "
+    "rest of the round, such as waiting for other devices. Busy: the share of its time that the "
+    "median device reports to spend computing. With overlap, this includes the computation during "
+    "transfers, which the other columns do not show."
+)
+
+# Maps each setting that a figure's heading mentions to the phrase that mentions it.
+_CONDITION_TEMPLATES = {
+    "problem.kind": "Problem {}",
+    "problem.model": "model {}",
+    "problem.data": "data {}",
+    "problem.split": "{} split",
+    "devices.count": "{} devices",
+    "devices.byzantine": "{} Byzantine",
+    "attack.kind": "attack {}",
+}
+
+# The last word of a name such as "GREEK SMALL LETTER ALPHA" is also the LaTeX command.
+_GREEK_NAMES = {
+    letter: unicodedata.name(letter).split()[-1].lower() for letter in "αβγδεζηθκμνξπρστφχψω"
+}
+_GREEK_NAMES["λ"] = "lambda"  # Unicode spells it "lamda"
+
+# Braces and backslashes are not escaped, because `to_latex` inserts commands first.
+_LATEX_ESCAPES = str.maketrans(
+    {character: f"\\{character}" for character in "%&#_$"}
+    | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
+    | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
+    | {letter: f"$\\{name}$" for letter, name in _GREEK_NAMES.items()}
+)
+
+
+def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
+    """Format the cells as a table; `emphasize` marks the best ones."""
+    if cells.across:
+        headings = list(cells.columns)
+    else:
+        headings = [value_name(column) for column in cells.columns]
+        if cells.at == "seconds" and cells.target is not None:
+            headings[0] = f"{cells.results.seconds_name} to {headings[0]}"
+    formats = {column: cells.format(column) for column in cells.columns}
+
+    def cell_text(column: str, cell: Cell) -> str:
+        text = "failed" if cell.failure else formats[column](cell.mean, cells.error(cell))
+        if cell.is_best:
+            text = emphasize(text)
+        if cell.is_within_noise:
+            text += " †"
+        if cell.worst:
+            text += f" ({cell.worst})"
+        return text
+
+    rows = []
+    for labels, row in cells.table.items():
+        texts = [cell_text(column, cell) for column, cell in row.items()]
+        rows.append([*labels, *texts])
+    return Table([*cells.rows, *headings], rows, text_columns=max(len(cells.rows), 1))
+
+
+def value_name(value: str) -> str:
+    """The name of a metric or of a "FILE.py:FUNCTION", with spaces instead of underscores."""
+    if is_reference(value):
+        _, _, value = value.rpartition(":")
+    return value.replace("two_way", "two-way").replace("_", " ")
+
+
+def measured(cells: Cells, with_error: bool = True) -> str:
+    """Return a sentence that describes the numbers in a table.
+
+    An example is "Accuracy after 300 rounds: mean ± standard error over 3 seeds." If `with_error`
+    is false, the sentence mentions only the mean.
+    """
+    options = cells.options
+    mean_axes = [options.mean] if options.mean else []
+    worst_axes = [options.worst] if options.worst else []
+    text = _describe_quantity(cells, cells.values) + _describe_reductions(mean_axes, worst_axes)
+
+    seeds = len(cells.results.study.seeds)
+    if seeds == 1:
+        return f"{text}, for a single seed."
+    statistic = f"mean ± {options.error}" if with_error else "mean"
+    return f"{text}: {statistic} over {seeds} seeds."
+
+
+def conditions(study: Study) -> str:
+    """Describe the problem, devices and attack of a study, for the heading of a figure.
+
+    A setting is left out if it takes more than two different values in the study.
+    """
+    distinct: dict[str, list[str]] = {key: [] for key in _CONDITION_TEMPLATES}
+    for variant in study.variants():
+        settings = _described_settings(variant.tables)
+        for key, values in distinct.items():
+            setting = settings.get(key)
+            if isinstance(setting, str | int | float):
+                # Shorten a path to its file name, and "FILE.py:NAME" to NAME.
+                _, _, name = Path(str(setting)).name.rpartition(":")
+                if name not in values:
+                    values.append(name)
+
+    phrases = [
+        _CONDITION_TEMPLATES[key].format(" or ".join(values))
+        for key, values in distinct.items()
+        if 1 <= len(values) <= 2
+    ]
+    return ", ".join(phrases)
+
+
+def _described_settings(tables: Tables) -> dict[str, Any]:
+    """Flatten an experiment to dotted keys, with the values that a heading shows for them.
+
+    Default values are filled in. A setting that does not apply to the experiment is None.
+    """
+    settings = dict(leaves(tables))
+    problem: Any = PROBLEMS.builtin.get(settings.get("problem.kind", ""))
+    if problem is None:  # a custom problem may split its data differently
+        settings["problem.split"] = None
+    else:
+        for field in fields(problem):
+            settings.setdefault(f"problem.{field.name}", field.default)
+
+    data = str(settings.get("problem.data"))
+    if data == "devices" or DEVICE_ID in data:
+        settings["problem.data"] = "on the devices"
+        settings["problem.split"] = None
+
+    # If `devices.byzantine` is a list of IDs, `leaves` has turned it into one key per ID.
+    listed_attackers = [key for key in settings if key.startswith("devices.byzantine.")]
+    if listed_attackers:
+        settings["devices.byzantine"] = len(listed_attackers)
+    settings.setdefault("devices.byzantine", 0)
+    if not settings["devices.byzantine"]:
+        settings["attack.kind"] = None
+    return settings
+
+
+def caption(cells: Cells, mark: str = "Bold") -> str:
+    """Return the caption of a table. `mark` says how the best cells look, such as "Bold" or "*"."""
+    text = measured(cells)
+    is_comparison = len(cells.table) > 1
+    if is_comparison:
+        text += f" {mark}: best in its column."
+    if is_comparison and len(cells.results.study.seeds) >= TESTED_SEEDS:
+        text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
+    if is_comparison and any(map(cells.is_measured_time, cells.columns)):
+        text += " A measured time is marked only if it wins significantly over several seeds."
+
+    if cells.options.target == "common":
+        text += " The target is the best value that every run reaches in some round."
+    if "payload_bits_bound" in cells.values:
+        text += " Payload bits: per parameter and update; the bound assumes optimal index coding."
+    if "saving" in cells.values:
+        text += " Saving: the size of a dense float32 vector divided by the payload size."
+    if set(ROUND_BYTES) & set(cells.values):
+        text += " Bytes up and down: payload per round and device."
+    if "two_way_saving" in cells.values:
+        text += " Two-way saving: compared with uncompressed float32 in both directions."
+    text += _setup_caption(cells)
+    if "seconds" in cells.values and cells.results.seconds_name != "seconds":
+        text += " Seconds are simulated."
+
+    # 48 bits per parameter is halfway between float32 and float64.
+    sends_float64 = any(run.totals["payload_bits"] > 48 for run in cells.results.finished)
+    shows_bytes = cells.at == "bytes" or "uplink_bytes" in cells.values
+    if sends_float64 and shows_bytes:
+        text += " Dense float64 vectors are twice as large as float32, the usual baseline."
+    return text
+
+
+def _setup_caption(cells: Cells) -> str:
+    """Explain the setup bytes; a table of savings that has no column for them states them here."""
+    if "setup_bytes" in cells.values:
+        return f" Setup bytes: {_SETUP_MEANING}; savings exclude them."
+    if not set(SAVINGS) & set(cells.values):
+        return ""
+
+    counts = [run.totals["setup_bytes"] for run in cells.results.finished if run.setup]
+    if not counts:
+        return " Savings exclude the setup bytes, which were not measured in these runs."
+    sizes = dict.fromkeys(map(readable_bytes, (min(counts), max(counts))))
+    return f" Savings exclude {' to '.join(sizes)} of setup: {_SETUP_MEANING}."
+
+
+def search_table(results: StudyResults) -> tuple[Table, str]:
+    """The table of the attacks that `[search]` chose for each method, and its caption."""
+    # The description of each winning attack, indexed as `winners[method][label]`.
+    winners: dict[tuple[str, ...], dict[str, str]] = {}
+    for trial in results.trials:
+        for label in trial.chosen_as:
+            found_nothing = label == SEARCHED and trial.is_default
+            text = "nothing stronger found" if found_nothing else str(trial)
+            winners.setdefault(tuple(trial.method.values()), {})[label] = text
+
+    columns = [*results.trials[0].method, BEST_DEFAULT, SEARCHED]
+    rows = [[*method, row[BEST_DEFAULT], row[SEARCHED]] for method, row in winners.items()]
+    tried = f"The strongest of {len(results.trials):,} attacks tried on separate seeds"
+    return Table(columns, rows, text_columns=len(columns)), f"{tried}; see search.csv."
+
+
+def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
+    """The rows of search.csv, one per attack that was tried."""
+    for trial in results.trials:
+        yield {
+            **trial.method,
+            "attack": str(trial),
+            "seeds": len(trial.values),
+            "value": sum(trial.values) / len(trial.values),
+            "chosen_as": ", ".join(trial.chosen_as),
+            "failure": trial.failure,
+        }
+
+
+def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Table, str]:
+    """The table of each method's score for each tuned label, and its caption."""
+    scores_without_errors = []
+    for choice in choices.methods.values():
+        scores_without_errors += [(score, math.nan) for score in choice.scores.values()]
+    number_format = choices.cells.format(choices.cells.columns[0], scores_without_errors)
+
+    rows = []
+    for method, choice in choices.methods.items():
+        texts = {label: number_format(score) for label, score in choice.scores.items()}
+        texts[choice.label] = emphasize(texts[choice.label])
+        chosen = f"{choice.label} (end of the grid)" if choice.is_at_end else choice.label
+        rows.append([*method, chosen, *texts.values()])
+
+    columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
+    return Table(columns, rows, text_columns=len(choices.axes) + 1), _tuning_caption(choices)
+
+
+def _tuning_caption(choices: Choices) -> str:
+    cells = choices.cells
+    objective = _describe_quantity(cells, cells.values[:1]) + _describe_reductions(
+        choices.mean, choices.worst
+    )
+    seeds = ", ".join(map(str, choices.grid.study.seeds))
+    best = "largest" if cells.largest_is_best(cells.columns[0]) else "smallest"
+    text = f"Tuning of {choices.axis}. {objective}: mean over seeds {seeds}."
+    text += f" The {best} value is chosen."
+
+    at_end = [choice for choice in choices.methods.values() if choice.is_at_end]
+    if at_end:
+        text += f" {len(at_end)} of {len(choices.methods)} choices are at the end of the grid,"
+        text += " so a wider grid may give better results."
+    return text
+
+
+def _describe_reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
+    """A phrase such as ", mean over data, for the worst attack"; empty without such axes."""
+    text = ""
+    if mean_axes:
+        text += f", mean over {' and '.join(mean_axes)}"
+    if worst_axes:
+        text += f", for the worst {' and '.join(worst_axes)}"
+    return text
+
+
+def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
+    """Describe the values of a table and the point in a run at which they are measured."""
+    if cells.target is not None:
+        return _cost_of_target(cells, cells.target)
+
+    names = []
+    for value in values:
+        unit = " in %" if cells.is_percent(value) else ""
+        names.append(_describe_value(value) + unit)
+    text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} and {names[-1]}"
+    # Capitalize only ASCII letters: the capital of a Greek letter such as ε is a different symbol.
+    if text[:1].isascii():
+        text = text[:1].upper() + text[1:]
+
+    if cells.options.last:
+        return f"{text}, mean over the last {cells.options.last:.0%} of the rounds"
+    if all(is_reference(value) for value in values):  # a function is not tied to one point in a run
+        return text
+
+    amounts = {
+        "rounds": f"{cells.limit:.0f} rounds",
+        "bytes": f"{readable_bytes(cells.limit)} of uplink traffic",
+        "traffic": f"{readable_bytes(cells.limit)} of traffic in both directions",
+        "seconds": f"{cells.limit:.3g} {cells.results.seconds_name}",
+    }
+    return f"{text} after {amounts[cells.at]}"
+
+
+def _cost_of_target(cells: Cells, target: float) -> str:
+    """A phrase such as "Rounds until the accuracy reaches 0.9"."""
+    units = {
+        "rounds": "Rounds",
+        "bytes": "Uplink bytes",
+        "traffic": "Bytes of all devices in both directions",
+        "seconds": cells.results.seconds_name.capitalize(),
+    }
+    baseline = cells.options.relative_to
+    if baseline is None:
+        goal = f"{target:.6g}"
+    else:
+        sign = "−" if target < 0 else "+"
+        goal = f'the final value of "{baseline}" {sign} {abs(target):.6g}'
+    return f"{units[cells.at]} until the {value_name(cells.values[0])} reaches {goal}"
+
+
+def _describe_value(value: str) -> str:
+    """The first line of a function's docstring, or the name of a metric."""
+    line = ""
+    if is_reference(value):
+        docstring = loaded_function(value).__doc__ or ""
+        line, _, _ = docstring.strip().partition("\n")
+
+    meaning = line.rstrip(".") or value_name(value)
+    if meaning.startswith(("The ", "A ", "An ")):  # it may stand in the middle of a sentence
+        return meaning[0].lower() + meaning[1:]
+    return meaning
+
+
+def to_latex(cells: Cells) -> str:
+    """The table in LaTeX; requires the booktabs package."""
+
+    def latex_row(texts: Sequence[str]) -> str:
+        return " & ".join(text.translate(_LATEX_ESCAPES) for text in texts) + r" \\"
+
+    table = study_table(cells, emphasize=lambda text: r"\textbf{" + text + "}")
+    number_columns = len(table.columns) - table.text_columns
+    alignment = "l" * table.text_columns + "r" * number_columns
+    lines = [
+        r"\begin{tabular}{" + alignment + "}",
+        r"\toprule",
+        latex_row(table.columns),
+        r"\midrule",
+        *(latex_row(row) for row in table.rows),
+        r"\bottomrule",
+        r"\end{tabular}",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def traffic_table(results: StudyResults) -> tuple[Table, str]:
+    """The table of each variant's bytes by direction and protocol layer, and its caption."""
+    counted = {layer for run in results.finished for layer in run.bytes["up"]}
+    layers = [layer for layer in _PROTOCOL_LAYERS if layer in counted]
+    overhead = _OVERHEAD_HEADINGS if any(run.overhead for run in results.finished) else {}
+    keys = [*layers, *overhead]
+    has_setup = any(run.setup for run in results.finished)
+
+    rows = []
+    for labels, runs in results.runs.items():
+        finished = [run for run in runs if run.failure is None]
+        if finished:
+            up = [_format_mean_bytes(finished, "up", key) for key in keys]
+            down = [_format_mean_bytes(finished, "down", key) for key in keys]
+            if has_setup:
+                up.append(_format_mean_setup(finished, "up"))
+                down.append(_format_mean_setup(finished, "down"))
+            no_labels = [""] * len(labels)
+            rows.append([*labels, "up", *up])
+            rows.append([*no_labels, "down", *down])
+
+    axes = list(results.study.axes)
+    headings = [*axes, "", *layers, *overhead.values()]
+    text = "Bytes per round and device."
+    if has_setup:
+        headings.append("setup")
+        text += f" Setup: {_SETUP_MEANING}."
+    return Table(headings, rows, text_columns=len(axes) + 1), text
+
+
+def _format_mean_setup(runs: Sequence[RunResult], direction: str) -> str:
+    count = fmean(run.setup.get(direction, math.nan) for run in runs)
+    return "–" if math.isnan(count) else readable_bytes(count)
+
+
+def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
+    """Format the mean bytes per round and device, for a layer or a kind of overhead."""
+    per_round = []
+    for run in runs:
+        totals = {**run.bytes[direction], **run.overhead.get(direction, {})}
+        per_round.append(run.per_round(totals.get(key)))
+
+    count = fmean(per_round)
+    if math.isnan(count):
+        return "–"
+    is_large = count >= 99.95  # with one decimal, it would be shown as 100.0 or more
+    return f"{count:,.0f}" if is_large else f"{count:.1f}"
+
+
+def parts_table(results: StudyResults) -> tuple[Table, str]:
+    """The table of the milliseconds that each part of a round takes, and its caption."""
+    rows = []
+    distorted = []
+    for labels, runs in results.runs.items():
+        parts = mean_parts(runs)
+        if parts:
+            total = fmean(run.seconds[-1] / run.rounds[-1] for run in runs)
+            milliseconds = [f"{1000 * seconds:,.0f}" for seconds in (total, *parts)]
+            rows.append([*labels, *milliseconds, _utilization_cell(runs)])
+        if any(run.is_distorted for run in runs):
+            distorted.append(", ".join(labels))
+
+    text = _PARTS_CAPTION
+    if distorted:
+        text += (
+            f" The emulator fell behind, so these times may be too long: {'; '.join(distorted)}."
+        )
+
+    axes = list(results.study.axes)
+    return Table([*axes, "round", *ROUND_PARTS, "busy"], rows, text_columns=len(axes)), text
+
+
+def _utilization_cell(runs: Sequence[RunResult]) -> str:
+    shares = [run.utilization for run in runs if run.utilization is not None]
+    return f"{fmean(shares):.0%}" if shares else "–"
+
+
+def mean_parts(runs: Sequence[RunResult]) -> list[float]:
+    """The mean seconds of each part of a round; empty unless all runs measured them."""
+    if not all(run.round_seconds and run.failure is None for run in runs):
+        return []
+    return [fmean(run.round_seconds[part] for run in runs) for part in ROUND_PARTS]
+
+
+def claims_table(claims: Sequence[Claim]) -> Table:
+    """One row per claim, with a column for each earlier round at which it was checked."""
+    earlier_rounds = list(claims[0].earlier)
+    rows = []
+    for claim in claims:
+        verdict = "yes" if claim.holds else "**no**"
+        if not claim.is_clear:
+            verdict += ", within error"
+        earlier = ["yes" if claim.earlier[rounds] else "no" for rounds in earlier_rounds]
+        rows.append([claim.text, verdict, claim.measured, *earlier])
+
+    columns = ["claim", "holds", "measured"] + [f"after {rounds}" for rounds in earlier_rounds]
+    return Table(columns, rows, text_columns=len(columns))
+
+
+def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
+    """The rows of table.csv, one per cell."""
+    for labels, row in cells.table.items():
+        for column, cell in row.items():
+            labels_by_axis = dict(zip(cells.rows, labels, strict=True))
+            if cells.across is not None:
+                labels_by_axis[cells.across] = column
+            yield {
+                **labels_by_axis,
+                "value": value_name(cells.value_of(column)),
+                "mean": cell.mean,
+                "standard_error": cell.error,
+                "standard_deviation": cell.deviation,
+                "seeds": len(cell.values),
+                "is_best": cell.is_best,
+                "is_within_noise": cell.is_within_noise,
+                "worst": cell.worst,
+            }
+
+
+def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
+    """The rows of results.csv, one per run."""
+    for labels, seed, run in results.all_runs():
+        yield {
+            **labels,
+            "seed": seed,
+            **{name: run.final.get(name, math.nan) for name in results.metrics},
+            "rounds": run.rounds[-1] if run.rounds else 0,
+            **run.totals,
+            # The columns before "failure", starting at "seed", hold numbers. The rest hold text.
+            "failure": run.failure or "",
+            "clock": "simulated" if run.is_simulated else "measured",
+            "model_sha256": run.model_sha256,
+        }

@@ -1,0 +1,606 @@
+"""The result of one run of a study, and the cache of finished runs."""
+
+import json
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, fields, replace
+from hashlib import file_digest, sha256
+from inspect import getfile
+from os.path import isfile
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.attacks import Filter
+from comlad.arrays.tensor_files import files_of_model
+from comlad.config import (
+    DEVICE_ID,
+    import_root,
+    is_reference,
+    loaded_function,
+    source_digests,
+    without_directories,
+)
+from comlad.errors import ConfigError, describe_exception
+from comlad.experiment import Experiment, write_experiment
+from comlad.problems import Pretrained
+from comlad.problems.datasets import source_files
+from comlad.rounds import Devices, is_local_metric
+from comlad.system.files import write_file
+from comlad.wire import Bytes
+from comlad_lab.output.text import devices_in_a_round, member_count, setup_per_device
+from comlad_server.records import (
+    Coverage,
+    Metrics,
+    RoundRecord,
+    RunReader,
+    Totals,
+    finite,
+    float32_round_bytes,
+    metrics_from_json,
+    model_sha256,
+    site_metrics,
+    translate_read_errors,
+    two_way_saving,
+)
+from comlad_server.setup import read_start
+
+# Increase this whenever the same experiment gives different results than before.
+_CACHE_VERSION = 8
+_KEY_HEX_DIGITS = 20
+
+
+class CurvePoint(NamedTuple):
+    """One evaluation of the model during a run.
+
+    Args:
+        rounds: The number of rounds completed before the evaluation.
+        metrics: Maps the name of each metric to its value.
+        uplink: The message bytes that all devices have sent so far.
+        seconds: The time that the rounds have taken so far.
+        traffic: The bytes sent in both directions so far.
+    """
+
+    rounds: int
+    metrics: Metrics
+    uplink: int = 0
+    seconds: float = 0.0
+    traffic: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RunResult:
+    """The metrics, traffic and time of one run.
+
+    `rounds`, `uplink`, `traffic`, `seconds` and each of `metrics` are curves with one entry per
+    evaluation.
+
+    Attributes:
+        rounds: The number of rounds completed at each evaluation, starting at 0.
+        metrics: Maps the name of each metric to its curve. Missing and infinite values are NaN.
+        uplink: The cumulative message bytes that all devices have sent.
+        seconds: The cumulative time of the rounds, without the time of evaluations.
+        bytes: The total bytes, indexed as `bytes[direction][layer]`.
+        overhead: The protocol overhead in each direction, as in summary.json.
+        devices: The number of devices that take part in each round.
+        bits: Two numbers: the payload bits sent per round, device and parameter, and the
+            compressor's lower bound on them (NaN if it has none). Empty if the run failed.
+        model_sha256: The digest of the final model.
+        skipped: The number of rounds in which the model took no step.
+        failure: The reason why the run ended early or did not start; None if it finished.
+        warnings: The warnings that the run produced.
+        caught: A pair [device, round] for each device that an audit excluded.
+        added_rounds: The number of rounds that rollbacks and failed audits added to the run.
+        subset_gradients: The number of subset gradients that the devices and the server computed.
+            It is counted only if audits are on.
+        traffic: The cumulative bytes in both directions, at the outermost measured protocol layer.
+        round_seconds: On emulated links, maps each part of a round to its mean duration.
+        utilization: The median share of their time that devices reported to spend computing.
+        is_distorted: Whether the link emulator could not keep up, so that times may be too long.
+        is_simulated: Whether `seconds` is simulated rather than measured.
+        closed: The number of rounds that `bytes` covers. If 0, `rounds[-1]` is used instead.
+        versions: The versions of the libraries, as in summary.json.
+        partial_coverage: The sites that the last site metrics cover, such as "2 of 3 sites". It is
+            empty if they cover all sites.
+        script_versions: The distinct versions that the sites' scripts have reported, sorted.
+        setup: Maps each direction to the mean TCP bytes per device outside of rounds, such as the
+            download of the dataset. It is empty if they were not measured, as in a single process.
+        members: The number of devices from which a round's participants are drawn. If 0,
+            `devices` is used instead.
+    """
+
+    rounds: Sequence[int] = ()
+    metrics: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    uplink: Sequence[int] = ()
+    seconds: Sequence[float] = ()
+    bytes: Bytes = field(default_factory=dict)
+    overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    devices: int = 0
+    bits: Sequence[float] = ()
+    model_sha256: str = ""
+    skipped: int = 0
+    failure: str | None = None
+    warnings: Sequence[str] = field(default_factory=list)
+    caught: Sequence[Sequence[int]] = field(default_factory=list)
+    added_rounds: int = 0
+    subset_gradients: int = 0
+    traffic: Sequence[int] = ()
+    round_seconds: Mapping[str, float] = field(default_factory=dict)
+    utilization: float | None = None
+    is_distorted: bool = False
+    is_simulated: bool = False
+    closed: int = 0
+    versions: Mapping[str, str] = field(default_factory=dict)
+    partial_coverage: str = ""
+    script_versions: Sequence[str] = ()
+    setup: Mapping[str, float] = field(default_factory=dict)
+    members: int = 0
+
+    @classmethod
+    def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
+        """Build a result from its evaluations; `other_fields` sets the remaining fields."""
+        # The last evaluation determines the order of the metrics.
+        names = dict.fromkeys(name for point in reversed(points) for name in point.metrics)
+        metrics = {
+            name: [_nan_if_none(point.metrics.get(name)) for point in points] for name in names
+        }
+        return cls(
+            rounds=[point.rounds for point in points],
+            metrics=metrics,
+            uplink=[point.uplink for point in points],
+            seconds=[point.seconds for point in points],
+            traffic=[point.traffic for point in points],
+            **other_fields,
+        )
+
+    @property
+    def has_begun(self) -> bool:
+        """False if the run failed before its first evaluation."""
+        return bool(self.rounds)
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether a study may take this result from its cache instead of repeating the run."""
+        return self.has_begun and not self.is_distorted
+
+    @property
+    def final(self) -> Mapping[str, float]:
+        """The metrics at the last evaluation."""
+        return {name: values[-1] for name, values in self.metrics.items()}
+
+    @property
+    def totals(self) -> Mapping[str, float]:
+        """The totals of the whole run, by their column name in results.csv."""
+        sent_bits, bound_bits = self.bits or (math.nan, math.nan)
+        # The compression ratio compared with float32, as the papers define it.
+        saving = 32 / sent_bits if sent_bits else math.nan
+        up = self.payload_per_round("up")
+        down = self.payload_per_round("down")
+        return {
+            "uplink_bytes": self.uplink[-1] if self.uplink else 0,
+            "seconds": self.seconds[-1] if self.seconds else 0.0,
+            "skipped_rounds": self.skipped,
+            "payload_bits": sent_bits,
+            "payload_bits_bound": bound_bits,
+            "saving": saving,
+            "bytes_up": up,
+            "bytes_down": down,
+            "two_way_saving": two_way_saving(self.float32_bytes, up + down),
+            "setup_bytes": sum(self.setup.values()) if self.setup else math.nan,
+        }
+
+    @property
+    def float32_bytes(self) -> float:
+        """The size of two float32 copies of the model: an uncompressed round of one device."""
+        sent_bits = self.bits[0] if self.bits else math.nan
+        if not sent_bits:
+            return math.nan
+        parameter_count = 8 * self.payload_per_round("up") / sent_bits
+        return float32_round_bytes(parameter_count)
+
+    def payload_per_round(self, direction: str) -> float:
+        """The payload bytes per round and device, "up" or "down"; NaN if they are unknown."""
+        if not (self.has_begun and self.devices):
+            return math.nan
+        return self.per_round(self.bytes.get(direction, {}).get("payload"))
+
+    def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
+        """Return the values of a metric in a part of the run. NaN is replaced by infinity.
+
+        For example, `start=0.8` selects the evaluations in the last fifth of the rounds.
+
+        Args:
+            metric: The name of the metric.
+            start: The exclusive start, as a fraction of the rounds.
+            end: The inclusive end, as a fraction of the rounds.
+        """
+        curve = np.nan_to_num(np.array(self.metrics[metric], float), nan=math.inf)
+        rounds = np.array(self.rounds)
+        final_round = rounds[-1]
+        if final_round == 0:  # the run has only evaluated its initial model
+            return np.asarray(curve)
+        is_selected = (rounds > start * final_round) & (rounds <= end * final_round)
+        return np.extract(is_selected, curve)
+
+    def per_round(self, count: float | None) -> float:
+        """Divide a total of the run by its rounds and devices. NaN without a count or a round."""
+        rounds = self.closed if self.closed > 0 else self.rounds[-1]
+        return math.nan if count is None or rounds == 0 else count / (rounds * self.devices)
+
+    def axis(self, name: str) -> Sequence[float]:
+        """The "rounds", uplink "bytes", two-way "traffic" or "seconds" at each evaluation."""
+        axes: dict[str, Sequence[float]] = {
+            "rounds": self.rounds,
+            "bytes": self.uplink,
+            "traffic": self.traffic,
+            "seconds": self.seconds,
+        }
+        return axes[name]
+
+    def value(self, metric: str, axis: str = "rounds", limit: float = math.inf) -> float:
+        """Return a metric at the end of the run, or interpolated at an earlier point.
+
+        Args:
+            metric: The name of a metric, "uplink_bytes" or "seconds".
+            axis: The unit of `limit`; see the method `axis`.
+            limit: The point at which to read the metric. A limit in rounds is extended by
+                `added_rounds`, because those rounds only make up for the damage of an attack.
+
+        Returns:
+            The value, or NaN if the run failed or lacks the metric.
+        """
+        curves = {"uplink_bytes": self.uplink, "seconds": self.seconds, **self.metrics}
+        values = curves.get(metric, ())
+        if self.failure is not None or not values:
+            return math.nan
+
+        if axis == "rounds":
+            limit += self.added_rounds
+        return float(np.interp(limit, self.axis(axis), values))
+
+    def reached(self, metric: str, target: float, axis: str, largest: bool) -> float:
+        """The rounds, bytes or seconds until a metric reaches a target; NaN if it never does.
+
+        Args:
+            metric: The name of the metric.
+            target: The value to reach.
+            axis: The unit of the result; see the method `axis`.
+            largest: Whether the metric must rise to the target, rather than fall to it.
+        """
+        for value, cost in zip(self.metrics.get(metric, ()), self.axis(axis), strict=False):
+            is_reached = value >= target if largest else value <= target
+            if is_reached:
+                return cost
+        return math.nan
+
+    def until(self, rounds: float) -> "RunResult":
+        """The curves up to a number of rounds. The other fields still describe the whole run."""
+        point_count = sum(completed <= rounds for completed in self.rounds)
+        continues_later = point_count < len(self.rounds)
+        return replace(
+            self,
+            failure=None if continues_later else self.failure,
+            rounds=self.rounds[:point_count],
+            metrics={name: values[:point_count] for name, values in self.metrics.items()},
+            uplink=self.uplink[:point_count],
+            seconds=self.seconds[:point_count],
+            traffic=self.traffic[:point_count],
+        )
+
+
+# The name of a column of results.csv, a "FILE.py:FUNCTION", or a function of a run.
+Measure = str | Callable[[RunResult], float]
+
+
+def measure(value: Measure, run: RunResult) -> float:
+    """Compute one number that describes a run.
+
+    Returns:
+        The number. It is infinite if the run diverged, and NaN if it failed for a different reason.
+
+    Raises:
+        ConfigError: A function that was named as "FILE.py:FUNCTION" raised an exception.
+    """
+    if run.failure is not None:
+        losses = run.metrics.get("loss", ())
+        has_diverged = bool(losses) and math.isnan(losses[-1])
+        return math.inf if has_diverged else math.nan
+
+    if not isinstance(value, str):
+        return float(value(run))
+    if not is_reference(value):
+        return run.totals[value] if value in run.totals else run.value(value)
+    try:
+        return float(loaded_function(value)(run))
+    except Exception as error:
+        raise ConfigError(f"{value} failed: {describe_exception(error)}", code="failed") from error
+
+
+def load_result(file: Path) -> RunResult | None:
+    """Read a run from the cache; None if its file is missing or incomplete."""
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        table = json.loads(file.read_text("utf-8"))["result"]
+        for name, values in table["metrics"].items():
+            table["metrics"][name] = [_nan_if_none(value) for value in values]
+        table["bits"] = [_nan_if_none(value) for value in table["bits"]]
+        return RunResult(**table)
+    return None
+
+
+def save_result(file: Path, experiment: Mapping[str, Any], result: RunResult) -> None:
+    """Write a run to the cache atomically, since several processes may share the directory."""
+    write_file(file, json.dumps({"experiment": experiment, "result": to_json(result)}) + "\n")
+
+
+def sha256_of(path: Path) -> str:
+    """The digest of a file; empty if it is unreadable, in which case the run reports the error."""
+    with suppress(OSError), path.open("rb") as file:
+        return file_digest(file, "sha256").hexdigest()
+    return ""
+
+
+def result_key(
+    experiment: Experiment,
+    engine: str,
+    data: str | None = None,
+    *,
+    digest_of: Callable[[Path], str] = sha256_of,
+    simulator: object = None,
+    report: bool = False,
+    on_sites: bool = False,
+) -> str:
+    """The cache key of a run: a digest of every setting and file that determines its result.
+
+    Args:
+        experiment: The settings of the run.
+        engine: "inprocess" or "processes".
+        data: The source of the devices' local data, if the study sets one.
+        digest_of: Hashes a file; a caching version saves time when runs share their data.
+        simulator: The variant's custom `Simulator`, if any.
+        report: Whether honest devices report metrics on held-out local data.
+        on_sites: Whether a real federation computes the run. The key cannot cover the scripts and
+            the data of its sites.
+    """
+    if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
+        experiment = replace(experiment, problem=experiment.problem.pinned())
+    tables = write_experiment(experiment)
+    del tables["name"]
+    if experiment.start_from is not None:
+        tables["start_from"] = model_sha256(read_start(experiment.start_from))
+    tables["devices"].pop("directory", None)
+    if isinstance(experiment.attack, Filter):
+        tables["attack"].pop("directory", None)
+        tables["attack"]["files"] = [digest_of(path) for path in experiment.attack.files()]
+    # Replace paths by the digests of their files, so that moving a study keeps its cache valid.
+    script_settings = tables.pop("script", None)  # its strings are never references
+    tables, digests = without_directories(tables)
+    if script_settings is not None:
+        tables["script"] = script_settings
+
+    files = {name: digest.hex() for name, digest in digests.items()}
+    content = {"version": _CACHE_VERSION, "engine": engine, "experiment": tables, "files": files}
+    if experiment.network is not None:
+        content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
+    if on_sites:
+        content["on_sites"] = True
+    elif experiment.devices.command is not None:
+        content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
+    if simulator is not None:
+        sources = source_digests(Path(getfile(type(simulator))))
+        content["simulator"] = repr(simulator)
+        content["simulator_files"] = {name: digest.hex() for name, digest in sources.items()}
+    if report:
+        content["report"] = True
+    if data is not None:
+        content["data"] = data
+    data_files = _data_files(tables["problem"], data, experiment.devices.members)
+    data_files += _initial_files(tables["problem"])
+    if data_files:
+        content["data_files"] = [digest_of(path) for path in data_files]
+
+    serialized = json.dumps(content, sort_keys=True).encode()
+    return sha256(serialized).hexdigest()[:_KEY_HEX_DIGITS]
+
+
+def _script_files(devices: Devices) -> list[Path]:
+    """Return the files in `[devices] command`, the scripts in its directory, and their imports."""
+    directory = Path(devices.directory or "")
+    candidates = [directory / word for word in devices.command or ()]
+    files = {path for path in candidates if isfile(path)}
+
+    scripts = {path for path in (*files, *directory.glob("*.py")) if path.suffix == ".py"}
+    for script in scripts:
+        files.update(import_root(script) / name for name in source_digests(script))
+    return sorted(files)
+
+
+def _data_files(problem: Mapping[str, Any], data: str | None, devices: Sequence[int]) -> list[Path]:
+    """The data files that a run reads, on the server and on all devices."""
+    sources = []
+    for key in ("data", "test", "validation", "arrays"):
+        source = problem.get(key)
+        if isinstance(source, str) and source != "devices" and not is_reference(source):
+            sources.append(source)
+    if data is not None:
+        sources.append(data)
+
+    files: list[Path] = []
+    for source in sources:
+        if DEVICE_ID in source:
+            for device in devices:
+                files += source_files(source.replace(DEVICE_ID, str(device)))
+        else:
+            files += source_files(source)
+    return files
+
+
+def _initial_files(problem: Mapping[str, Any]) -> list[Path]:
+    """The files with the initial model of a run with scripts, including all of its shards."""
+    if not problem.get("initial"):
+        return []
+    try:
+        return [file for file in files_of_model(Path(problem["initial"])) if isfile(file)]
+    except ConfigError:  # the run reports this
+        return []
+
+
+class Evaluations:
+    """Collects the evaluations of a run, round by round, and builds its `RunResult`.
+
+    The curves follow the server's evaluations. If the server evaluates nothing, they follow the
+    site metrics, which the devices measure on their local data. A run without any metric still has
+    a point for its last round, with the bytes and the seconds.
+    """
+
+    def __init__(self) -> None:
+        self._latest = CurvePoint(rounds=0, metrics={})
+        self._server_points: list[CurvePoint] = []
+        self._site_points: dict[int, CurvePoint] = {}  # keyed by the number of completed rounds
+
+    def add(self, record: RoundRecord, totals: Totals) -> None:
+        """Add a round that `totals` already includes."""
+        # A round's site metrics describe the model before that round, so add them first.
+        self._add_site_metrics(record.sites)
+
+        traffic = sum(outermost_bytes(layers) for layers in totals.bytes.values())
+        seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
+        self._latest = CurvePoint(
+            rounds=totals.rounds,
+            metrics=totals.metrics,
+            uplink=totals.bytes["up"]["message"],
+            seconds=seconds,
+            traffic=traffic,
+        )
+        if record.metrics:
+            self._server_points.append(self._latest)
+
+    def result(self, summary: Mapping[str, Any]) -> RunResult:
+        """The result of the run, given the contents of its summary.json."""
+        sites = summary.get("sites")
+        if sites and sites["rounds"] == self._latest.rounds:
+            self._add_site_metrics(sites["metrics"])
+
+        network = summary.get("network", {})
+        audit = summary.get("audit", {})
+        weight_warnings = summary.get("weights", {}).get("warnings", ())
+        exclusions = [finding for finding in audit.get("caught", ()) if finding["out"]]
+        script_versions = {row["version"] for row in summary.get("site_table", ())}
+        curve = self._curve(metrics_from_json(summary["initial"]))
+        return RunResult.of_curve(
+            curve,
+            bytes=summary["bytes"],
+            overhead=summary.get("overhead", {}),
+            devices=devices_in_a_round(summary),
+            model_sha256=summary["model_sha256"],
+            skipped=summary.get("skipped", {"rounds": 0})["rounds"],
+            failure=summary.get("stopped") or self._interruption_of(curve),
+            script_versions=sorted(script_versions - {""}),
+            partial_coverage=_partial_coverage(sites or {}),
+            warnings=[*weight_warnings, *summary.get("warnings", ())],
+            caught=[[finding["device"], finding["round"]] for finding in exclusions],
+            added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
+            subset_gradients=sum(audit.get("subset_gradients", {}).values()),
+            round_seconds=network.get("round_seconds", {}),
+            utilization=summary.get("utilization"),
+            is_distorted=network.get("is_distorted", False),
+            is_simulated="simulated_seconds" in summary,
+            closed=summary["rounds"],
+            setup=setup_per_device(summary),
+            members=member_count(summary),
+            versions=summary["versions"],
+        )
+
+    def _interruption_of(self, curve: Sequence[CurvePoint]) -> str | None:
+        """Describe site metrics that stop early, so that the last ones cannot pass as the result.
+
+        Sites omit numbers that are not finite. A script that scores only inside its loop misses the
+        final model, so the last gap may be as long as the others.
+        """
+        if self._server_points or not self._site_points:
+            return None
+        rounds = [point.rounds for point in curve]
+        longest_gap = max(np.diff(rounds), default=1)
+        if self._latest.rounds - rounds[-1] <= longest_gap:
+            return None
+        return (
+            f"the site metrics end after {rounds[-1]} of {self._latest.rounds} rounds; the model "
+            "may have diverged, or too few sites have reported"
+        )
+
+    def _add_site_metrics(self, combined: Mapping[str, float]) -> None:
+        """Record the combined site metrics of the model after the latest completed round."""
+        if combined:
+            point = self._latest._replace(metrics=site_metrics(combined))
+            self._site_points[point.rounds] = point
+
+    def _curve(self, initial: Metrics) -> list[CurvePoint]:
+        """All points from round 0 on, each with the site metrics of its round."""
+        points = self._server_points
+        if not points:
+            points = [point for point in self._site_points.values() if point.rounds > 0]
+            # Local metrics may arrive in every round, which would leave gaps between the scores.
+            scored = [point for point in points if not all(map(is_local_metric, point.metrics))]
+            points = scored or points
+        if not points and not initial and self._latest.rounds > 0:
+            points = [self._latest]
+
+        curve = []
+        for point in (CurvePoint(rounds=0, metrics=initial), *points):
+            metrics = dict(point.metrics)
+            if point.rounds in self._site_points:
+                metrics.update(self._site_points[point.rounds].metrics)
+            curve.append(point._replace(metrics=metrics))
+        return curve
+
+
+def _partial_coverage(sites: Mapping[str, Any]) -> str:
+    """Describe the coverage of the site metrics in a summary, unless all of them are complete."""
+    coverages = [Coverage(**fields) for fields in sites.get("coverage", {}).values()]
+    narrowest = min(coverages, key=lambda coverage: coverage.sites, default=None)
+    if narrowest is None or narrowest.sites == narrowest.of:
+        return ""
+    return str(narrowest)
+
+
+def outermost_bytes(layers: Mapping[str, int]) -> int:
+    """The byte count at the outermost protocol layer that was measured."""
+    for layer in ("link", "tcp"):
+        if layer in layers:
+            return layers[layer]
+    return layers["message"]
+
+
+def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
+    """Read the experiment and the result from the output directory of a finished run."""
+    run = RunReader(directory)
+    evaluations = Evaluations()
+    for record in run.read():
+        evaluations.add(record, run.totals)
+    with translate_read_errors(directory / "summary.json"):
+        summary = run.final_summary()
+        return summary["experiment"], evaluations.result(summary)
+
+
+def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
+    """Convert a result to JSON values. If not `curves`, keep only the last evaluation.
+
+    Non-finite metrics and bit counts become None.
+    """
+    kept_points = slice(None) if curves else slice(-1, None)
+    table = {entry.name: getattr(result, entry.name) for entry in fields(result)}
+    for name in ("rounds", "uplink", "seconds", "traffic"):
+        table[name] = table[name][kept_points]
+    table["metrics"] = {
+        name: [finite(value) for value in values[kept_points]]
+        for name, values in result.metrics.items()
+    }
+    table["bits"] = [finite(value) for value in result.bits]
+    return table
+
+
+def _nan_if_none(value: float | None) -> float:
+    """Convert JSON's null back to NaN."""
+    return math.nan if value is None else value

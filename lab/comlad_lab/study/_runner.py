@@ -1,0 +1,463 @@
+"""Plan the runs of a study, find mistakes before any run starts, and compute the missing runs."""
+
+import json
+import logging
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from comlad.config import invalid_value_error, is_reference, require
+from comlad.errors import ConfigError, describe_exception
+from comlad.experiment import Experiment, ExternalAttack, describe_default_defense
+from comlad.problems.datasets import is_on_devices
+from comlad.rounds import SITE_PREFIX
+from comlad.system.files import writing
+from comlad.system.threads import available_cores
+from comlad_deploy.namespaces import check_requirements
+from comlad_deploy.processes import check_platform
+from comlad_lab.engines.interrupts import interrupt_on_signals
+from comlad_lab.engines.run import Engine
+from comlad_lab.output.progress import progress_bar
+from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_names, require_known
+from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
+from comlad_lab.study._simulator import read_variant
+from comlad_lab.study._sites import check_variants, site_warnings
+from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
+from comlad_server.setup import experiment_warnings
+
+logger = logging.getLogger(__name__)
+
+_DEFAULT_TASKS_WARNING = (
+    '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may come from '
+    "reshuffled data rather than redundancy; set tasks explicitly"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """Where and how the runs of a study are computed. None of these options affects the results.
+
+    Args:
+        jobs: The number of parallel runs on this machine (default: one per core, or a single run
+            with the processes engine).
+        on: The address of a Dask cluster that computes the runs, as "dask://HOST:PORT".
+        shard: "I/N" computes only the I-th of N parts of the runs. All shards must share the output
+            directory.
+        hidden: Whether to hide the progress.
+        keep_runs: Whether to keep the output directory of each networked run.
+    """
+
+    jobs: int | None = None
+    on: str | None = None
+    shard: str | None = None
+    hidden: bool = False
+    keep_runs: bool = False
+
+    def __post_init__(self) -> None:
+        require(self.jobs is None or self.jobs >= 1, "--jobs", self.jobs, "must be at least 1")
+        self.shard_numbers()  # raises ConfigError if `shard` is malformed
+
+    def shard_numbers(self) -> tuple[int, int]:
+        """The zero-based index of the shard, and the number of shards."""
+        index, _, total = (self.shard or "1/1").partition("/")
+        are_numbers = index.isdecimal() and total.isdecimal()
+        if not are_numbers or not 1 <= int(index) <= int(total):
+            raise invalid_value_error(
+                "--shard", self.shard, "must be I/N with 1 ≤ I ≤ N, such as 3/10"
+            )
+        return int(index) - 1, int(total)
+
+
+class UnfinishedShardsError(Exception):
+    """This shard has finished, but the results of other shards are still missing."""
+
+
+class Runner:
+    """Plans the runs of a study, and computes those that are not in the cache.
+
+    An invalid variant does not stop the study. Its runs are reported as failed.
+
+    Args:
+        study: The study. Its [tune] and [search] tables are left to `complete_study`.
+        out: The output directory. The cache is its subdirectory `runs`.
+        options: Where and how the runs are computed.
+
+    Raises:
+        ConfigError: No variant is valid.
+    """
+
+    def __init__(self, study: Study, out: Path, options: RunOptions) -> None:
+        if study.engine == "processes":
+            check_platform()
+            if options.on is not None:
+                raise ConfigError('--on requires engine = "inprocess"', key="--on", code="conflict")
+
+        self._study = study
+        self._options = options
+        self._cache_directory = out / "runs"
+        self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
+        self._warnings = confounds(study, self._variants.values())
+        self._cached_digest = cache(sha256_of)  # many runs share their data
+        self._has_server_data = False  # whether the server has the training samples of any run
+
+        self._jobs_by_variant: dict[tuple[str, ...], list[RunJob]] = {}
+        self._errors_by_variant: dict[tuple[str, ...], ConfigError] = {}
+        for labels, variant in self._variants.items():
+            try:
+                self._jobs_by_variant[labels] = [
+                    self._plan_job(variant, seed) for seed in study.seeds
+                ]
+            except ConfigError as error:
+                self._errors_by_variant[labels] = error
+
+        if not self._jobs_by_variant:
+            # No variant is valid, so report the first variant's error.
+            labels, first_error = next(iter(self._errors_by_variant.items()))
+            message = f"{self._variants[labels]}: {first_error}"
+            raise ConfigError(message, key=first_error.key, code=first_error.code)
+        self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
+        if study.sites is not None:
+            check_variants([job.experiment() for job in self.jobs])
+        self._warn_of_unequal_defaults()
+
+    def _warn_of_unequal_defaults(self) -> None:
+        """Warn if f selects different aggregators for variants that name none."""
+        defended = []
+        undefended = []
+        for labels, (job, *_) in self._jobs_by_variant.items():
+            if "kind" in job.tables.get("aggregator", {}):
+                continue
+            experiment = job.experiment()
+            if describe_default_defense(experiment):
+                defended.append(self._variants[labels])
+            elif not experiment.devices.tolerated:
+                undefended.append(self._variants[labels])
+
+        if defended and undefended:
+            warning = (
+                f"has f = 0 and therefore no defense, whereas {defended[0]} has the default "
+                "defense; to compare them with one aggregator, set devices.tolerate or "
+                "aggregator.kind for the whole study"
+            )
+            self._warnings[warning] = undefended[0]
+
+    def _plan_job(self, variant: Variant, seed: int) -> RunJob:
+        """Check the experiment of one run, add its warnings to `_warnings`, and return its job."""
+        study = self._study
+        tables, data = study.run_of(variant, seed)
+        experiment, simulator = read_variant(tables, study.directory, study.engine)
+        if study.sites is None and simulator is None:
+            _check_local_devices(experiment, study.engine, data)
+        if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
+            self._has_server_data = True
+
+        key = result_key(
+            experiment,
+            study.engine,
+            data,
+            digest_of=self._cached_digest,
+            simulator=simulator,
+            report=study.report,
+            on_sites=study.sites is not None,
+        )
+
+        # A variant without Byzantine devices is the usual baseline, so its unused attack does not
+        # deserve a warning.
+        if not experiment.devices.byzantine_count:
+            experiment = replace(experiment, attack=None)
+        warnings = list(experiment_warnings(experiment))
+        if defense := describe_default_defense(experiment):
+            warnings.append(defense)
+        if simulator is not None:
+            warnings += simulator.warnings()
+        if study.engine == "inprocess":
+            warnings += experiment.simulation_warnings()
+        if study.sites is not None:
+            warnings += site_warnings(experiment)
+        for warning in warnings:
+            self._warnings.setdefault(warning, variant)
+
+        keeps_files = self._options.keep_runs or study.sites is not None
+        return RunJob(
+            key=key,
+            name=f"{variant}, seed {seed}",
+            tables=tables,
+            directory=study.directory,
+            engine=study.engine,
+            data=data,
+            out=self._cache_directory / key if keeps_files else None,
+            report=study.report,
+            sites=study.sites,
+        )
+
+    def load_cached(self) -> dict[str, RunResult]:
+        """Load the cached results by key, and check the names of the metrics that the study uses.
+
+        Raises:
+            ConfigError: The study names a metric that its runs do not provide.
+        """
+        named_metrics = _metrics_to_check(self._study, has_loss=self._has_server_data)
+        cached = self._load_results(job.key for job in self.jobs)
+        metrics = dict.fromkeys(name for run in cached.values() for name in run.metrics)
+
+        # If a name is not among the cached metrics, prepare a job to learn which metrics it has.
+        # One job per dataset suffices; otherwise a misspelled name would load the data of every
+        # run.
+        job_by_dataset = {}
+        for job in self.jobs:
+            dataset = [job.tables.get(key) for key in ("problem", "evaluation", "local")]
+            job_by_dataset[str(dataset)] = job
+        can_start = bool(metrics)
+        for job in job_by_dataset.values():
+            if any(name not in metrics for _, name in named_metrics):
+                attempt = _try_to_start(job)
+                metrics.update(dict.fromkeys(attempt.metric_names))
+                can_start = can_start or attempt.failure is None
+
+        if can_start:  # otherwise each run reports its own error
+            for key, name in named_metrics:
+                hint = ""
+                if not self._has_server_data:
+                    hint = f'if the devices report this metric, write "{SITE_PREFIX}{name}"'
+                require_known(key, name, [*metrics, *RunResult().totals], hint)
+        return cached
+
+    def describe(self) -> None:
+        """Print whether each run is finished, missing or invalid, without training."""
+        finished_keys = {key for key, run in self.load_cached().items() if run.is_reusable}
+        # A setup is an experiment without its name and its attack. Each setup is tried only once.
+        # This maps it to the reason why it cannot start, or to None if it can.
+        failures: dict[str, str | None] = {}
+        finished_count = 0
+        invalid_count = 0
+        for job in self.jobs:
+            if job.key in finished_keys:
+                finished_count += 1
+                print(f"finished  {job.name}")
+                continue
+
+            tables = {key: job.tables[key] for key in job.tables if key not in ("name", "attack")}
+            setup = json.dumps([tables, job.data], sort_keys=True, default=str)
+            if setup not in failures:
+                failures[setup] = _try_to_start(job).failure
+            if failures[setup]:
+                invalid_count += 1
+                print(f"invalid   {job.name}: {failures[setup]}")
+            else:
+                print(f"missing   {job.name}")
+
+        for labels, error in self._errors_by_variant.items():
+            print(f"invalid   {self._variants[labels]}: {error}")
+        self._log_warnings()
+
+        summary = f"{len(self.jobs)} runs, {finished_count} finished"
+        if invalid_count:
+            summary += f", {invalid_count} cannot start"
+        print(summary)
+
+    def run(self, *, warn: bool = True) -> StudyResults:
+        """Compute the missing runs of this shard, and return the results of the whole study.
+
+        Args:
+            warn: Whether to log the warnings about the variants first.
+
+        Raises:
+            UnfinishedShardsError: The results of other shards are still missing.
+        """
+        if warn:
+            for labels, error in self._errors_by_variant.items():
+                logger.warning("%s: %s", self._variants[labels], error)
+            self._log_warnings()
+
+        jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
+        results = self.load_cached()
+        finished_keys = {key for key, result in results.items() if result.is_reusable}
+        missing = [
+            job for key, job in jobs.items() if key not in finished_keys and self._is_in_shard(key)
+        ]
+        if missing:
+            results.update(self._compute(missing, cached_count=len(finished_keys)))
+
+        results.update(self._load_results(jobs.keys() - results.keys()))  # from other shards
+        if len(results) < len(jobs):
+            raise UnfinishedShardsError
+
+        runs = {}
+        for labels in self._variants:
+            if labels in self._errors_by_variant:
+                failure = str(self._errors_by_variant[labels])
+                runs[labels] = [RunResult(failure=failure) for _ in self._study.seeds]
+            else:
+                runs[labels] = [results[job.key] for job in self._jobs_by_variant[labels]]
+        return StudyResults(self._study, runs)
+
+    def _log_warnings(self) -> None:
+        for warning, variant in self._warnings.items():
+            logger.warning("%s: %s", variant, warning)
+
+    def _is_in_shard(self, key: str) -> bool:
+        index, shards = self._options.shard_numbers()
+        return int(key, 16) % shards == index  # a key is a hexadecimal digest
+
+    def _compute(self, jobs: Sequence[RunJob], cached_count: int) -> dict[str, RunResult]:
+        """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
+        if any("network" in job.tables and job.engine == "processes" for job in jobs):
+            check_requirements()
+        with writing(self._cache_directory):  # fail before anything is computed
+            self._cache_directory.mkdir(parents=True, exist_ok=True)
+
+        results = {}
+        total = cached_count + len(jobs)
+        bar = None if self._options.hidden else progress_bar(total)
+        no_bar = nullcontext(lambda done, text: None)
+        with bar or no_bar as show_progress:
+            show_progress(cached_count, "runs")
+            with interrupt_on_signals(), self._start_workers(len(jobs)) as submit:
+                done = cached_count
+                for job, result in run_jobs(submit, jobs):
+                    done += 1
+                    save_result(self._cache_directory / f"{job.key}.json", job.tables, result)
+                    require_free_axis_names(self._study.axes, result.metrics)
+                    results[job.key] = result
+
+                    metrics = ", ".join(
+                        f"{name} {value:.4g}" for name, value in result.final.items()
+                    )
+                    text = f"{job.name}: {result.failure or metrics or 'finished'}"
+                    needs_line = bar is None or result.failure is not None
+                    if needs_line and not self._options.hidden:
+                        print(f"{done}/{total}  {text}", file=sys.stderr, flush=True)
+                    show_progress(done, text)
+        return results
+
+    def _load_results(self, keys: Iterable[str]) -> dict[str, RunResult]:
+        results = {}
+        for key in keys:
+            result = load_result(self._cache_directory / f"{key}.json")
+            if result is not None:
+                results[key] = result
+        return results
+
+    def _start_workers(self, job_count: int) -> AbstractContextManager[Submit]:
+        if self._options.on is not None:
+            return dask_cluster(self._options.on)
+        # The processes of a single networked run already use all cores.
+        default = 1 if self._study.engine == "processes" else available_cores()
+        return worker_processes(min(self._options.jobs or default, job_count))
+
+
+def _check_local_devices(experiment: Experiment, engine: Engine, data: str | None) -> None:
+    """Raise ConfigError if the study cannot start its own devices."""
+    if isinstance(experiment.attack, ExternalAttack):
+        experiment.check_compatibility(engine)  # only the processes engine can start its command
+    experiment.check_attack_program()
+    if experiment.uses_scripts and experiment.devices.command is None:
+        fix = 'set devices.command = ["python", "train.py"], or serve real sites with --listen'
+        message = f"the devices need a script; {fix}"
+        raise ConfigError(message, key="devices.command", code="missing")
+    if is_on_devices(experiment.problem) and data is None:
+        fix = 'name their files at the top of the study, as in data = "hospital-{device}.csv"'
+        raise ConfigError(f"the devices hold their own data; {fix}", key="data", code="missing")
+
+
+def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
+    """Find settings that make a comparison misleading, such as a label that has no effect.
+
+    Returns:
+        A map from each warning to the first variant that it applies to.
+    """
+    warnings: dict[str, Variant] = {}
+    # The first variant with and without redundancy, among those that do not set `coding.tasks`.
+    first_with_redundancy: Variant | None = None
+    first_without_redundancy: Variant | None = None
+    for variant in variants:
+        settings = dict(leaves(variant.tables))
+        for axis, key in _overridden_keys(study, variant, settings):
+            problem = f"[axis.{axis}] sets {key}, but a later axis overrides it"
+            warnings.setdefault(f"{problem}; move [axis.{axis}] after that axis", variant)
+
+        is_cyclic = settings.get("coding.kind", "cyclic") == "cyclic"
+        if is_cyclic and "coding.tasks" not in settings:
+            is_redundant = settings.get("coding.load", 1) != 1
+            if is_redundant and first_with_redundancy is None:
+                first_with_redundancy = variant
+            if not is_redundant and first_without_redundancy is None:
+                first_without_redundancy = variant
+
+    if first_with_redundancy is not None and first_without_redundancy is not None:
+        warnings[_DEFAULT_TASKS_WARNING] = first_with_redundancy
+    return warnings
+
+
+def _overridden_keys(
+    study: Study, variant: Variant, settings: Mapping[str, object]
+) -> Iterator[tuple[str, str]]:
+    """Yield each axis whose label a later axis partly undoes, with the first affected key."""
+    # Some overrides are intended: those of the network, those chosen by tuning or searching, and
+    # the removal of all attackers.
+    exempt_prefixes = ["network."]
+    labels = tuple(variant.labels.values())
+    if labels in study.chosen:
+        _, chosen_overrides = study.chosen[labels]
+        exempt_prefixes.extend(chosen_overrides)
+    if settings.get("devices.byzantine") == 0:
+        exempt_prefixes.append("devices.byzantine")
+
+    for axis, label in variant.labels.items():
+        for key, value in leaves(study.axes[axis][label]):
+            if settings.get(key) != value and not key.startswith(tuple(exempt_prefixes)):
+                yield axis, key
+                break
+
+
+class _StartAttempt(NamedTuple):
+    """The names of a run's metrics, or the reason why the run cannot start."""
+
+    metric_names: list[str]
+    failure: str | None = None
+
+
+def _try_to_start(job: RunJob) -> _StartAttempt:
+    """Load a run's data, and evaluate its initial model."""
+    try:
+        prepared = job.prepare()
+        metrics = list(prepared.evaluate(prepared.initial_model()))
+    except ConfigError as error:
+        return _StartAttempt(metric_names=[], failure=str(error))
+    except Exception as error:  # a custom problem may raise anything
+        return _StartAttempt(metric_names=[], failure=describe_exception(error))
+
+    experiment = prepared.experiment
+    if experiment.evaluation.gradients and not experiment.local.trains:
+        metrics.append("estimate_error")  # only measured after the first round
+    return _StartAttempt(metrics)
+
+
+def _metrics_to_check(study: Study, *, has_loss: bool) -> list[tuple[str, str]]:
+    """Return the metrics that the study names and that can be checked before any run.
+
+    Each entry is a pair: the setting that names the metric, and the metric's name. The loss is
+    omitted if `has_loss` says that the server is known to measure it.
+    """
+    named = [("curves", name) for name in study.curves]
+    for key, options in (("[tune] by", study.tune), ("[search] by", study.search)):
+        if options is not None and options.by is not None:
+            named.append((key, options.by))
+    for table in study.tables:
+        if isinstance(table.value, str):
+            named.append(("[table] value", table.value))
+        elif table.value is not None:  # in a list, accuracy is optional
+            named += [("[table] value", name) for name in table.value if name != "accuracy"]
+
+    def can_be_checked(name: str) -> bool:
+        is_always_available = (name == "loss" and has_loss) or name in RunResult().totals
+        # Only a finished run shows which metrics its devices report.
+        is_site_metric = name.startswith(SITE_PREFIX)
+        return not (is_always_available or is_site_metric or is_reference(name))
+
+    return [(key, name) for key, name in named if can_be_checked(name)]

@@ -1,0 +1,90 @@
+"""Run the variants of a study on a real federation: `comlad study --listen`.
+
+The sites run `comlad-device --keep-running`, and join each run that appears at the address. The
+study starts one `comlad-server` after another. Each run keeps its output directory, so a study that
+was killed resumes its unfinished run.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from comlad.config import check_address, is_loopback, split_address
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment
+from comlad.system.addresses import loopback_problem
+
+_UNEQUAL_SITES_WARNING = (
+    "a run continues without absent sites, so variants may be trained on different data; "
+    'to prevent that, set devices.quorum to the number of sites, and devices.too_few = "wait"'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class WaitingSites:
+    """Where the sites of a federation wait for the next run.
+
+    Args:
+        listen: The server's address, as HOST:PORT.
+        keys: The server's certificate directory; it enables mutual TLS.
+        insecure: Whether to accept remote sites without TLS.
+
+    Raises:
+        ConfigError: The address has no fixed port, or the security options conflict.
+    """
+
+    listen: str
+    keys: Path | None = None
+    insecure: bool = False
+
+    def __post_init__(self) -> None:
+        check_address("--listen", self.listen)
+        _, port = split_address(self.listen)
+        if port == 0:
+            message = "--listen needs the port at which the sites wait, such as 0.0.0.0:5757"
+            raise ConfigError(message, key="--listen")
+
+        if self.keys is not None and self.insecure:
+            message = "--insecure cannot be combined with --keys"
+            raise ConfigError(message, key="--insecure", code="conflict")
+        if self.keys is None and not self.insecure and not is_loopback(self.listen):
+            if problem := loopback_problem("--listen", self.listen):
+                message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local sites only"
+                raise ConfigError(message, key="--keys", code="missing")
+            problem = f"other hosts can reach {self.listen}"
+            fix = "pass --keys DIR to enable TLS, or --insecure if every host is trusted"
+            raise ConfigError(f"{problem}; {fix}", key="--keys", code="missing")
+
+    def options(self) -> list[str]:
+        """The same settings as options of `comlad-server` and `comlad study`."""
+        options = ["--listen", self.listen]
+        if self.keys is not None:
+            options += ["--keys", str(self.keys)]
+        if self.insecure:
+            options.append("--insecure")
+        return options
+
+
+def check_variants(experiments: Sequence[Experiment]) -> None:
+    """Raise ConfigError if the experiments set or vary something that only a site controls."""
+    if any(experiment.network is not None for experiment in experiments):
+        message = "[network] cannot be combined with --listen, because real sites have real links"
+        raise ConfigError(f"{message}; remove the table", key="network", code="conflict")
+
+    values_by_key: dict[str, set[object]] = {
+        "attack": {repr(experiment.attack) for experiment in experiments},
+        "devices.byzantine": {experiment.devices.byzantine for experiment in experiments},
+        "devices.command": {experiment.devices.command for experiment in experiments},
+    }
+    for key, values in values_by_key.items():
+        if len(values) > 1:
+            problem = f"the study varies {key}, but with --listen each site chooses its own program"
+            fix = "vary [script], devices.tolerate or the server's settings instead"
+            raise ConfigError(f"{problem}; {fix}", key=key, code="conflict")
+
+
+def site_warnings(experiment: Experiment) -> list[str]:
+    """Warn if the runs of a study may be trained by different sets of sites."""
+    devices = experiment.devices
+    awaits_every_site = devices.quorum == devices.participants
+    return [] if awaits_every_site else [_UNEQUAL_SITES_WARNING]

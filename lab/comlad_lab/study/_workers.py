@@ -1,0 +1,392 @@
+"""Compute the runs of a study in local worker processes or on a Dask cluster."""
+
+import atexit
+import logging
+import math
+import multiprocessing
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from threading import Event, Lock, Thread, local
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+from threadpoolctl import threadpool_limits
+
+from comlad.algorithms.attacks import closing_attack
+from comlad.algorithms.compression import HasErrorBounds
+from comlad.config import invalid_value_error, require_packages
+from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
+from comlad.experiment import Experiment
+from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
+from comlad.system.threads import usable_cores
+from comlad.system.watchdog import watchdog
+from comlad_deploy.fork_server import ForkServer
+from comlad_deploy.scripts import running_scripts
+from comlad_deploy.supervisor import run_server
+from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
+from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
+from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
+from comlad_lab.study._simulator import Simulator, read_variant
+from comlad_lab.study._sites import WaitingSites
+from comlad_server.setup import PreparedRun, experiment_warnings, prepare, run_warnings
+from comlad_server.storage.result_files import versions
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class RunJob:
+    """Everything that a worker needs to compute one run of a study.
+
+    Attributes:
+        key: The run's `result_key`, under which its result is cached.
+        name: The labels and the seed of the run, for messages.
+        tables: The experiment of the run.
+        directory: The directory to which paths in `tables` are relative.
+        engine: "inprocess" or "processes".
+        data: The devices' local data, if any.
+        out: The directory in which a networked run keeps its files; None discards them.
+        report: Whether honest devices report metrics on held-out local data.
+        sites: The real federation that computes the run; None if the job starts its own devices.
+    """
+
+    key: str
+    name: str
+    tables: Mapping[str, Any]
+    directory: Path
+    engine: str
+    data: str | None = None
+    out: Path | None = None
+    report: bool = False
+    sites: WaitingSites | None = None
+
+    def experiment(self) -> Experiment:
+        experiment, _ = read_variant(self.tables, self.directory, self.engine)
+        return experiment
+
+    def prepare(self) -> PreparedRun:
+        """Load the data; raises ConfigError if the run cannot start."""
+        prepared = prepare(self.experiment())
+        if self.data is not None:
+            prepared = with_local_data(prepared, self.data, report=self.report)
+
+        if self.sites is None:
+            prepared.check_device_data()
+        prepared.check_weights()
+        network = prepared.experiment.network
+        if network is not None:
+            network.links(prepared.experiment.devices.count)  # raises for an invalid trace
+        return prepared
+
+
+# A function that hands a job to a worker.
+Submit = Callable[[RunJob], "Future[RunResult]"]
+
+_MAIN_MODULE_LOCK = Lock()
+
+
+def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
+    """Run an experiment; a failure is recorded in the result, not raised.
+
+    A networked run forks its processes from `fork_server`, or starts new interpreters without one.
+    """
+    try:
+        return _compute_or_raise(job, fork_server)
+    except ComladError as error:
+        return RunResult(failure=str(error))
+    except Exception as error:  # for example from a custom aggregator
+        return RunResult(failure=describe_exception(error))
+
+
+def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
+    experiment, simulator = read_variant(job.tables, job.directory, job.engine)
+    key = result_key(
+        experiment,
+        job.engine,
+        job.data,
+        simulator=simulator,
+        report=job.report,
+        on_sites=job.sites is not None,
+    )
+    if key != job.key:
+        return RunResult(failure="an input file or comlad itself changed since the study began")
+
+    if fork_server and job.engine == "processes" and job.sites is None and not experiment.network:
+        fork_server.warm_up()  # while this process loads the data
+    prepared = job.prepare()
+    if job.engine == "processes":
+        result = _run_networked(prepared, job, fork_server)
+    else:
+        result = _run_in_process(prepared, simulator)
+
+    warnings = [*run_warnings(prepared), *result.warnings]
+    if not result.metrics and result.failure is None:
+        if prepared.experiment.uses_scripts:
+            fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
+        else:
+            fix = "set problem.test, or report = true in the study"
+        warnings.append(f"the run has no metric, only bytes and seconds; to get one, {fix}")
+
+    logged_by_runner = experiment_warnings(prepared.experiment)
+    new_warnings = [warning for warning in warnings if warning not in logged_by_runner]
+    return replace(result, bits=_payload_bits(prepared, result), warnings=new_warnings)
+
+
+def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]:
+    """Return the payload bits sent per round, device and parameter, and their lower bound.
+
+    Both are divided by the number of model parameters, even if the coding makes the vectors longer.
+    """
+    if result.failure is not None:  # the last evaluation may precede the last round
+        return ()
+
+    sent_bits = result.per_round(8 * result.bytes["up"]["payload"])
+    bound_bits = math.nan
+    compressor = prepared.experiment.compressor
+    if isinstance(compressor, HasErrorBounds):
+        bound_bits = compressor.payload_bits(prepared.method.width)
+
+    dimension = prepared.objective.dimension
+    return sent_bits / dimension, bound_bits / dimension
+
+
+def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunResult:
+    # If the worker is terminated, it must stop its scripts first, so turn SIGTERM into an
+    # exception.
+    signal_handling = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
+    # The number of BLAS threads affects rounding.
+    with (
+        signal_handling,
+        threadpool_limits(1),
+        running_scripts(prepared, strict=True),
+        closing_attack(prepared.experiment.attack),
+    ):
+        if simulator is None:
+            return _simulate(prepared)
+        result = simulator(prepared)
+        library_versions = {**versions(), "numpy": np.__version__}
+        return replace(result, versions=library_versions)
+
+
+def _simulate(prepared: PreparedRun) -> RunResult:
+    simulation = Simulation(prepared)
+    session = simulation.session
+    evaluations = Evaluations()
+    try:
+        while not session.is_over:
+            started = time.perf_counter()
+            closed_round = simulation.run_round()
+            record = simulation.record(closed_round, time.perf_counter() - started)
+            evaluations.add(record, session.totals)
+        simulation.finish()
+    except RoundError as error:
+        session.failure = error
+    return evaluations.result(session.summary("inprocess", 0.0, versions()))
+
+
+def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:
+    with TemporaryDirectory() as scratch:
+        directory = job.out or Path(scratch)
+        if job.sites is None:
+            # Overwriting is safe: a job runs only if it has no stored result.
+            settings = RunSettings(
+                "processes", overwrite=True, strict=True, fork_server=fork_server
+            )
+            run_prepared(prepared, directory, settings)
+        else:
+            run_until_signal(run_server(prepared.experiment, directory, job.sites.options()))
+        _, result = read_run(directory)
+        return result
+
+
+def run_jobs(submit: Submit, jobs: Sequence[RunJob]) -> Iterator[tuple[RunJob, RunResult]]:
+    """Submit all jobs, and yield each with its result in the order in which they finish."""
+    futures = {submit(job): job for job in jobs}
+    for future in as_completed(futures):
+        try:
+            result = future.result()
+        except Exception as error:  # for example if a cluster's workers died
+            result = RunResult(failure=f"{type(error).__name__}: {error}")
+        yield futures.pop(future), result
+
+
+@contextmanager
+def worker_processes(count: int) -> Iterator[Submit]:
+    """Start `count` local worker processes, and yield a function that submits a job to them.
+
+    Each process is pinned to its share of the cores. Each also has its own pool, because all jobs
+    of a pool fail if one of the pool's processes dies. A job whose process dies is tried once more.
+
+    The processes are terminated immediately if the block raises an exception.
+    """
+    if not _has_semaphores():
+        logger.warning("computing one run at a time, because worker processes need /dev/shm")
+        with _worker_thread() as submit:
+            yield submit
+        return
+
+    cores = usable_cores()
+    is_terminated = Event()
+    core_shares = iter([_core_share(cores, worker, count) for worker in range(count)])
+    unrelated_processes = set(multiprocessing.active_children())  # started by the calling program
+    per_thread = local()  # each thread drives one process
+
+    def start_pool() -> None:
+        """Give the calling thread a new single-process pool, which the stack `pools` closes."""
+        if not hasattr(per_thread, "cores"):
+            per_thread.cores = next(core_shares)
+        per_thread.pool = ProcessPoolExecutor(
+            max_workers=1,
+            mp_context=multiprocessing.get_context("spawn"),  # threads do not survive a fork
+            initializer=_set_up_worker,
+            initargs=(per_thread.cores,),
+        )
+        pools.enter_context(per_thread.pool)
+
+    def compute_in_process(job: RunJob) -> RunResult:
+        for _attempt in range(2):
+            try:
+                with _hiding_main_module():  # the first job of a pool starts its process
+                    future: Future[RunResult] = per_thread.pool.submit(_compute_in_worker, job)
+                return future.result()
+            except BrokenProcessPool:
+                if is_terminated.is_set():
+                    break
+                start_pool()
+        return RunResult(failure="the worker process died twice; it may have run out of memory")
+
+    with watchdog() as watchdog_variables, ExitStack() as pools:
+        # Workers inherit these variables, since `multiprocessing` cannot set their environment.
+        os.environ.update(watchdog_variables)
+        for name in watchdog_variables:
+            pools.callback(os.environ.pop, name)
+
+        threads = ThreadPoolExecutor(count, initializer=start_pool)
+        try:
+            yield lambda job: threads.submit(compute_in_process, job)
+        except BaseException:
+            is_terminated.set()
+            for process in set(multiprocessing.active_children()) - unrelated_processes:
+                process.terminate()
+            raise
+        finally:
+            threads.shutdown(cancel_futures=True)
+
+
+def _has_semaphores() -> bool:
+    """Return True if the system has the named semaphores that a process pool needs."""
+    try:
+        multiprocessing.get_context("spawn").Lock()
+    except (ImportError, OSError):
+        return False
+    return True
+
+
+@contextmanager
+def _worker_thread() -> Iterator[Submit]:
+    """Compute jobs one after another in this process. Leaving waits for the current job."""
+    thread = ThreadPoolExecutor(1)
+    try:
+        yield lambda job: thread.submit(compute, job)
+    finally:
+        thread.shutdown(cancel_futures=True)
+
+
+def _core_share(cores: Sequence[int], worker: int, workers: int) -> Sequence[int]:
+    """The cores of one worker; if there are more workers than cores, workers share them."""
+    if worker < len(cores):
+        return cores[worker::workers]
+    return [cores[worker % len(cores)]]
+
+
+@contextmanager
+def _hiding_main_module() -> Iterator[None]:
+    """Stop spawned processes from rerunning the main script, which may lack a `__main__` guard."""
+    with _MAIN_MODULE_LOCK:
+        main = sys.modules["__main__"]
+        sys.modules["__main__"] = ModuleType("__main__")
+        try:
+            yield
+        finally:
+            sys.modules["__main__"] = main
+
+
+def _set_up_worker(cores: Sequence[int]) -> None:
+    """Pin the worker to cores, make it exit with its parent, and leave Ctrl-C to the parent."""
+    with suppress(AttributeError, OSError):  # only Linux has it, and a sandbox may forbid it
+        os.sched_setaffinity(0, cores)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    skip_collection_at_exit()
+    keep_freed_memory()
+    Thread(target=_exit_with_parent, args=(multiprocessing.parent_process(),), daemon=True).start()
+
+
+def _compute_in_worker(job: RunJob) -> RunResult:
+    """The entry point in a local worker process."""
+    return compute(job, _fork_server_of_worker())
+
+
+@cache
+def _fork_server_of_worker() -> ForkServer:
+    """The fork server for all runs of this worker."""
+    fork_server = ForkServer()
+    atexit.register(fork_server.close)
+    return fork_server
+
+
+def _exit_with_parent(parent: multiprocessing.Process) -> None:
+    """Wait until the parent process exits, then terminate this process."""
+    parent.join()
+    while True:  # the first signal may only stop the server and devices of the current run
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(0.5)
+
+
+@contextmanager
+def dask_cluster(address: str) -> Iterator[Submit]:
+    """Connect to a Dask cluster, and yield a function that submits a job to it.
+
+    The workers of the cluster must have comlad installed.
+
+    Raises:
+        ConfigError: The address is not "dask://HOST:PORT", or the scheduler is unreachable.
+    """
+    scheme, _, scheduler = address.partition("://")
+    if scheme != "dask" or ":" not in scheduler:
+        raise invalid_value_error("--on", address, "must have the form dask://HOST:PORT")
+    require_packages("--on", "distributed", key="--on")
+
+    from distributed import Client
+
+    try:
+        client = Client(f"tcp://{scheduler}", timeout="10s", set_as_default=False)
+    except OSError as error:
+        message = f"--on: cannot reach a Dask scheduler at {scheduler} ({error})"
+        raise ConfigError(message, key="--on", code="unavailable") from error
+    with client:
+        executor = client.get_executor(pure=False)
+        try:
+            yield lambda job: executor.submit(_compute_in_thread, job)
+        finally:
+            executor.shutdown(wait=False)  # cancels the remaining jobs after an exception
+
+
+def _compute_in_thread(job: RunJob) -> RunResult:
+    """The entry point on a Dask worker, which runs several jobs in threads."""
+    keep_freed_memory()
+    # Set the limit permanently. Otherwise, a job that finishes would restore the original thread
+    # count while the jobs in other threads are still running.
+    threadpool_limits(1)
+    return compute(job)

@@ -1,0 +1,46 @@
+"""Audits: the server recomputes random replies, and bans devices whose replies are wrong.
+
+The `Auditor` is a round hook (see `comlad_server.rounds.RoundHook`). After each round, it has the
+engine fetch the private states of the sampled devices, and recomputes their replies. A device whose
+state does not arrive is suspended until it delivers (`_debts.py`). `Audit` holds the settings, and
+`RoundAudit` the audits of one round.
+
+Three more hooks limit the damage. `Rollback` removes a banned device's wrong updates from the
+model, `Lookback` recomputes all replies of a suspicious device, and `Reassignment` gives the
+subsets of silent and banned devices to the others.
+
+Read `_auditor.py` first, then `_verifier.py`. The idea of audits is due to Gupta and Vaidya,
+arXiv 1912.09528. See docs/guides/audits.md.
+"""
+
+from comlad_server.audit._auditor import Auditor
+from comlad_server.audit._comparison import (
+    has_negligible_tolerance,
+    has_same_arithmetic,
+    why_honest_hosts_may_fail,
+    why_tolerance_is_unsafe,
+)
+from comlad_server.audit._debts import Debt
+from comlad_server.audit._evidence import Case, SentReply
+from comlad_server.audit._kept_replies import KeptReplies
+from comlad_server.audit._lookback import Lookback
+from comlad_server.audit._reassignment import Reassignment
+from comlad_server.audit._rollback import Rollback
+from comlad_server.audit._verifier import Verdict, Verifier
+
+__all__ = [
+    "Auditor",
+    "Case",
+    "Debt",
+    "KeptReplies",
+    "Lookback",
+    "Reassignment",
+    "Rollback",
+    "SentReply",
+    "Verdict",
+    "Verifier",
+    "has_negligible_tolerance",
+    "has_same_arithmetic",
+    "why_honest_hosts_may_fail",
+    "why_tolerance_is_unsafe",
+]

@@ -1,0 +1,525 @@
+"""The auditor: a round hook that samples replies, verifies them, and bans devices.
+
+Round t is audited while the devices compute round t + 1. If a device fails that audit, its reply to
+round t + 1 is therefore the first one that is dropped. `Rollback` removes earlier wrong replies.
+
+Each failed or unfinished audit is recorded as a `Finding`. A wrong reply bans the device. A state
+that does not arrive only suspends the device (see `_debts`). Every finding *evicts* the device's
+cached update from asynchronous rounds.
+
+In asynchronous rounds, the replies to audit are sampled from all cached updates that have not been
+audited yet. Sampling only new replies would give a slow attacker its full weight, but few audits.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from numpy.random import Generator
+
+from comlad import rng
+from comlad.algorithms.compression import Attachments, Buffer
+from comlad.algorithms.estimators import LAST_MODEL, Vector
+from comlad.errors import MessageError
+from comlad.rounds import (
+    EMPTY_DIGEST,
+    Audit,
+    RoundPlan,
+    ServerState,
+    StateRequest,
+    array_digest,
+    needs_commitments,
+    state_digest,
+)
+from comlad.rounds.stages import model_checksum
+from comlad_server.audit._debts import Debt, Debts
+from comlad_server.audit._draw import Draw
+from comlad_server.audit._evidence import Case, RawReplies, SentReply
+from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.coordinator import Cohort, Coordinator, events
+from comlad_server.records import AuditRecord, Finding, Participation
+from comlad_server.rounds import Compute, FetchStates, HookState, Plans, RoundHook, Work
+from comlad_server.stages import Method
+
+_OWES_STATE = "it owes an audit its estimator state"
+
+
+@dataclass(eq=False)
+class RoundAudit:
+    """The audits of a closed round.
+
+    Attributes:
+        verifier: Recomputes the replies.
+        plan: The plan of the round.
+        sent: All replies of the round, by device id.
+        pending: The replies that were sampled, and have no verdict yet.
+        scale: The largest gradient coordinate that the server has computed. The tolerance for
+            rounding errors is proportional to it.
+        verdicts: Each audited reply with its verdict, by device id.
+        undelivered: Each reply whose state did not arrive, with the reason.
+        lookbacks: Maps a device id to a search for the round of its first wrong earlier reply.
+        first_wrong_round: Maps a device id to that round, if its search has found a wrong reply.
+        state_bytes: The total size of the uploaded states.
+        record: Set once the auditor has concluded the audits.
+    """
+
+    verifier: Verifier
+    plan: RoundPlan
+    sent: Mapping[int, SentReply]
+    pending: list[Case]
+    scale: float
+
+    def __post_init__(self) -> None:
+        self.verdicts: dict[int, tuple[Case, Verdict]] = {}
+        self.undelivered: list[tuple[Case, str]] = []
+        self.lookbacks: dict[int, Callable[[], int | None]] = {}
+        self.first_wrong_round: dict[int, int] = {}
+        self.state_bytes = 0
+        self.record: AuditRecord | None = None
+
+    def wanted_states(self) -> list[StateRequest]:
+        """The states that the pending replies need next."""
+        requests = [case.next_request() for case in self.pending]
+        return [request for request in requests if request is not None]
+
+    def verification_work(self) -> Iterator[Work]:
+        """Fetch states and verify replies until no reply is pending."""
+        while self.pending or self.lookbacks:
+            fetch = FetchStates(self.wanted_states())
+            if fetch.requests:
+                yield fetch
+            yield Compute(partial(self._compute, fetch), is_long=bool(self.lookbacks))
+
+    def _compute(self, fetched: FetchStates) -> None:
+        """Run the lookbacks and verify the pending replies. This may run in a thread.
+
+        A reply stays pending if its audit also needs the device's state after the round.
+        """
+        cases = self.pending
+        self.pending = []
+
+        for device in sorted(self.lookbacks):
+            search = self.lookbacks.pop(device)
+            wrong_round = search()
+            if wrong_round is not None:
+                self.first_wrong_round[device] = wrong_round
+
+        for case in cases:
+            device = case.device
+            if case.next_request() is None:
+                self._verify(case.with_next_state({}))
+            elif device in fetched.states:
+                state = fetched.states[device]
+                self.state_bytes += sum(vector.nbytes for vector in state.values())
+                self._verify(case.with_next_state(state))
+            elif device in fetched.failures:
+                self.undelivered.append((case, fetched.failures[device]))
+            # Otherwise the engine does not blame the device, so the audit is dropped.
+
+    def _verify(self, case: Case) -> None:
+        verdict = self.verifier.verify(case, self.scale)
+        self.scale = verdict.scale
+        if verdict.needs_after:
+            self.pending.append(case)
+        else:
+            self.verdicts[case.device] = case, verdict
+
+    def digests(self) -> tuple[str, tuple[str, ...]]:
+        """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
+        reply_digests = [""] * len(self.plan.tasks)
+        for device, reply in self.sent.items():
+            reply_digests[device] = reply.digest()
+        return array_digest(self.plan.model).hex(), tuple(reply_digests)
+
+
+class Auditor(RoundHook):
+    """The round hook that samples replies for auditing, and bans the devices that fail.
+
+    Args:
+        settings: The resolved [audit] table.
+        method: The method whose replies are recomputed.
+        coordinator: The run's coordinator, which the auditor tells about bans and suspensions.
+        rounds: T, the planned number of rounds. The attribute `rounds` grows if a rollback or a
+            failed audit near the end extends the run.
+        start: The server's state before the first round of this process.
+        saved: This hook's state from a checkpoint; None for a new run.
+
+    Attributes:
+        replies: The replies of the open round.
+        audit: The audits of the last closed round.
+        findings: All findings of the run, in the order in which they were applied.
+        debts: The audits that wait for the state of a suspended device.
+        heterogeneous_ids: The devices that get a tolerance for rounding errors. A networked
+            run adds devices as they join.
+        generator: Returns the random generator that samples the replies of a round. A networked run
+            replaces it with one that does not derive from the seed.
+        shared_certificates: Maps a device id to all devices that its TLS certificate names, which
+            are banned together. Only a networked run has entries.
+        scale: `RoundAudit.scale` after the last concluded audit.
+        restored_scale: The scale of the model that a rollback has just restored. It replaces
+            `scale` after the current audit, because a discarded model with huge gradients would
+            otherwise widen the tolerance for good.
+        committed: Maps a device id to the digests of the private states from which it may continue.
+            The first follows its last accepted reply. A second one is the replacement that the
+            server sent after the device had lost that state.
+
+    Raises:
+        ConfigError: The replies of the method cannot be recomputed reliably.
+    """
+
+    name = "audit"
+    replies: RawReplies
+    audit: RoundAudit
+
+    def __init__(
+        self,
+        settings: Audit,
+        method: Method,
+        coordinator: Coordinator,
+        *,
+        rounds: int,
+        start: ServerState,
+        saved: HookState | None = None,
+    ) -> None:
+        self.settings = settings
+        self.method = method
+        self.rounds = rounds
+        self.planned_rounds = rounds
+        self.coordinator = coordinator
+        self.discarded_at_start = start.discarded  # the rounds that earlier rollbacks removed
+        self.heterogeneous_ids = set(settings.heterogeneous or ())
+        self.verifier = Verifier(method, self.heterogeneous_ids)
+        self.has_commitments = needs_commitments(method.state)
+        self.generator = _seeded_generators(method.seed)
+        self.shared_certificates: dict[int, Collection[int]] = {}
+
+        if saved is None:
+            saved = HookState({"scale": self.verifier.first_scale(start)}, {})
+        self.scale: float = saved.values["scale"]
+        self.restored_scale: float | None = None
+        self.committed: Mapping[int, tuple[bytes, ...]] = {}
+        self.findings: list[Finding] = []
+        self.debts = Debts(self.verifier, coordinator, self.findings)
+
+        self._has_closed_round = False  # `audit` is unset until then
+        self._draw: Draw | None = None  # from `closing` until `closed`
+        self._replayed: AuditRecord | None = None  # the recorded audits, if a run is replayed
+        # If an estimator's only state is the previous model, the server keeps that model here.
+        self._last_model: Vector | None = None
+        self._unaudited: dict[int, Case] = {}  # the cached updates, by device id
+        self._restore(saved)
+        self._recorded_count = len(self.findings)  # the findings that are already in a record
+
+    def _restore(self, saved: HookState) -> None:
+        values, arrays = saved
+        self.heterogeneous_ids.update(values.get("heterogeneous", ()))
+        self._last_model = arrays.get("last_model")
+
+        committed = {}
+        for device, digests in values.get("committed", {}).items():
+            committed[int(device)] = tuple(bytes.fromhex(digest) for digest in digests)
+        self.committed = committed
+
+        for device, saved_case in values.get("unaudited", {}).items():
+            case_values, array_names = saved_case  # see `state`
+            case_arrays = {name: arrays[f"{device}/{name}"] for name in array_names}
+            self._unaudited[int(device)] = Case.join(int(device), case_values, case_arrays)
+
+        self.apply_findings(Finding(*fields) for fields in values.get("findings", ()))
+
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
+        has_compressed_downlink = plan.sent is not None
+        if has_compressed_downlink:  # a device with a corrupted model would look Byzantine
+            plan = replace(plan, checksum=model_checksum(plan.model))
+        self.replies = RawReplies(
+            estimator=self.method.estimator,
+            plan=plan,
+            cohort=cohort,
+            earlier_plans=earlier_plans,
+            states=state.estimator_states,
+            committed=self.committed if self.has_commitments else None,
+        )
+        return plan
+
+    def replay(self, recorded: Participation) -> None:
+        """Audit the recorded replies, and use the recorded findings instead of new ones."""
+        self._replayed = recorded.audit
+
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
+        """Keep a reply, and check its commitment."""
+        self.replies.add(device, values, indices, attached.commitment)
+
+    def work_while_waiting(self) -> Iterator[Work]:
+        return self.debts.collect()
+
+    def closing(self) -> bool:
+        """Start sampling replies; return True if that needs their distances from the aggregate."""
+        round = self.replies.plan.round
+        settings = self.settings
+
+        # For some rounds after the start and after each finding, every round has an audit.
+        alert_start = self.findings[-1].round + 1 if self.findings else 0
+        alert_rounds = settings.alert or 0
+        if alert_rounds and round < alert_start + alert_rounds:
+            at_least_one = max(settings.per_round or 0, 1)
+            settings = replace(settings, per_round=at_least_one)
+
+        rounds_left = self.rounds - round - 1
+        self._draw = Draw(settings, rounds_left, self.generator(round))
+        return self._draw.needs_distances
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        """Sample the replies to audit, and prepare their `audit`."""
+        assert self._draw is not None
+        plan = self.replies.plan
+        sent = self.replies.sent
+
+        is_asynchronous = plan.max_staleness > 0
+        cached = state.cache.updates if is_asynchronous else {}
+        unaudited = {device: case for device, case in self._unaudited.items() if device in cached}
+        for device, reply in sent.items():
+            if device in cached:
+                unaudited[device] = self.case_of(device, reply)
+
+        if self._replayed is None:
+            drawn = self._draw.devices(sent.keys() | unaudited.keys(), distances)
+        else:
+            drawn = list(self._replayed.audited)
+        self._draw = None
+
+        cases = []
+        for device in drawn:
+            if device in unaudited:
+                cases.append(unaudited[device])
+            elif device in sent:
+                cases.append(self.case_of(device, sent[device]))
+        not_drawn = unaudited.keys() - set(drawn)
+        self._unaudited = {device: unaudited[device] for device in not_drawn}
+
+        devices_have_state = plan.last_accepted is not None
+        if devices_have_state:
+            self._update_commitments(sent, state)
+        self.audit = RoundAudit(
+            verifier=self.verifier, plan=plan, sent=sent, pending=cases, scale=self.scale
+        )
+        self._has_closed_round = True
+
+    def wanted_states(self) -> list[StateRequest]:
+        audit_requests = self.audit.wanted_states() if self._has_closed_round else []
+        return [*audit_requests, *self.debts.wanted_states()]
+
+    def work_after_close(self) -> Iterator[Work]:
+        """Complete the audits of the closed round, apply their findings, and set their record."""
+        audit = self.audit
+        yield from audit.verification_work()
+        if self._replayed is not None:
+            self.apply_findings(self._replayed.findings)
+            model, replies = audit.digests()
+            audit.record = replace(self._replayed, model_sha256=model, replies_sha256=replies)
+            return
+
+        is_last_chance = self._is_last_round() and bool(self.debts.not_yet_overdue())
+        yield from self.debts.collect(waits=is_last_chance)
+        self._conclude(audit)
+
+    def record(self) -> Mapping[str, Any]:
+        return {"audit": self.audit.record}
+
+    def state(self) -> HookState:
+        committed = {}
+        for device, digests in self.committed.items():
+            committed[str(device)] = [digest.hex() for digest in digests]
+
+        arrays = {}
+        if self._last_model is not None:
+            arrays["last_model"] = self._last_model
+
+        unaudited = {}
+        for device, case in self._unaudited.items():
+            case_values, case_arrays = case.split(self.method.coding)
+            unaudited[str(device)] = case_values, list(case_arrays)
+            for name, array in case_arrays.items():
+                arrays[f"{device}/{name}"] = array
+
+        values = {
+            "scale": self.scale,
+            "findings": list(self.findings),
+            "committed": committed,
+            "heterogeneous": sorted(self.heterogeneous_ids),
+            "unaudited": unaudited,
+        }
+        return HookState(values, arrays)
+
+    def apply_findings(self, findings: Iterable[Finding]) -> None:
+        """Ban devices, evict their cached updates, and extend the run, as the findings require.
+
+        The findings may come from an earlier process or a replayed run. Those that are new to the
+        auditor are included in its next `AuditRecord`.
+        """
+        for finding in findings:
+            if finding not in self.findings:
+                self.findings.append(finding)
+
+            device = finding.device
+            next_round = finding.round + 1
+            if finding.is_ban:
+                self.coordinator.handle(events.Banned(device, finding.description, next_round))
+                self.debts.close(device)
+            self.coordinator.handle(events.Evicted(device, next_round))
+            # A device can be suspended any number of times, so that must not extend the run.
+            if finding.kind != "unanswered" or finding.is_ban:
+                self.rounds = max(self.rounds, next_round + self.settings.added_rounds)
+
+    def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
+        """Ban the devices that share the TLS certificate of a banned device."""
+        reason = f"it has the same certificate as device {finding.device}"
+        others = [device for device in devices if device not in self.coordinator.roster.banned]
+        self.apply_findings(
+            Finding(device, finding.round, kind="key", reason=reason) for device in others
+        )
+
+    def resume(self, findings: Iterable[Finding], debts: Iterable[Debt]) -> None:
+        """Continue with a server's findings and debts, which may be newer than its checkpoint."""
+        self.apply_findings(findings)
+        for debt in debts:
+            self.debts.add(debt)
+
+        # The server no longer knows which devices have lost the previous model, so all may have.
+        if self._last_model is not None:
+            self.committed = dict.fromkeys(self.committed, (EMPTY_DIGEST,))
+
+    def case_of(self, device: int, sent: SentReply) -> Case:
+        """A reply in the open round, together with the server's knowledge of the device's state."""
+        replies = self.replies
+        assignment = replies.plan_of(device).assignment_for([device])
+        steps = replies.cohort.steps.get(device, 0)
+        assignment = assignment.with_steps([steps], self.method.local.settings.steps)
+        stateless = Case(device, assignment, sent, known={})
+        if not replies.has_state(device):
+            return stateless
+
+        replicated = self.method.estimator.replicated
+        case = replace(stateless, known={name: replies.states[device][name] for name in replicated})
+        if self._last_model is None:
+            return case
+
+        # With Byz-VR-MARINA, a device that has lost the previous model compresses zeros. Such a
+        # reply is audited without that model.
+        was_recovered = device in replies.cohort.recovered
+        may_lack_model = was_recovered or EMPTY_DIGEST in self.committed.get(device, ())
+        if may_lack_model:
+            with suppress(MessageError):
+                payload = self.verifier.read(case)
+                if not payload.values.any():
+                    return case
+        return replace(case, known={LAST_MODEL: self._last_model})
+
+    def _is_last_round(self) -> bool:
+        """Return True if the run ends with the closed round, unless a new finding extends it."""
+        return self.audit.plan.round + 1 >= self.rounds
+
+    def _conclude(self, audit: RoundAudit) -> None:
+        """Apply the findings of a completed audit, and set its record."""
+        self.scale = audit.scale if self.restored_scale is None else self.restored_scale
+        self.restored_scale = None
+        audited = tuple(sorted(audit.verdicts))  # only replies that this round could sample
+
+        for device, debt in list(self.debts.open.items()):
+            if debt.verdict is not None:
+                audit.verdicts[device] = debt.case, debt.verdict
+                self.debts.close(device)
+        self._add_wrong_replies(audit)
+        new_findings = self.findings[self._recorded_count :]
+        new_bans = [finding for finding in new_findings if finding.is_ban]
+        for finding in new_bans:
+            self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
+        self._add_debts(audit)
+
+        model_digest, reply_digests = audit.digests()
+        audit.record = AuditRecord(
+            audited=audited,
+            findings=tuple(self.findings[self._recorded_count :]),
+            state_bytes=audit.state_bytes + self.debts.state_bytes,
+            model_sha256=model_digest,
+            replies_sha256=reply_digests,
+            suspended=tuple(sorted(self.debts.open)),
+        )
+        self._recorded_count = len(self.findings)
+        self.debts.state_bytes = 0
+
+    def _add_wrong_replies(self, audit: RoundAudit) -> None:
+        round = audit.plan.round
+        for device, (_, verdict) in audit.verdicts.items():
+            if verdict.reason:
+                self._ban(device, round, verdict.reason)
+
+        for device, wrong_round in audit.first_wrong_round.items():
+            if device not in self.coordinator.roster.banned:
+                reason = (
+                    f"its reply in round {wrong_round} was wrong, or followed from a forged state"
+                )
+                self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
+
+    def _ban(self, device: int, round: int, reason: str) -> None:
+        """Ban the device for its wrong reply in this round."""
+        # A round that is repeated after a restart must not get a second finding.
+        for finding in self.findings:
+            if (finding.device, finding.round, finding.kind) == (device, round, "wrong"):
+                return
+        self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
+
+    def _add_debts(self, audit: RoundAudit) -> None:
+        """Suspend the devices whose states are missing. After the last round, debts are overdue."""
+        round = audit.plan.round
+        for case, cause in audit.undelivered:
+            if case.device not in self.coordinator.roster.banned:
+                self.debts.add(Debt(case, round, scale=audit.scale))
+                self._note_suspension(case.device, round, cause)
+
+        if self._is_last_round():
+            reason = f"{_OWES_STATE} at the end of the run"
+            self.apply_findings(
+                Finding(device, round, kind="overdue", reason=reason, out=False)
+                for device in self.debts.not_yet_overdue()
+            )
+
+    def _note_suspension(self, device: int, round: int, cause: str) -> None:
+        # A round that is repeated after a restart must not get a second finding.
+        for finding in self.findings:
+            if (finding.device, finding.round, finding.kind) == (device, round, "unanswered"):
+                return
+        reason = f"{_OWES_STATE} ({cause})"
+        self.apply_findings([Finding(device, round, kind="unanswered", reason=reason, out=False)])
+
+    def _update_commitments(self, sent: Mapping[int, SentReply], state: ServerState) -> None:
+        """Record the states from which each device may continue."""
+        replies = self.replies
+        committed = dict(self.committed)
+        for device in replies.recovered_devices():
+            after_last_reply = committed.get(device, ())[:1]  # drops an earlier replacement
+            replacement = state_digest(replies.recovered_state(device))
+            committed[device] = (*after_last_reply, replacement)
+
+        just_accepted = [
+            device
+            for device, accepted in state.last_accepted.items()
+            if accepted.next_round == state.round
+        ]
+        for device in just_accepted:
+            committed[device] = (sent[device].after,)
+        self.committed = committed
+
+        # Devices adopt a model as their previous one only if the round made a step.
+        if just_accepted and self.method.estimator.uses_last_model and not self.has_commitments:
+            self._last_model = replies.plan.model
+
+
+def _seeded_generators(seed: int) -> Callable[[int], Generator]:
+    """A function that returns the random generator of each round, as determined by the seed."""
+    key = rng.server_generator(seed, rng.RandomStream.AUDIT).bytes(16)
+    generator = rng.device_generator(key, rng.Purpose.SAMPLING, 0)
+    return partial(rng.reset_generator, generator, key, rng.Purpose.SAMPLING)

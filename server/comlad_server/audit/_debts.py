@@ -1,0 +1,138 @@
+"""Debts: audits that wait for the private state of a suspended device.
+
+The server cannot tell a crash or a bad link from an attacker that hides a wrong reply. A device
+whose state does not arrive is therefore not banned, but suspended: its updates do not count, and
+rounds do not wait for it. Once the state arrives, the audit is completed. A correct reply
+reinstates the device, and a wrong one leads to the usual ban and rollback.
+
+Withholding a state must not keep wrong updates in the model. `Lookback` recomputes the device's
+stored replies at once, which needs no upload. If the debt is still open after the last round, it is
+*overdue*, and `Rollback` removes every update of the device that the server cannot verify. Since
+that extends the run, a device whose debt is overdue for the second time is never reinstated.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from comlad.algorithms.estimators import StateVectors
+from comlad.rounds import StateRequest
+from comlad_server.audit._evidence import Case
+from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.coordinator import Coordinator, events
+from comlad_server.records import Finding
+from comlad_server.rounds import Announce, Compute, FetchStates, Work
+
+# An honest device may be offline when the run would end, and return during the added rounds.
+_MAX_OVERDUE = 2
+
+
+@dataclass(frozen=True, eq=False)
+class Debt:
+    """An audit that is waiting for a state.
+
+    Attributes:
+        case: The reply, with any state that has already arrived.
+        round: The round whose audit suspended the device.
+        scale: The gradient magnitude that set the rounding tolerance at that time. It is kept so
+            that a later rollback cannot narrow the tolerance.
+        verdict: Set once the reply has turned out to be wrong.
+    """
+
+    case: Case
+    round: int
+    scale: float
+    verdict: Verdict | None = None
+
+
+class Debts:
+    """The open debts of a run, at most one per device. It suspends and reinstates the devices.
+
+    Args:
+        verifier: Completes the audits.
+        coordinator: The run's coordinator.
+        findings: The auditor's list of findings, which the auditor keeps up to date.
+
+    Attributes:
+        open: The debts, by device id.
+        state_bytes: The size of the states that have arrived; the auditor resets it.
+    """
+
+    def __init__(
+        self, verifier: Verifier, coordinator: Coordinator, findings: Sequence[Finding]
+    ) -> None:
+        self.open: dict[int, Debt] = {}
+        self.state_bytes = 0
+        self._verifier = verifier
+        self._coordinator = coordinator
+        self._findings = findings
+
+    def add(self, debt: Debt) -> None:
+        """Suspend a device, unless it is banned."""
+        device = debt.case.device
+        if device not in self._coordinator.roster.banned:
+            self.open[device] = debt
+            self._coordinator.handle(events.Suspended(device))
+
+    def close(self, device: int) -> None:
+        """End any debt of a device. It takes part again unless it is banned."""
+        if self.open.pop(device, None) is not None:
+            self._coordinator.handle(events.Reinstated(device))
+
+    def wanted_states(self) -> list[StateRequest]:
+        """The states with which devices can still settle their debts."""
+        requests = []
+        for device, debt in self.open.items():
+            may_settle = len(self._overdue_rounds(device)) < _MAX_OVERDUE
+            request = debt.case.next_request()
+            if request is not None and debt.verdict is None and may_settle:
+                requests.append(request)
+        return requests
+
+    def not_yet_overdue(self) -> list[int]:
+        """The ascending ids of the devices whose current debt has not been declared overdue."""
+        devices = []
+        for device, debt in sorted(self.open.items()):
+            if not any(round >= debt.round for round in self._overdue_rounds(device)):
+                devices.append(device)
+        return devices
+
+    def collect(self, *, waits: bool = False) -> Iterator[Work]:
+        """Complete the audits whose states have arrived, and reinstate the devices that pass.
+
+        A wrong reply only sets `Debt.verdict`, because a ban must be recorded with a round.
+
+        Args:
+            waits: Wait for the uploads for as long as they make progress.
+        """
+        while requests := self.wanted_states():
+            fetch = FetchStates(requests, waits=waits)
+            yield fetch
+            if not fetch.states:
+                return
+            for device, state in fetch.states.items():
+                yield from self._settle(self.open[device], state)
+
+    def _settle(self, debt: Debt, state: StateVectors) -> Iterator[Work]:
+        """Continue an audit with the state that has arrived."""
+        device = debt.case.device
+        self.state_bytes += sum(vector.nbytes for vector in state.values())
+        case = debt.case.with_next_state(state)
+        verdict = Verdict(debt.scale)
+
+        def verify() -> None:
+            nonlocal verdict
+            verdict = self._verifier.verify(case, debt.scale)
+
+        yield Compute(verify, is_long=True)
+        if verdict.needs_after:
+            self.open[device] = replace(debt, case=case)
+        elif verdict.reason:
+            self.open[device] = replace(debt, case=case, verdict=verdict)
+        else:
+            self.close(device)
+            yield Announce("reinstated", {"device": device, "round": debt.round})
+
+    def _overdue_rounds(self, device: int) -> list[int]:
+        """The rounds after which a debt of this device was declared overdue."""
+        device_findings = [finding for finding in self._findings if finding.device == device]
+        return [finding.round for finding in device_findings if finding.kind == "overdue"]

@@ -1,0 +1,65 @@
+"""The random draw of the replies to audit."""
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping
+from itertools import accumulate
+
+from numpy.random import Generator
+
+from comlad.rounds import Audit
+
+# The fraction of audits that select a reply with a probability proportional to its squared distance
+# from the aggregate. The others select uniformly, because an attack can be near the aggregate.
+_SHARE_BY_DISTANCE = 0.5
+
+
+class Draw:
+    """Samples the replies to audit in one round. `rounds_left` more rounds follow that round.
+
+    Draws are independent, so a device learns nothing from having been audited. In a networked run,
+    `rng` must not derive from the seed, which attackers may know.
+    """
+
+    def __init__(self, table: Audit, rounds_left: int, rng: Generator) -> None:
+        assert table.per_round is not None  # resolved
+        count = int(table.per_round)
+        if rng.random() < table.per_round % 1:
+            count += 1
+
+        # For each audit, whether its reply is drawn by distance rather than uniformly.
+        self._by_distance = [rng.random() < _SHARE_BY_DISTANCE for _ in range(count)]
+        self.needs_distances = any(self._by_distance)
+        self._rng = rng
+
+        # The probability of an extra audit for each remaining reply.
+        if rounds_left >= table.closing:
+            self._closing_share = 0.0
+        elif rounds_left == 0:
+            self._closing_share = 1.0
+        else:
+            self._closing_share = 1 / table.closing
+
+    def devices(self, replied: Iterable[int], distances: Mapping[int, float]) -> list[int]:
+        """Draw ascending device ids. A reply without a distance counts as the farthest."""
+        remaining = sorted(replied)
+        drawn = []
+        for by_distance in self._by_distance[: len(remaining)]:
+            weights = _weights(remaining, distances) if by_distance else [1.0] * len(remaining)
+            *boundaries, total = accumulate(weights)
+            index = bisect_right(boundaries, self._rng.random() * total)
+            drawn.append(remaining.pop(index))
+
+        if self._closing_share:
+            for device in remaining:
+                if self._rng.random() < self._closing_share:
+                    drawn.append(device)
+        return sorted(drawn)
+
+
+def _weights(devices: list[int], distances: Mapping[int, float]) -> list[float]:
+    """The squared distances, relative to the largest finite one."""
+    all_distances = [distances.get(device, math.inf) for device in devices]
+    finite_distances = [distance for distance in all_distances if math.isfinite(distance)]
+    largest = max(finite_distances, default=0.0)
+    return [(distance / largest) ** 2 if distance < largest else 1.0 for distance in all_distances]

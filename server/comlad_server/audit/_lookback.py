@@ -1,0 +1,112 @@
+"""Lookback: catch a device that forged its private state in a round without an audit.
+
+A device can forge its private state once, for example its momentum. Every later reply is then
+harmful, but passes its audit because it follows from the forged state. The server therefore
+recomputes all of a suspicious device's replies from the rollback history. Unlike an ordinary audit,
+this does not require the device to upload its state.
+
+A device is suspicious if its reply is far from the aggregate. It is also suspicious if an audit
+suspended it in the previous round; otherwise, it could escape by withholding its state.
+A device is banned only if a recomputed reply differs. A later lookback continues where the previous
+one ended.
+"""
+
+from collections.abc import Mapping
+from functools import partial
+from statistics import median
+from typing import NamedTuple
+
+from comlad.rounds import Arithmetic, ServerState, describe_build
+from comlad_server.audit._auditor import Auditor
+from comlad_server.audit._comparison import has_same_arithmetic
+from comlad_server.audit._rollback import HonestStates, Rollback
+from comlad_server.rounds import HookState, RoundHook
+
+# A build is a description of the numerical software; see `describe_build`. After an upgrade, the
+# checkpoints contain this value instead. It differs from every real build, so lookbacks stay off.
+_MIXED_BUILDS = "mixed"
+
+
+class _VerifiedPrefix(NamedTuple):
+    """The part of the history in which a device's replies are known to be correct."""
+
+    length: int
+    honest_states: HonestStates  # the states that an honest device can have after that part
+
+
+class Lookback(RoundHook):
+    """Adds the recomputation of earlier replies to the audits of a round.
+
+    Only exact bytes can be compared, so devices with different floating-point results are exempt.
+
+    Args:
+        auditor: The run's auditor. It must precede this hook in the list of hooks.
+        rollback: The hook that keeps the history.
+        saved: This hook's state from a checkpoint; None for a new run.
+    """
+
+    name = "lookback"
+
+    def __init__(self, auditor: Auditor, rollback: Rollback, saved: HookState | None) -> None:
+        self._auditor = auditor
+        self._rollback = rollback
+        build = describe_build()
+        # After an upgrade, the server could not reproduce the earlier replies of honest devices.
+        saved_build = build if saved is None else saved.values["build"]
+        saved_arithmetic = Arithmetic(build=saved_build)
+        self._is_enabled = has_same_arithmetic(auditor.method, saved_arithmetic, build)
+        self._build = build if self._is_enabled else _MIXED_BUILDS
+        self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
+
+    def closing(self) -> bool:
+        """Return True if distances are needed to find outliers."""
+        return self._is_enabled
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        """Add a lookback for each suspicious device to the auditor's audit of this round.
+
+        Args:
+            state: Unused.
+            distances: The Euclidean distance of each update from the aggregate, by device id.
+        """
+        if self._rollback.has_just_searched:
+            # The search may have led to a rollback, which shortens the history and discards this
+            # round's updates.
+            self._verified = {}
+            distances = {}
+        if not self._is_enabled:
+            return
+
+        auditor = self._auditor
+        suspects: set[int] = set()
+        if distances:
+            outlier_factor = auditor.settings.lookback
+            limit = outlier_factor * median(distances.values())
+            # Not `>=`, because a NaN distance is suspicious too.
+            suspects = {device for device, distance in distances.items() if not distance < limit}
+
+        closed_round = auditor.audit.plan.round
+        for finding in auditor.findings:
+            if finding.round == closed_round - 1 and not finding.is_ban:
+                suspects.add(finding.device)
+
+        for device in suspects - auditor.heterogeneous_ids:
+            auditor.audit.lookbacks[device] = partial(self._look_back, device)
+
+    def state(self) -> HookState:
+        return HookState({"build": self._build}, {})
+
+    def _look_back(self, device: int) -> int | None:
+        """Return the first round in which a device's reply was wrong; None if all were correct.
+
+        If all were correct, the device's next lookback starts at the current end of the history.
+        """
+        verified = self._verified.get(device, _VerifiedPrefix(length=0, honest_states={}))
+        states = {device: verified.honest_states}  # `recompute` advances these states in place
+        # A suspect may be an honest device that lost its state in a crash and fetched a new one.
+        for reply in self._rollback.recompute(states, verified.length, allows_recovery=True):
+            if reply.is_wrong:
+                return reply.round
+
+        self._verified[device] = _VerifiedPrefix(len(self._rollback.history), states[device])
+        return None

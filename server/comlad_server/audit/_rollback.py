@@ -1,0 +1,405 @@
+"""Rollback: remove every wrong update of an excluded device from the model.
+
+When an audit excludes a device, the server recomputes that device's accepted replies from the first
+round on, and restores the model from before the first one whose bytes differ. A reply that it
+cannot check counts as wrong, so a short history or different rounding costs rounds, but never
+leaves a wrong update in the model. A device that still owes an audit its state when the run ends
+is searched in the same way (see `_debts`). Each device forces at most two rollbacks.
+
+Round numbers never go back. The round after the audit ends with the restored model instead of a
+step, and the run is extended by the discarded rounds. Repeated rounds thus have new tasks and new
+audits, the record stays append-only, and devices need no new message. The server optimizer gets
+its earlier state and learning rate back. All other state starts empty, as in round 0.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from hashlib import sha256
+from math import prod
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression import Buffer
+from comlad.algorithms.estimators import StateVectors, Vector
+from comlad.rng import device_key
+from comlad.rounds import (
+    DIGEST_BYTES,
+    Assignment,
+    DeviceGroup,
+    LastAccepted,
+    RoundPlan,
+    ServerState,
+    run_devices,
+)
+from comlad_server.audit._auditor import Auditor
+from comlad_server.coordinator import Cohort, events
+from comlad_server.records import Finding, RollbackRecord
+from comlad_server.rounds import Announce, Compute, HookState, Plans, RoundHook, Work, plan_round
+
+_STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
+_LENGTH_BYTES = 4
+Arrays = Mapping[str, NDArray[Any]]
+
+# The states from which an honest device may continue, keyed by `LastAccepted.next_round`. There is
+# more than one key, because a device returns to its earlier state if a round is skipped.
+HonestStates = dict[int, list[StateVectors]]
+
+
+class RecomputedReply(NamedTuple):
+    """The result of recomputing one accepted reply."""
+
+    position: int  # the history entry of the round that accepted the reply
+    round: int  # the round whose plan the device replied to
+    is_wrong: bool
+
+
+class Rollback(RoundHook):
+    """Keeps the history of an audited run, and rolls the model back after an exclusion.
+
+    The history has one entry for each round that is part of the model, up to [audit] history_mb.
+    It keeps the first rounds, because a later model is clean only if all earlier updates are.
+    """
+
+    name = "rollback"
+
+    def __init__(self, auditor: Auditor, saved: HookState | None = None) -> None:
+        self._auditor = auditor
+        self._method = auditor.method
+        values, arrays = saved or HookState({"unchecked": ()}, {})
+        max_bytes = int(auditor.settings.history_mb * 1e6)
+        self.history = History(max_bytes, arrays.get("history"))
+        # Maps a device id to the round of its last search.
+        self._searched_in: dict[int, int] = dict(values.get("searched_in", ()))
+        # The devices with an accepted reply in a round that did not fit into the history.
+        self._unchecked: set[int] = set(values["unchecked"])
+
+        # The result of a search in the open round, and the history entry to restore, if any.
+        self._search_record: RollbackRecord | None = None
+        self._restore_position: int | None = None
+        self.last_search: RollbackRecord | None = None  # None unless the last closed round had one
+        auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded_at_start)
+
+    @property
+    def has_just_searched(self) -> bool:
+        """True if the last closed round searched the history for wrong updates."""
+        return self.last_search is not None
+
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
+        self._before = state
+        return plan
+
+    def work_before_close(self) -> Iterator[Work]:
+        """Search for wrong updates one reply at a time, so that the run can be stopped."""
+        devices = self._suspects()
+        if not devices:
+            return
+        yield Announce("searching", {"devices": devices})
+        steps = self._search()
+        while self._search_record is None:
+            yield Compute(partial(next, steps, None), is_long=True)
+
+    def work_after_close(self) -> Iterator[Work]:
+        record = self.last_search
+        if record is not None:
+            yield Announce("rollback", {**record._asdict(), "reason": record.sentence})
+
+    def _unsearched_findings(self) -> list[Finding]:
+        """The bans and overdue debts from before the open round that no search has covered."""
+        findings = []
+        for finding in self._auditor.findings:
+            needs_search = finding.is_ban or finding.kind == "overdue"
+            last_search_round = self._searched_in.get(finding.device, 0)
+            if needs_search and last_search_round <= finding.round < self._before.round:
+                findings.append(finding)
+        return findings
+
+    def _suspects(self) -> list[int]:
+        return sorted({finding.device for finding in self._unsearched_findings()})
+
+    def _search(self) -> Iterator[None]:
+        """Find the first wrong reply of the suspects, and yield after each recomputation."""
+        devices = self._suspects()
+        if not devices:
+            return
+
+        # A device that only owes a state may be honest, and may have recovered from crashes.
+        allows_recovery = not any(finding.is_ban for finding in self._unsearched_findings())
+        states: dict[int, HonestStates] = {device: {} for device in devices}
+        recomputed_count = 0
+        position = None
+        for reply in self.recompute(states, allows_recovery=allows_recovery):
+            recomputed_count += 1
+            if reply.is_wrong:
+                position = reply.position
+                break
+            yield
+
+        found_wrong_reply = position is not None
+        has_unchecked_replies = not self._unchecked.isdisjoint(devices)
+        if has_unchecked_replies and not found_wrong_reply:
+            position = max(len(self.history) - 1, 0)
+
+        self._searched_in.update(dict.fromkeys(devices, self._before.round))
+        self._search_record = RollbackRecord(
+            round=self._before.round,
+            devices=devices,
+            recomputed=recomputed_count,
+            found=found_wrong_reply,
+        )
+        self._restore_position = position
+
+    def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
+        """Roll back if a search requires it; otherwise add the closing round to the history."""
+        for _ in self._search():  # does nothing if `work_before_close` has run the search
+            pass
+        self.last_search = self._search_record
+        position = self._restore_position
+        self._search_record = None
+        self._restore_position = None
+        before = self._before
+        del self._before  # it holds the old optimizer state
+
+        if position is not None:
+            return self._roll_back(state, position, initial_model)
+
+        has_all_earlier_rounds = len(self.history) == before.round - before.discarded
+        was_stored = False
+        if has_all_earlier_rounds:
+            was_stored = self.history.append(self._entry(before))
+        if not was_stored:
+            self._unchecked |= self._auditor.replies.cohort.accepted
+        return state
+
+    def _roll_back(
+        self, state: ServerState, position: int, initial_model: Callable[[], Vector]
+    ) -> ServerState:
+        """Restore the model and server optimizer of a history entry, and discard later rounds."""
+        auditor = self._auditor
+        if len(self.history):
+            entry = self.history[position]
+            restored_round = int(entry["round"][0])
+        else:
+            entry = {"model": initial_model()}
+            restored_round = state.discarded
+        self.history.truncate(position)
+        self._unchecked = set()
+
+        total_discarded = state.round - position
+        auditor.restored_scale = float(entry["scale"][0]) if "scale" in entry else 0.0
+        auditor.coordinator.handle(events.RolledBack())
+        auditor.rounds = max(auditor.rounds, auditor.planned_rounds + total_discarded)
+        assert self.last_search is not None
+        newly_discarded = total_discarded - state.discarded
+        self.last_search = self.last_search._replace(
+            restored=restored_round, discarded=newly_discarded
+        )
+
+        step_state = {}
+        for name, array in entry.items():
+            if name.startswith(_STEP_PREFIX):
+                step_state[name.removeprefix(_STEP_PREFIX)] = array
+        model = entry["model"]
+        sent = self._method.downlink.start(model, {})
+        return ServerState(
+            state.round, model, step_state=step_state, sent=sent, discarded=total_discarded
+        )
+
+    def record(self) -> Mapping[str, Any]:
+        return {"rollback": self.last_search}
+
+    def state(self) -> HookState:
+        values = {
+            "searched_in": sorted(self._searched_in.items()),
+            "unchecked": sorted(self._unchecked),
+        }
+        return HookState(values, {"history": self.history.data})
+
+    def _entry(self, before: ServerState) -> Arrays:
+        """The state before the closing round, its plan, and the digests of its accepted replies."""
+        replies = self._auditor.replies
+        plan = replies.plan
+        cohort = replies.cohort
+        sent = replies.sent
+
+        rows = []
+        digests = b""
+        for device in sorted(cohort.accepted):
+            device_plan = replies.plan_of(device)
+            state_round = 0  # the key of its state in `HonestStates`
+            if device_plan.last_accepted:
+                state_round = device_plan.last_accepted[device].next_round
+            rows.append((device, device_plan.round, state_round, cohort.steps.get(device, 0)))
+            digests += _digest(sent[device].values, sent[device].indices)
+
+        arrays = {
+            "round": np.array([plan.round, plan.full_round, plan.max_staleness]),
+            "model": before.model,
+            "scale": np.array([self._auditor.scale]),
+            "sent": None if plan.model is before.model else plan.model,
+            "permutation": plan.permutation,
+            "replies": np.array(rows, np.uint32).reshape(-1, 4),
+            "recovered": np.array(sorted(replies.recovered_devices()), np.uint32),
+            "digests": np.frombuffer(digests, np.uint8).reshape(-1, DIGEST_BYTES),
+        }
+        for name, array in before.step_state.items():
+            arrays[_STEP_PREFIX + name] = array
+        return {name: array for name, array in arrays.items() if array is not None}
+
+    def recompute(
+        self, states: dict[int, HonestStates], start: int = 0, *, allows_recovery: bool = False
+    ) -> Iterator[RecomputedReply]:
+        """Run devices honestly through the history, and compare each result with their reply.
+
+        Args:
+            states: The devices to run, each with its states at `start`. Updated in place.
+            start: The history position at which to begin.
+            allows_recovery: Whether a device that fetched a state from the server may use it.
+        """
+        position_of_round: dict[int, int] = {}
+        for position in range(start, len(self.history)):
+            entry = self.history[position]
+            position_of_round[int(entry["round"][0])] = position
+            if allows_recovery:
+                for device in states.keys() & entry["recovered"].tolist():
+                    self._add_recovered_states(states[device], _sent_model(entry))
+
+            rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
+            for (device, round, state_round, steps), digest in rows:
+                if device not in states:
+                    continue
+                # An asynchronous reply may belong to the plan of an earlier entry.
+                plan_position = position_of_round[round]
+                plan_entry = entry if plan_position == position else self.history[plan_position]
+                assignment = self._assignment(
+                    plan_entry, device, state_round=state_round, steps=steps
+                )
+                before = states[device].get(state_round, [{}])
+                after = self._states_after(device, assignment, before, digest=digest.tobytes())
+                states[device] = {state_round: before, round + 1: after}
+                yield RecomputedReply(position, round, is_wrong=not after)
+
+    def _add_recovered_states(self, states: HonestStates, model: Vector) -> None:
+        """Add the state that the device gets from the server if it has lost its own."""
+        estimator = self._method.estimator
+        for state_round, candidates in states.items():
+            if state_round == 0:  # the device had no state to lose
+                continue
+            replicated = {name: candidates[0][name] for name in estimator.replicated}
+            candidates.append(estimator.recover(replicated, model))
+
+    def _states_after(
+        self, device: int, assignment: Assignment, candidates: list[StateVectors], digest: bytes
+    ) -> list[StateVectors]:
+        """The next state of each candidate state from which an honest reply has this digest."""
+        key = device_key(self._method.seed, device)
+        group = DeviceGroup(self._method, (device,), (key,))
+        next_states = []
+        for state in candidates:
+            run = run_devices(group, assignment, [state])
+            payload = run.payloads[0]
+            if payload is not None and _digest(payload.value_bytes, payload.index_bytes) == digest:
+                next_states.append(run.state_after(0, payload))
+        return next_states
+
+    def _assignment(self, entry: Arrays, device: int, state_round: int, steps: int) -> Assignment:
+        """A device's part of the plan in an entry. The rest of the plan follows from the seed."""
+        method = self._method
+        model = _sent_model(entry)
+        round, full_round, max_staleness = entry["round"].tolist()
+        state = ServerState(round, model, sent=method.downlink.start(model, {}))
+        plan = plan_round(method, state, max_staleness=max_staleness)
+
+        assignment = plan.assignment_for([device])
+        if assignment.last_accepted:
+            assignment = replace(assignment, last_accepted=(LastAccepted(state_round),))
+        assignment = assignment.with_steps([steps], method.local.settings.steps)
+        return replace(
+            assignment, permutation=entry.get("permutation"), full_round=bool(full_round)
+        )
+
+
+class History:
+    """A log of named arrays of at most `max_bytes` in total; `saved` is an earlier `data`.
+
+    The log is one buffer, so a snapshot takes a view of it instead of a copy. An entry is the
+    length of its JSON header, the header, and the arrays' bytes.
+    """
+
+    def __init__(self, max_bytes: int, saved: NDArray[np.uint8] | None = None) -> None:
+        self._max_bytes = max_bytes
+        self._buffer = np.empty(0, np.uint8) if saved is None else saved
+        self._starts = [0]  # the offset of each entry, and of the end
+        while self._starts[-1] < len(self._buffer):
+            _, next_start = self._read(self._starts[-1])
+            self._starts.append(next_start)
+
+    def __len__(self) -> int:
+        return len(self._starts) - 1
+
+    def __getitem__(self, index: int) -> Arrays:
+        """A copy of an entry."""
+        arrays, _ = self._read(self._starts[index])
+        return arrays
+
+    @property
+    def data(self) -> NDArray[np.uint8]:
+        """The bytes of all entries. Later calls do not modify them."""
+        return self._buffer[: self._starts[-1]]
+
+    def append(self, arrays: Arrays) -> bool:
+        """Add an entry; return False if it does not fit."""
+        layout = [(name, array.dtype.str, array.shape) for name, array in arrays.items()]
+        header = json.dumps(layout).encode()
+        header_length = len(header).to_bytes(_LENGTH_BYTES)
+        parts = [np.frombuffer(header_length + header, np.uint8), *arrays.values()]
+
+        end = self._starts[-1]
+        new_size = end + sum(part.nbytes for part in parts)
+        if new_size > self._max_bytes:
+            return False
+        if new_size > len(self._buffer):
+            old_data = self.data
+            self._buffer = np.empty(min(2 * new_size, self._max_bytes), np.uint8)
+            self._buffer[:end] = old_data
+
+        for part in parts:
+            self._buffer[end : end + part.nbytes] = part.ravel().view(np.uint8)
+            end += part.nbytes
+        self._starts.append(end)
+        return True
+
+    def truncate(self, count: int) -> None:
+        """Keep only the first `count` entries."""
+        del self._starts[count + 1 :]
+        self._buffer = self.data  # now full, so `append` cannot overwrite a checkpoint's view
+
+    def _read(self, start: int) -> tuple[Arrays, int]:
+        """The entry at an offset, and the offset of the next one."""
+        header_start = start + _LENGTH_BYTES
+        header_length = int.from_bytes(self._buffer[start:header_start].tobytes())
+        offset = header_start + header_length
+        layout = json.loads(self._buffer[header_start:offset].tobytes())
+
+        arrays = {}
+        for name, dtype, shape in layout:
+            size = np.dtype(dtype).itemsize * prod(shape)
+            data = self._buffer[offset : offset + size].copy()
+            arrays[name] = data.view(dtype).reshape(shape)
+            offset += size
+        return arrays, offset
+
+
+def _sent_model(entry: Arrays) -> Vector:
+    """The model that the devices received, which differs if the downlink is compressed."""
+    return entry.get("sent", entry["model"])
+
+
+def _digest(values: Buffer, indices: bytes) -> bytes:
+    """Unlike `SentReply.digest`, this omits the commitments, and fixes where the values end."""
+    return sha256(sha256(values).digest() + indices).digest()

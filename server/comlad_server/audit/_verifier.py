@@ -1,0 +1,353 @@
+"""Recompute one reply, and decide whether an honest device could have sent it.
+
+A reply from a host with the server's arithmetic must pass the first of three tests. A reply from a
+host that may round differently (see `_comparison`) must pass any one of them:
+
+1. It has exactly the bytes that the server computes.
+2. It comes from a vector whose coordinates are within 2τ of the server's. τ is the problem's
+   relative rounding bound times the scale S, which is the largest gradient coordinate so far.
+3. It passes the second test with a measured tolerance: the distance that the server's own vector
+   moves when the model is perturbed by a few units in the last place. This covers effects that the
+   rounding bound misses, such as a ReLU input that hosts round to opposite sides of 0, or local
+   steps that amplify rounding.
+"""
+
+from collections.abc import Container, Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any, NamedTuple, cast
+
+import numpy as np
+from numpy.random import Generator
+
+from comlad.algorithms.compression import Compressor, Draws, Payload, mask_for, read_all
+from comlad.algorithms.estimators import LAST_MODEL, StateVectors, Vector
+from comlad.errors import ConfigError, MessageError
+from comlad.rng import RandomStream, device_key, server_generator
+from comlad.rounds import (
+    MAX_TOLERANCE,
+    DeviceGroup,
+    DeviceRound,
+    ServerState,
+    private_state,
+    run_devices,
+    state_digest,
+)
+from comlad_server.audit._comparison import could_produce, to_dense
+from comlad_server.audit._evidence import Case, SentReply
+from comlad_server.rounds import plan_round
+from comlad_server.stages import Method
+
+# The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
+# differ, along `_DIRECTIONS` directions and their opposites. It allows `_MARGIN` times the effect.
+_SHIFT = 256
+_DIRECTIONS = 4
+_MARGIN = 4
+# Beyond this magnitude the run has diverged, and one host may overflow where another does not.
+_DIVERGED = 1e30
+# The stability check before a run: its number of trials, and its shifts in units in the last place.
+_STABILITY_TRIALS = 4
+_STABILITY_SHIFT_FLOAT32 = 4
+_STABILITY_SHIFT_FLOAT64 = 2**10
+_WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
+
+
+class Verdict(NamedTuple):
+    """The result of auditing one reply."""
+
+    scale: float  # S, the largest coordinate of all gradients that the server has computed
+    reason: str = ""  # the fault in the reply; empty if it passed
+    tolerance: float = 0.0  # the difference that was allowed in a coordinate, if one was needed
+    expected: Vector | None = None  # the honest reply, decoded, if the audit failed; shape (width,)
+    needs_after: bool = False  # the audit must be repeated with the state after the reply
+
+
+class _Recomputation(NamedTuple):
+    """The server's own run of one device: its input to the compressor, and its payload."""
+
+    run: DeviceRound
+    residual: Vector
+    payload: Payload
+    largest_gradient: float  # the largest magnitude of a gradient coordinate
+
+    @property
+    def has_diverged(self) -> bool:
+        return not self.largest_gradient < _DIVERGED  # also true for NaN
+
+    def state_after(self, payload: Payload) -> StateVectors:
+        return private_state(self.run.method.estimator, self.run.state_after(0, payload))
+
+
+class Verifier:
+    """Verifies the replies to a method. It must be used by one thread at a time.
+
+    The `heterogeneous` devices may round differently (default: all). With a local optimizer, no
+    device may, because AdamW amplifies a rounding error to the size of a step.
+    """
+
+    def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
+        self._method = method
+        self._rounding = method.local.rounding
+        self._is_exact = method.state.has_optimizer
+        devices = range(method.device_count)
+        self._heterogeneous = devices if heterogeneous is None else heterogeneous
+        self._groups: list[DeviceGroup] = []  # a group of one for each device
+        for device in devices:
+            key = device_key(method.seed, device)
+            self._groups.append(DeviceGroup(method, (device,), (key,)))
+
+    @np.errstate(all="ignore")
+    def verify(self, case: Case, scale: float) -> Verdict:
+        """Audit a reply; `scale` is `Verdict.scale` after the earlier audits."""
+        if not case.has_committed_states():
+            return Verdict(scale, "the estimator state that it sent differs from its commitment")
+        try:
+            honest = self._compute(case)
+        except KeyError as error:
+            if case.before is None:
+                raise
+            return Verdict(scale, f"its estimator state lacks the vector {error}")
+        if not honest.has_diverged:
+            scale = max(scale, honest.largest_gradient)
+
+        if _has_bytes(honest.payload, case.sent):
+            committed = case.sent.after  # empty if the method has no private state
+            if not committed or state_digest(honest.state_after(honest.payload)) == committed:
+                return Verdict(scale)
+
+        expected = to_dense(honest.payload, like=honest.residual)
+        # An exact comparison applies even to huge vectors, which a forged state can cause.
+        if self._is_exact or case.device not in self._heterogeneous:
+            reason = self._describe_mismatch(case, honest.payload, expected)
+            return Verdict(scale, reason, expected=expected)
+        if honest.has_diverged:
+            return Verdict(scale)
+        return self._compare_with_tolerance(case, honest, expected=expected, scale=scale)
+
+    @np.errstate(all="ignore")
+    def state_after(self, case: Case) -> StateVectors:
+        """The private state that follows from an accepted reply and the state before it."""
+        return self._compute(case).state_after(self.read(case))
+
+    @np.errstate(all="ignore")
+    def first_scale(self, initial: ServerState) -> float:
+        """Measure `Verdict.scale` near the initial model.
+
+        Raises:
+            ConfigError: Replies are not deterministic, or are too sensitive to rounding errors.
+        """
+        assignment = plan_round(self._method, initial).assignment_for([0])
+        model = assignment.model.copy()
+        model[model == 0] = 2.0**-20  # 0 cannot be perturbed relatively
+        case = Case(
+            device=0,
+            assignment=replace(assignment, model=model),
+            sent=SentReply(b"", b""),
+            known={},
+        )
+
+        honest = self._compute(case)
+        repeated = self._compute(case).payload
+        if not _has_bytes(honest.payload, SentReply(repeated.value_bytes, repeated.index_bytes)):
+            message = (
+                "[audit] requires deterministic updates, but computing the same reply twice gave "
+                "different results; remove the unseeded randomness, or remove [audit]"
+            )
+            raise ConfigError(message, key="audit", code="conflict")
+        if self._is_exact or honest.has_diverged:
+            return 0.0
+
+        # One stable trial is enough, because even a stable gradient can jump, as at a ReLU's kink.
+        shift = _STABILITY_SHIFT_FLOAT32 if model.itemsize == 4 else _STABILITY_SHIFT_FLOAT64
+        for perturbed in islice(self._perturbed(case, shift), _STABILITY_TRIALS):
+            change = np.abs(perturbed.residual - honest.residual).max()
+            if change <= MAX_TOLERANCE * honest.largest_gradient:
+                return honest.largest_gradient
+        message = (
+            f"[audit] would accuse honest hosts, because rounding errors change a reply by more "
+            f"than {MAX_TOLERANCE:.0%}; use fewer [local] steps, a smaller learning rate or "
+            "standardized features, and no dropout with local steps"
+        )
+        raise ConfigError(message, key="audit", code="conflict")
+
+    def read(self, case: Case) -> Payload:
+        """Decode the reply; raises MessageError if the server rejects it."""
+        compressor = self._compressor(case)
+        width = self._method.width
+        mask = mask_for(compressor, width, case.assignment.mask_key(0))
+        message = (case.sent.values, case.sent.indices)
+        payload = read_all(compressor, [message], dimension=width, masks=[mask])[0]
+
+        # Compare Python floats, because the limit may overflow the payload's type.
+        largest = float(np.abs(payload.values).max(initial=0))
+        if not largest <= float(np.finfo(self._method.dtype).max):
+            raise MessageError("its values are not finite", key="values", code="not-finite")
+        return payload
+
+    def _describe_mismatch(self, case: Case, honest: Payload, expected: Vector) -> str:
+        """The reason why a reply fails the first test."""
+        if _has_bytes(honest, case.sent):
+            return _WRONG_STATE
+        try:
+            return _describe_difference(to_dense(self.read(case), expected), expected)
+        except MessageError as error:
+            return f"its reply is invalid: {error}"
+
+    def _compare_with_tolerance(
+        self, case: Case, honest: _Recomputation, expected: Vector, scale: float
+    ) -> Verdict:
+        """Apply the second test, and then the third with one perturbed model after another."""
+        rounding_tolerance = 2 * self._rounding * scale
+        try:
+            payload = self.read(case)
+        except MessageError as error:
+            may_have_overflowed = not np.abs(honest.residual).max() < _DIVERGED
+            if may_have_overflowed:
+                return Verdict(scale)
+            reason = f"its reply is invalid: {error}"
+            return Verdict(scale, reason, tolerance=rounding_tolerance, expected=expected)
+
+        expected_state = honest.state_after(payload)
+        compressor = self._compressor(case)
+        honest_vectors = _gradient_dependent_vectors(honest)
+        summands = list(honest_vectors.values())
+        if case.after is not None:
+            summands.append(to_dense(payload, like=expected))
+        state_rounding = _state_rounding(summands, expected.dtype, scale)
+
+        def draws() -> Draws:
+            return self._groups[case.device].draws(case.assignment, [0])[0]
+
+        perturbations = self._perturbed(case, _SHIFT)
+        tolerance = rounding_tolerance
+        while True:
+            allowed = tolerance + state_rounding
+            if not could_produce(compressor, honest.residual, allowed, sent=payload, draws=draws):
+                reason = _describe_difference(to_dense(payload, like=expected), expected)
+            elif case.after is None:
+                committed = case.sent.after
+                needs_after = bool(committed) and state_digest(expected_state) != committed
+                return Verdict(scale, tolerance=tolerance, needs_after=needs_after)
+            elif _is_near(case.after, expected_state, allowed):
+                return Verdict(scale, tolerance=tolerance)
+            else:
+                reason = _WRONG_STATE
+
+            perturbed = next(perturbations, None)
+            if perturbed is None:
+                return Verdict(scale, reason, tolerance=tolerance, expected=expected)
+            if perturbed.has_diverged:
+                return Verdict(scale)
+            change = _excess(_gradient_dependent_vectors(perturbed), honest_vectors, state_rounding)
+            tolerance = max(tolerance, rounding_tolerance + _MARGIN * min(change, scale))
+
+    def _compute(self, case: Case) -> _Recomputation:
+        run = run_devices(self._groups[case.device], case.assignment, [_state_before(case)])
+        return _Recomputation(
+            run=run,
+            residual=cast("Vector", run.residuals[0]),
+            payload=cast("Payload", run.payloads[0]),
+            largest_gradient=float(np.abs(run.gradients[0].gradient).max()),
+        )
+
+    def _perturbed(self, case: Case, shift: int) -> Iterator[_Recomputation]:
+        """Recompute the reply at models that are `shift` units in the last place away."""
+        rng = server_generator(
+            self._method.seed, RandomStream.ROUNDING_PROBES, case.assignment.round
+        )
+        last_model = _state_before(case).get(LAST_MODEL)
+        for _ in range(_DIRECTIONS):
+            if last_model is None:
+                known_states = [case.known, case.known]
+            else:
+                last_models = _shifted(last_model, shift, rng)
+                known_states = [{**case.known, LAST_MODEL: model} for model in last_models]
+
+            models = _shifted(case.assignment.model, shift, rng)
+            for model, known in zip(models, known_states, strict=True):
+                assignment = replace(case.assignment, model=model)
+                yield self._compute(replace(case, assignment=assignment, known=known))
+
+    def _compressor(self, case: Case) -> Compressor:
+        assignment = case.assignment
+        return self._method.compressors(assignment.full_round, assignment.starts_fresh())[0]
+
+
+def _has_bytes(payload: Payload, sent: SentReply) -> bool:
+    # Memoryviews are compared element by element, which is much slower than copying them.
+    return payload.index_bytes == sent.indices and bytes(payload.value_bytes) == bytes(sent.values)
+
+
+def _state_before(case: Case) -> StateVectors:
+    """The device's whole state before the round: its private part, and the server's copy."""
+    private = case.before or {}
+    return {**private, **case.known}
+
+
+def _gradient_dependent_vectors(computed: _Recomputation) -> StateVectors:
+    """The new state without the last model, and the compressor's input under the empty name."""
+    vectors = dict(computed.run.pending[0])
+    vectors.pop(LAST_MODEL, None)
+    vectors[""] = computed.residual
+    return vectors
+
+
+def _state_rounding(summands: list[Vector], dtype: np.dtype[Any], scale: float) -> Vector:
+    """A bound on the rounding error in each coordinate of sums that involve the state."""
+    bound = 8 * np.finfo(dtype).eps * sum(np.abs(vector) for vector in summands)
+    # The cap keeps a device from widening its tolerance with an inflated state.
+    return np.asarray(np.fmin(bound, MAX_TOLERANCE * scale))
+
+
+def _is_near(sent: StateVectors, expected: StateVectors, allowed: Vector) -> bool:
+    # The model must be exact: with a huge one a device could widen its tolerance in every round.
+    if not np.array_equal(sent.get(LAST_MODEL, ()), expected.get(LAST_MODEL, ())):
+        return False
+    return sent.keys() == expected.keys() and _excess(sent, expected, allowed) <= 0
+
+
+def _excess(state: StateVectors, reference: StateVectors, allowed: Vector) -> float:
+    """The largest amount by which the difference in a coordinate exceeds `allowed`."""
+    excesses = []
+    for name, vector in state.items():
+        excess = np.abs(vector - reference[name]) - allowed
+        excesses.append(float(excess.max()))
+    return max(excesses, default=0)
+
+
+def _shifted(model: Vector, shift: int, rng: Generator) -> tuple[Vector, Vector]:
+    """Two models on opposite sides of this one, `shift` units in the last place away.
+
+    The shifts sum to 0, because the sum of a network's bit patterns seeds its dropout.
+    """
+    bits = model.view(f"i{model.itemsize}")
+    magnitudes = np.abs(model)
+    is_movable = (magnitudes > 1 / _DIVERGED) & (magnitudes < _DIVERGED)
+    movable = rng.permutation(np.flatnonzero(is_movable))
+    steps = np.zeros_like(bits)
+    half = max(len(movable) // 2, 1)
+    steps[movable[:half]] = shift
+    steps[movable[half : 2 * half]] = -shift
+    return (bits + steps).view(model.dtype), (bits - steps).view(model.dtype)
+
+
+def _describe_difference(sent: Vector, honest: Vector) -> str:
+    if not sent.any():
+        return "its reply is all zeros, but the honest one is not"
+    if not honest.any():
+        return "the honest reply is all zeros, but its reply is not"
+
+    sent = sent.astype(np.float64)
+    honest = honest.astype(np.float64)
+    norm = np.hypot.reduce  # does not overflow, unlike a sum of squares
+    factor = float(sent @ honest / (honest @ honest))
+    is_multiple = norm(sent - factor * honest) < 1e-3 * norm(sent)
+    if is_multiple and abs(factor - 1) > 0.01:
+        return f"its reply is {factor:.4g} times the honest one"
+
+    relative_distance = norm(sent - honest) / norm(honest)
+    if relative_distance == 0:
+        return "its reply has the honest values, but not the honest bytes"
+    if relative_distance > 9:  # a percentage would be hard to read
+        return f"its reply has {norm(sent) / norm(honest):.3g} times the norm of the honest one"
+    return f"its reply differs from the honest one by {100 * relative_distance:.3g}% in norm"

@@ -1,0 +1,5 @@
+"""The gRPC service for devices, and the stream of each connected device process.
+
+Read `service.py` first: it receives the calls. `connections.py` keeps the processes that have
+joined, and `_dispatch.py` passes their events to the coordinator.
+"""

@@ -1,0 +1,178 @@
+"""Values that devices report about themselves, which the server can bound but not verify."""
+
+import asyncio
+import math
+import time
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from comlad.algorithms.coding import DecodableCoding
+from comlad.algorithms.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
+from comlad.errors import MessageError
+from comlad.problems.datasets import Scales
+from comlad.rounds import Arithmetic, ArithmeticProbe, SiteReport
+from comlad.system.printable import printable
+from comlad.wire import ReadyClaims
+from comlad_server.events import Event
+from comlad_server.setup import PreparedRun
+
+# From this number of parameters on, a fingerprint costs so much (one gradient) that computing one
+# for every process would delay the first round.
+_LARGE_MODEL_DIMENSION = 2**22
+# If the last fingerprint took less CPU time than this, the next one is computed on the event loop,
+# which is cheaper than switching to a thread.
+_MAX_INLINE_S = 0.001
+
+
+class _ClaimedBuild(NamedTuple):
+    name: str
+    differs: bool  # its floating-point results differ from the server's
+
+
+class Claims:
+    """Stores the values that devices report about themselves.
+
+    Sample counts and feature scales are kept until the device replaces them. Metric reports and
+    mismatched builds are kept until they are taken for a round record. A build is a device's
+    description of the software that it computes with.
+    """
+
+    def __init__(self) -> None:
+        self.samples: dict[int, int] = {}  # by device id
+        self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
+        self.scales: dict[int, Scales] = {}  # feature statistics
+        self.with_local_tensors: set[int] = set()  # devices whose scripts keep tensors local
+        self._reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
+        self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
+        self._builds: dict[int, _ClaimedBuild] = {}
+        self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
+
+    def set_counts(self, devices: Sequence[int], counts: ReadyClaims) -> None:
+        """Record the counts and scales of a Ready message, which follow the order of `devices`."""
+        for device in devices:
+            self.samples.pop(device, None)
+            self.held_out.pop(device, None)
+        self.samples.update(zip(devices, counts.samples, strict=False))
+        self.held_out.update(zip(devices, counts.held_out, strict=False))
+        self.with_local_tensors.difference_update(devices)
+        if counts.has_local_tensors:
+            self.with_local_tensors.update(devices)
+
+        for device, scales in zip(devices, counts.scales, strict=False):
+            if scales:
+                self.scales[device] = scales
+
+    def set_build(self, devices: Sequence[int], build: str, differs: bool) -> bool:
+        """Record the devices' build, and whether its floating-point results differ from ours.
+
+        Returns:
+            True if this changes the record of any of the devices.
+        """
+        claimed = _ClaimedBuild(build, differs)
+        is_new = any(self._builds.get(device) != claimed for device in devices)
+        self._builds |= dict.fromkeys(devices, claimed)
+        if is_new and differs:
+            self._mismatched |= dict.fromkeys(devices, build)
+        return is_new
+
+    def add_reports(self, reports: Mapping[int, SiteReport], open_round: int) -> None:
+        """Add reports by device id. If a device reports a round twice, its first report counts.
+
+        Raises:
+            MessageError: A report refers to a round after `open_round`.
+        """
+        for device, report in reports.items():
+            if report.round > open_round:
+                reason = f"a Report refers to round {report.round}, which has not started yet"
+                raise MessageError(reason, key="round", code="unexpected")
+            if report.round > self._last_reported_round.get(device, -1):
+                self._last_reported_round[device] = report.round
+                self._reports[device] = report
+
+    def take_reports(self) -> dict[int, SiteReport]:
+        """Return each device's latest report since the previous call."""
+        reports = self._reports
+        self._reports = {}
+        return reports
+
+    def take_mismatched(self) -> dict[int, str]:
+        """Return the builds that were found to round differently since the previous call."""
+        builds = self._mismatched
+        self._mismatched = {}
+        return builds
+
+
+class Fingerprints:
+    """Checks whether a joining device process computes bitwise the same results as the server.
+
+    The process sends a fingerprint of a gradient that it computed on one data subset, and the
+    server computes the same fingerprint. With a large model and no audits, a software build that
+    has matched once is not checked again.
+    """
+
+    def __init__(self, prepared: PreparedRun) -> None:
+        experiment = prepared.experiment
+        self._prepared = prepared
+        self._probe = ArithmeticProbe(experiment.problem, prepared.method.local)
+        self._fingerprint_tasks: dict[int, asyncio.Task[bytes]] = {}
+        self._once_per_build = (
+            prepared.objective.dimension >= _LARGE_MODEL_DIMENSION and experiment.audit is None
+        )
+        # Maps a build to the subset and the fingerprint of the first process that had it.
+        self._first_of_build: dict[str, tuple[int, bytes]] = {}
+        self._lock = asyncio.Lock()  # each gradient needs the memory of a model
+        self._last_seconds = math.inf
+
+    async def compare(self, devices: Sequence[int], claimed: Arithmetic) -> Event | None:
+        """Return the match or mismatch event for a process; None if it was not compared."""
+        if not claimed.fingerprint:
+            return None
+
+        subset = self._probe.subset_for(devices)
+        if subset not in self._fingerprint_tasks and await self._has_build_matched(claimed.build):
+            return None
+        if subset not in self._fingerprint_tasks:
+            if self._once_per_build and claimed.build:
+                self._first_of_build.setdefault(claimed.build, (subset, claimed.fingerprint))
+            self._fingerprint_tasks[subset] = asyncio.create_task(self._compute(subset))
+        # Shielded, so that a peer cannot force a recomputation by leaving and rejoining.
+        expected = await asyncio.shield(self._fingerprint_tasks[subset])
+        if not expected:
+            return None
+
+        fields = {"devices": list(devices), "build": printable(claimed.build) or "unknown build"}
+        if claimed.fingerprint == expected:
+            return {"event": "arithmetic_match", **fields}
+        return {"event": "arithmetic_mismatch", **fields, "effect": self._mismatch_effect()}
+
+    async def _has_build_matched(self, build: str) -> bool:
+        """Return True if the first process with this build had the server's fingerprint."""
+        if build not in self._first_of_build:
+            return False
+        subset, fingerprint = self._first_of_build[build]
+        expected = await asyncio.shield(self._fingerprint_tasks[subset])
+        return fingerprint == expected
+
+    async def _compute(self, subset: int) -> bytes:
+        async with self._lock:
+            if self._last_seconds < _MAX_INLINE_S:
+                return self._timed_fingerprint(subset)
+            return await asyncio.to_thread(self._timed_fingerprint, subset)
+
+    def _timed_fingerprint(self, subset: int) -> bytes:
+        started = time.thread_time()
+        fingerprint = self._probe.fingerprint(subset)
+        self._last_seconds = time.thread_time() - started
+        return fingerprint
+
+    def _mismatch_effect(self) -> str:
+        prepared = self._prepared
+        text = "the run may not be bitwise reproducible"
+        if isinstance(prepared.method.coding, DecodableCoding):
+            rounding = prepared.method.rounding
+            text += f"; decoding tolerates relative differences up to {rounding:.0e}"
+            stages = chain_stages(prepared.experiment.compressor)
+            if any(isinstance(stage, TopK | ScaledSign | ChunkQuantization) for stage in stages):
+                text += ", but if rounding changes what the compressor selects, an honest "
+                text += "device counts as Byzantine in that round"
+        return text

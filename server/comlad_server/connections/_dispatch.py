@@ -1,0 +1,250 @@
+"""Connect the coordinator to the streams: pass events to it, and perform its actions."""
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from secrets import compare_digest
+from statistics import median_low
+from typing import Literal
+
+from comlad.errors import MessageError, Status
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import Uploads
+from comlad_server.connections._stream import Stream
+from comlad_server.connections._traffic import TrafficCounter
+from comlad_server.connections.hooks import ServerHook
+from comlad_server.coordinator import Action, Coordinator, Exchange, Process, events
+from comlad_server.messages import Broadcast, reply_bound
+from comlad_server.session import OpenRound
+from comlad_server.stages import Method
+
+
+@dataclass(eq=False, slots=True)
+class ExchangeTraffic:
+    """The data that the server needs to resume an exchange, or to describe it in a warning.
+
+    An exchange consists of one `Round` message to a process, and that process's reply.
+    """
+
+    exchange: Exchange
+    process_key: bytes  # the secret with which the process may continue on a new stream
+    plan_id: int
+    base: int | None  # the id of the model from which a delta starts; None for the full model
+    down_bytes: int  # the size of the Round
+    broadcast: Broadcast | None  # None once a download can no longer continue
+    up_bytes: int = 0  # the size of the reply's messages so far
+    working_messages: int = 0
+    has_utilization: bool = False  # a process may report it once per exchange
+
+    def max_bytes(self, method: Method) -> int:
+        """The number of bytes that may count as progress.
+
+        That is twice the total size of the Round, the reply, and the estimator states that an
+        audit or a recovery may transfer.
+        """
+        count = len(self.exchange.process)
+        state_bytes = count * method.state.vector_count * method.width * method.dtype.itemsize
+        return 2 * (self.down_bytes + reply_bound(method, count) + state_bytes)
+
+
+class Dispatcher:
+    """Passes events to the coordinator, and performs the actions that the coordinator returns.
+
+    Args:
+        coordinator: Makes all decisions about when to send a round, and how long to wait.
+        streams: The stream of each device that has joined, by id. The caller keeps it up to date.
+        traffic: Counts the bytes of the rounds that are sent.
+        hooks: Are notified before a round is sent to a process.
+        wake: Called when the coordinator wants a `Tick` at once.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        streams: Mapping[int, Stream],
+        traffic: TrafficCounter,
+        hooks: Sequence[ServerHook],
+        *,
+        wake: Callable[[], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.opened: OpenRound | None = None  # None between rounds
+        self._coordinator = coordinator
+        self._streams = streams
+        self._traffic = traffic
+        self._hooks = hooks
+        self._wake = wake
+        self._clock = clock
+        self._opened_at = 0.0
+        self._uploads = Uploads()  # of the last round that was opened
+        self._down_bytes: dict[Process, int] = {}  # the size of the last Round of each process
+        self._owed: dict[Process, ExchangeTraffic] = {}  # has the keys of `Coordinator.owed`
+
+    def handle(self, event: events.Event) -> list[Action]:
+        """Pass on an event, send or abandon rounds as told, and return all actions."""
+        now = self._clock()
+        actions = self._coordinator.handle(event, now)
+        for action in actions:
+            if isinstance(action, events.Send):
+                for process in action.processes:
+                    self._send(process)
+            elif isinstance(action, events.Abandon):
+                self._abandon(action.process)
+        if not isinstance(event, events.Tick):
+            self.wake_if_due()
+        return actions
+
+    def wake_if_due(self) -> None:
+        """Wake the round loop if an event, or a verdict on a reply, may end its wait."""
+        if self._coordinator.next_wakeup() <= self._clock():
+            self._wake()
+
+    def open(self, opened: OpenRound) -> None:
+        """Send a round that the session has just planned."""
+        self.opened = opened
+        self._opened_at = self._clock()
+        opened.inbox.uploads.take_over(self._uploads, opened.cohort.earlier_rounds.keys())
+        self._uploads = opened.inbox.uploads
+        for traffic in self._owed.values():
+            if traffic.exchange.is_expired:
+                traffic.broadcast = None  # frees the model of a process that never returns
+        self.handle(events.Planned())
+
+    def close(self) -> None:
+        """Stop accepting replies, and free the models that no download can continue with."""
+        self.opened = None
+        pending = self._coordinator.pending
+        for traffic in self._owed.values():
+            if pending.keys().isdisjoint(traffic.exchange.devices):
+                traffic.broadcast = None
+
+    @property
+    def elapsed(self) -> float:
+        """The seconds since the last round was sent."""
+        return self._clock() - self._opened_at
+
+    @property
+    def round_bytes(self) -> int | None:
+        """The median size of the processes' last Round messages; None before the first round."""
+        return median_low(self._down_bytes.values()) if self._down_bytes else None
+
+    def owed_by(self, process: Process) -> ExchangeTraffic | None:
+        """The exchange for which a process still owes a reply, if any."""
+        return self._owed.get(process)
+
+    def reply_seconds(self, stream: Stream) -> float:
+        """The seconds since the round to which a stream is replying was sent."""
+        traffic = self._owed.get(stream.devices)
+        assert self.opened is not None
+        if traffic is not None and traffic.exchange.round != self.opened.plan.round:
+            return self._clock() - traffic.exchange.sent_at
+        return self.elapsed
+
+    def joined(self, stream: Stream) -> pb.Resume | None:
+        """Announce a new stream, and return the offer to continue its process's exchange."""
+        process = stream.devices
+        traffic = self._owed.get(process)
+        if traffic is None or self.opened is None:
+            self.handle(events.Joined(process, wants_model=stream.wants_model))
+            return None
+
+        is_returning = is_same_key(stream.process_key, traffic.process_key)
+        actions = self.handle(events.Joined(process, is_returning, stream.wants_model))
+        if events.OfferResume(process) not in actions:
+            return None
+        return pb.Resume(plan_id=traffic.plan_id, offset=self._uploads.received(process))
+
+    def ready(self, stream: Stream, resume: pb.Resume | None) -> None:
+        """Continue a stream's exchange if its process accepted the offer, or begin a new one."""
+        process = stream.devices
+        traffic = self._owed.get(process)
+        if traffic is None or resume is None:
+            self.handle(events.Ready([process]))
+            return
+
+        actions = self.handle(events.Ready([process], _resumed_transfer(traffic, resume)))
+        if events.Resume(process) not in actions:
+            return
+        if resume.has_round:
+            stream.rejections.round_sent()
+        else:
+            assert traffic.broadcast is not None  # an expired download is not resumed
+            self._send_round(stream, traffic.broadcast, traffic.base, resume.offset)
+
+    def working(self, traffic: ExchangeTraffic) -> None:
+        """Pass on a Working message; raises MessageError for more than one per second."""
+        exchange = traffic.exchange
+        traffic.working_messages += 1
+        max_messages = 1 + self._clock() - exchange.sent_at  # one per elapsed second
+        if traffic.working_messages > max_messages:
+            reason = "too many Working messages; send one every 10 s"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
+        self.handle(events.Working(exchange.process))
+
+    def replied(self, process: Process) -> None:
+        """Announce the last message of a reply."""
+        traffic = self._owed.pop(process)
+        traffic.broadcast = None  # frees the model, since `SlowDevices` may keep the record
+        self.handle(events.Replied([process]))
+
+    def measure_progress(self) -> None:
+        """Read the byte counts of all unfinished exchanges; call this about once a second."""
+        if self.opened is None:
+            return
+        method = self.opened.replies.method
+        transfers = {}
+        for process, traffic in self._owed.items():
+            if (stream := self._streams.get(process[0])) is not None:
+                transfers[process] = events.Transfer(
+                    stream.transferred(), traffic.max_bytes(method)
+                )
+        self.handle(events.Measured(transfers))
+
+    def _send(self, process: Process) -> None:
+        opened = self.opened
+        if opened is None:  # the run has ended in the middle of a round
+            return
+        for hook in self._hooks:
+            hook.sending_round(process)
+
+        stream = self._streams[process[0]]
+        base = stream.base_id_for(opened.broadcast)
+        self._owed[process] = ExchangeTraffic(
+            exchange=self._coordinator.owed[process],
+            process_key=stream.process_key,
+            plan_id=opened.plan.plan_id,
+            base=base,
+            down_bytes=opened.broadcast.size(process, base),
+            broadcast=opened.broadcast,
+        )
+        self._down_bytes[process] = self._owed[process].down_bytes
+        self._send_round(stream, opened.broadcast, base)
+
+    def _send_round(
+        self, stream: Stream, broadcast: Broadcast, base: int | None, offset: int = 0
+    ) -> None:
+        # A message is charged to the round that is open when it is sent.
+        stream.send_round(broadcast, lambda: self._traffic.current, base, offset)
+
+    def _abandon(self, process: Process) -> None:
+        if (traffic := self._owed.pop(process, None)) is not None:
+            traffic.broadcast = None
+        self._uploads.forget(process)
+
+
+def _resumed_transfer(
+    traffic: ExchangeTraffic, resume: pb.Resume
+) -> Literal["download", "reply"] | None:
+    """The transfer that a process asks to continue; None if its request is not valid."""
+    if resume.plan_id != traffic.plan_id:
+        return None
+    if resume.has_round:
+        return "reply"
+    can_continue = traffic.broadcast is not None and resume.offset < traffic.down_bytes
+    return "download" if can_continue else None
+
+
+def is_same_key(process_key: bytes, other: bytes) -> bool:
+    """Return True if two streams belong to one process. Streams without a key never do."""
+    return bool(process_key) and compare_digest(process_key, other)

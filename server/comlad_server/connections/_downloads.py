@@ -1,0 +1,192 @@
+"""Send datasets and estimator states to devices, for as long as the transfers make progress.
+
+A stream's downloads and the wait for its Ready share one `ProgressTimer`. A timeout is always
+reported as UNAVAILABLE, so that an honest device reconnects and continues from its offset.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
+
+from comlad.errors import MessageError, Status
+from comlad_server.connections._stream import Stream
+from comlad_server.coordinator import ExponentialBackoff, ProgressTimer
+from comlad_server.events import Observer, format_devices
+
+# The time that a device may take without progress, for example to load its model. It doubles after
+# each timeout, so that a slow host succeeds eventually.
+_SILENCE_S = 600.0
+_MAX_DOUBLINGS = 4
+# A device must pause between fetches once it has been sent more than `_FREE_COPIES` copies of its
+# largest download plus `_SPARE_BYTES`.
+_FREE_COPIES = 4
+_SPARE_BYTES = 2**25
+# Every fetch is charged this much in addition, because the server may encode the dataset for it.
+_MIN_FETCH_BYTES = 2**20
+_FIRST_PAUSE_S = 1.0
+_LONGEST_PAUSE_S = 60.0
+# The delay of the first "downloading" event, and the interval between later ones.
+_FIRST_REPORT_S = 2.0
+_REPORT_INTERVAL_S = 10.0
+
+
+@dataclass(slots=True)
+class _Progress:
+    """The progress of one stream, and the timeouts of all the blocks that depend on it."""
+
+    timer: ProgressTimer
+    timeouts: set[asyncio.Timeout] = field(default_factory=set)
+    offset: int = 0  # the furthest position in the dataset that was sent
+    dataset_bytes: int = 0
+
+    def expire_at(self, when: float) -> None:
+        for timeout in self.timeouts:
+            if not timeout.expired():
+                timeout.reschedule(when)
+
+
+class Downloads:
+    """Sends the downloads of all streams, and ends those that stall.
+
+    Args:
+        min_rate: The lowest accepted speed in bytes per second, `devices.min_bytes_per_s`.
+        observe: Receives the "downloading" and "warning" events.
+    """
+
+    def __init__(self, min_rate: float, observe: Observer) -> None:
+        self._min_rate = min_rate
+        self._observe = observe
+        self._streams: dict[Stream, _Progress] = {}  # only while they download or are not ready
+        self._active_transfers = 0  # the number of transfers in progress
+        # A fetch allocates memory for an untrusted peer, so each peer gets one at a time.
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._timeout_counts: Counter[int] = Counter()  # by device id
+        self._fetched_bytes: Counter[int] = Counter()  # by device id
+        self._largest_bytes: dict[int, int] = {}  # by the first device id of a stream
+        self._backoff = ExponentialBackoff[Hashable](_FIRST_PAUSE_S, _LONGEST_PAUSE_S)
+        self._next_report: asyncio.TimerHandle | None = None
+
+    @asynccontextmanager
+    async def while_progressing(self, stream: Stream) -> AsyncIterator[_Progress]:
+        """Run the block; raises MessageError if the stream stops making progress or is closed."""
+        doublings = min(self._timeout_counts[stream.devices[0]], _MAX_DOUBLINGS)
+        timer = ProgressTimer(_now(), _SILENCE_S * 2**doublings, self._min_rate)
+        progress = self._streams.setdefault(stream, _Progress(timer))
+        timeout = asyncio.timeout_at(progress.timer.expires_at)
+
+        try:
+            async with timeout:
+                progress.timeouts.add(timeout)
+                yield progress
+        except TimeoutError as error:
+            reason = (
+                "the device was silent for too long, or downloaded more slowly than [devices] "
+                f"min_bytes_per_s = {self._min_rate:g}; it may reconnect and continue"
+            )
+            # Only the first of a stream's blocks reports the timeout, and none does after `close`.
+            if self._streams.pop(stream, None):
+                self._timeout_counts.update(stream.devices)
+                devices = format_devices(stream.devices)
+                self._observe({"event": "warning", "reason": f"{devices}: {reason}"})
+            raise MessageError(reason, Status.UNAVAILABLE, code="stopped") from error
+        finally:
+            progress.timeouts.discard(timeout)
+            if not progress.timeouts and self._streams.get(stream) is progress:
+                del self._streams[stream]
+
+    def close(self, stream: Stream) -> None:
+        """End the downloads of a stream that has ended, so that they free their call slots."""
+        if progress := self._streams.pop(stream, None):
+            progress.expire_at(_now())
+
+    async def send(
+        self,
+        stream: Stream,
+        chunks: Callable[[], Awaitable[Iterator[tuple[bytes, int]]]],
+        write: Callable[[bytes, int], Awaitable[None]],
+        dataset: range | None = None,
+    ) -> None:
+        """Send a download, once the peer's previous one has ended.
+
+        Args:
+            chunks: Encodes the download as pairs of a message and its payload size.
+            write: Sends one such pair.
+            dataset: The byte offsets that are sent, if this is the dataset. Bytes that were sent
+                before do not count as progress.
+
+        Raises:
+            MessageError: The transfer is too slow, or the dataset was fetched too often.
+        """
+        lock = self._locks.setdefault(stream.peer, asyncio.Lock())
+        async with self.while_progressing(stream) as progress, lock:
+            if dataset is not None:
+                self._throttle(stream, dataset.stop)
+                progress.dataset_bytes = dataset.stop
+                self._schedule_report(_FIRST_REPORT_S)
+
+            self._active_transfers += 1
+            sent = 0
+            try:
+                for chunk, size in await chunks():
+                    await write(chunk, size)
+                    if dataset is not None:
+                        sent += size
+                        if dataset.start + sent <= progress.offset:
+                            continue
+                        progress.offset = dataset.start + sent
+                    # The server's own link may be the bottleneck, so the minimum rate is divided
+                    # among the concurrent transfers.
+                    progress.timer.advance(size * self._active_transfers, _now())
+                    if stream in self._streams:
+                        progress.expire_at(progress.timer.expires_at)
+            finally:
+                self._active_transfers -= 1
+                self._fetched_bytes.update(dict.fromkeys(stream.devices, sent))
+
+    def _throttle(self, stream: Stream, size: int) -> None:
+        """Refuse a fetch during a pause, and start a pause if the device fetches too much."""
+        seconds = self._backoff.remaining(stream.devices, _now())
+        if seconds > 0:
+            reason = f"the device fetched its dataset too often; try again in {seconds:.0f} s"
+            raise MessageError(reason, Status.UNAVAILABLE, code="unavailable")
+
+        self._fetched_bytes.update(dict.fromkeys(stream.devices, _MIN_FETCH_BYTES))
+        fetched = max(self._fetched_bytes[device] for device in stream.devices)
+        largest = max(size, self._largest_bytes.get(stream.devices[0], 0))
+        self._largest_bytes[stream.devices[0]] = largest
+        if fetched > _FREE_COPIES * largest + _SPARE_BYTES:
+            self._backoff.suspend(stream.devices, _now())
+
+    def _schedule_report(self, seconds: float) -> None:
+        if self._next_report is None:
+            self._next_report = asyncio.get_running_loop().call_later(seconds, self._report)
+
+    def _report(self) -> None:
+        self._next_report = None
+        devices: list[int] = []
+        sent = 0
+        total = 0
+        for stream, progress in self._streams.items():
+            if progress.dataset_bytes:
+                devices += stream.devices
+                sent += progress.offset
+                total += progress.dataset_bytes
+        if not total:
+            return
+
+        self._observe(
+            {
+                "event": "downloading",
+                "devices": sorted(devices),
+                "mb": sent / 1e6,
+                "of_mb": total / 1e6,
+            }
+        )
+        self._schedule_report(_REPORT_INTERVAL_S)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

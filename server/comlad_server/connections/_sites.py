@@ -1,0 +1,135 @@
+"""Talk to the sites about their part in the run.
+
+Sites report their script versions and failures. In return, the server tells a site when it did not
+use an update. None of these messages affects the model or counts as message bytes.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+
+from comlad.rounds import Devices
+from comlad.rounds.stages import Failure
+from comlad.wire import encode_unused
+from comlad_server.connections._stream import Stream
+from comlad_server.coordinator import ReplyStatus
+from comlad_server.events import Observer
+from comlad_server.records import SiteTotals, describe_versions, name_sites
+from comlad_server.session import ClosedRound, SiteNotes
+
+
+class SiteReports:
+    """Passes the sites' versions and failures on to the run's records, and announces them at once.
+
+    Attributes:
+        notes: Receives the reports. A run replaces it with the notes of its session.
+    """
+
+    def __init__(self, devices: Devices, observe: Observer) -> None:
+        self.notes = SiteNotes(SiteTotals())
+        self._devices = devices
+        self._observe = observe
+        # Only the versions that were reported to this server. After a restart, the recorded
+        # version of a site that has yet to join may be out of date.
+        self._current_versions: dict[int, str] = {}
+
+    def set_version(self, devices: Sequence[int], version: str) -> None:
+        """Note the script version with which some devices have joined, unless it is empty."""
+        new = [device for device in devices if self._current_versions.get(device) != version]
+        if not version or not new:
+            return
+        previous = self.notes.versions.get(new[0], version)
+        self.notes.versions.update(dict.fromkeys(new, version))
+        self._current_versions.update(dict.fromkeys(new, version))
+
+        event = {"devices": new, "sites": name_sites(new, self._devices), "version": version}
+        if previous == version:
+            self._observe({"event": "version", **event})
+        else:
+            self._observe({"event": "version_changed", "previous": previous, **event})
+
+        # Warn about the first site with a further version, and again once all sites have joined.
+        versions = list(self._current_versions.values())
+        is_further_version = versions.count(version) == len(new)
+        if is_further_version or len(versions) == self._devices.member_count:
+            warning = describe_versions(self._current_versions, self._devices)
+            if warning:
+                self._observe({"event": "versions_differ", "devices": new, "reason": warning})
+
+    def add_failure(self, devices: Sequence[int], failure: Failure, *, is_final: bool) -> None:
+        """Note the failure of a script; `is_final` if the last round has closed."""
+        self.notes.add_failures(dict.fromkeys(devices, failure))
+        self._observe(
+            {
+                "event": "site_failed",
+                "devices": list(devices),
+                "sites": name_sites(devices, self._devices),
+                "is_final": is_final,
+                "reason": failure.reason.value,
+                "text": failure.text,
+            }
+        )
+
+
+class UnusedUpdates:
+    """Tells the processes that have asked for it when their update was not used.
+
+    A process gets at most one notice per round that it was sent, plus one per rollback.
+
+    Args:
+        stream_of: Returns the stream of a device; None unless it is ready.
+    """
+
+    def __init__(self, stream_of: Callable[[int], Stream | None]) -> None:
+        self._stream_of = stream_of
+        self._undelivered: dict[int, bytes] = {}  # the latest notice of each disconnected device
+
+    def round_closed(self, closed: ClosedRound, seconds: float) -> None:
+        """Send the notices about a round that was open for this many seconds."""
+        for device, round, reason in _unused_updates(closed, seconds):
+            self._undelivered[device] = encode_unused(round, reason)
+        self.send(list(self._undelivered))
+
+    def send(self, devices: Iterable[int]) -> None:
+        """Send the waiting notices of those `devices` that are connected, one per stream."""
+        notices: dict[Stream, bytes] = {}
+        for device in devices:
+            stream = self._stream_of(device)
+            if stream is not None and device in self._undelivered:
+                notices[stream] = self._undelivered.pop(device)
+
+        for stream, notice in notices.items():
+            if stream.wants_unused:
+                with suppress(ConnectionError):  # it does not read its messages
+                    stream.send(notice)
+
+
+def _unused_updates(closed: ClosedRound, seconds: float) -> Iterator[tuple[int, int, str]]:
+    """Yield the device, the round and the reason of each update that will never count.
+
+    A rejected update is missing here, because it has already been answered with a `Rejection`.
+    """
+    opened = closed.opened
+    cohort = opened.cohort
+    max_staleness = opened.plan.max_staleness
+
+    if max_staleness:
+        too_late = f"it is too stale: [devices] max_staleness allows {max_staleness} rounds"
+    else:
+        too_late = f"it is late: the round closed after {seconds:.3g} s without it"
+    for device in cohort.with_status(ReplyStatus.BUSY) - closed.pending:
+        yield device, cohort.round_of(device), too_late
+
+    for device in cohort.sent & cohort.with_status(ReplyStatus.SUSPENDED):
+        yield device, cohort.round, "the device is suspended until an audit receives its state"
+    for device in cohort.sent & cohort.excluded:
+        yield device, cohort.round, f"the device is excluded: {cohort.rejected[device]}"
+
+    rolled_back = closed.state.discarded - opened.discarded
+    discarded = ""
+    if rolled_back:
+        discarded = f"an audit has rolled back the last {rolled_back} rounds"
+    elif closed.outcome.skipped and not max_staleness:  # a cached update may count later
+        discarded = f"the round was skipped: {closed.outcome.skipped}"
+    if discarded:
+        for device in cohort.accepted:
+            yield device, cohort.round_of(device), discarded

@@ -1,0 +1,177 @@
+"""Warn about devices whose updates rarely reach the model, and name the setting to change."""
+
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from comlad.rounds import Devices
+from comlad.wire import readable_bytes
+from comlad_server.connections._dispatch import ExchangeTraffic
+from comlad_server.coordinator import events
+from comlad_server.events import format_devices
+from comlad_server.records import Totals, staleness_advice
+from comlad_server.session import ClosedRound
+
+# The suggested deadline, as a multiple of the measured time.
+_DEADLINE_FACTOR = 1.5
+
+
+class SlowDevices:
+    """Measures the time that devices need for the rounds whose deadline they miss."""
+
+    def __init__(self, devices: Devices, warn: Callable[[Iterable[str]], None]) -> None:
+        self._deadline_s = devices.deadline_s
+        self._warn = warn
+        self._max_staleness = devices.max_staleness
+        # The number of asynchronous replies of each device that were too stale to be used.
+        self._expired_counts: Counter[int] = Counter()
+        # Each device's latest exchange (a round and its reply) that missed the deadline.
+        self._overdue: dict[int, ExchangeTraffic] = {}
+        # Each device's latest exchange that missed the deadline, but did end with a reply.
+        self._answered_late: dict[int, ExchangeTraffic] = {}
+        self._missed_at: dict[int, float] = {}  # the time of each device's last missed deadline
+        self._has_budget = devices.wait_budget is not None
+        self._late_reply_counts: Counter[int] = Counter()  # by the first device of a process
+
+    def note_overdue(self, traffic: ExchangeTraffic) -> None:
+        """Record that an exchange has missed its deadline."""
+        process = traffic.exchange.process
+        self._overdue.update(dict.fromkeys(process, traffic))
+        self._missed_at.update(dict.fromkeys(process, time.monotonic()))
+
+    def note_late_reply(self, traffic: ExchangeTraffic) -> None:
+        """Log a process's first late reply, and then the second, fourth, eighth and so on."""
+        process = traffic.exchange.process
+        first_device = process[0]
+        if self._overdue.get(first_device) is not traffic:
+            return
+
+        self._answered_late.update(dict.fromkeys(process, traffic))
+        self._late_reply_counts[first_device] += 1
+        if _is_power_of_two(self._late_reply_counts[first_device]):
+            subject = f"{format_devices(process)} replied after the deadline"
+            self._warn([f"{subject}: {self._deadline_advice(traffic)}"])
+
+    def describe_delay(self, delayed: events.Delayed) -> str:
+        """Name the devices that make the run slow, and the setting that limits their effect."""
+        problem = (
+            f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
+            f"while the other devices needed {delayed.others_s:,.1f} s"
+        )
+        if self._has_budget:
+            return f"{problem}; [devices] wait_budget limits this delay"
+        return (
+            f"{problem}; to limit the delay, set [devices] wait_budget = 1, "
+            "which leaves the slowest devices out of most rounds"
+        )
+
+    def note_expired_replies(self, closed: ClosedRound) -> None:
+        """Log a device's first expired reply, and then the second, fourth, eighth and so on."""
+        cohort = closed.opened.cohort
+        max_staleness = closed.opened.plan.max_staleness
+        if not (max_staleness and cohort.too_late):
+            return
+
+        self._expired_counts.update(cohort.too_late.keys())
+        devices = [
+            device for device in cohort.too_late if _is_power_of_two(self._expired_counts[device])
+        ]
+        if devices:
+            devices.sort()
+            oldest_round = min(cohort.too_late[device] for device in devices)
+            delay = cohort.round - oldest_round
+            # The next reply will take as long again, and starts one round later.
+            needed_staleness = 2 * delay + 1
+            advice = staleness_advice(needed_staleness, max_staleness)
+            self._warn([f"{format_devices(devices)} replied {delay} rounds late: {advice}"])
+
+    def warnings(self, totals: Totals) -> list[str]:
+        """Explain why devices were missing in most of their rounds, with one line per cause."""
+        slow = []
+        unfinished = []
+        absent = []
+        for device in totals.rarely_counted():
+            # The run's summary covers the devices that are too slow for the grace period.
+            if totals.needed_staleness[device] > self._max_staleness:
+                continue
+            if device in self._answered_late:
+                slow.append(device)
+            elif device in self._overdue:
+                unfinished.append(device)
+            else:
+                absent.append(device)
+
+        lines = []
+        if absent:
+            cause = "no update arrived in the other rounds; check the device log"
+            if self._has_budget:
+                cause += ", or raise [devices] wait_budget to wait longer for slow devices"
+            lines.append(f"{_describe_share(absent, totals)}: {cause}")
+        if unfinished:
+            cause = self._unfinished_advice([self._overdue[device] for device in unfinished])
+            lines.append(f"{_describe_share(unfinished, totals)}: {cause}")
+        if slow:
+            exchanges = [self._answered_late[device] for device in slow]
+            slowest = max(exchanges, key=lambda traffic: traffic.exchange.seconds)
+            lines.append(f"{_describe_share(slow, totals)}: {self._deadline_advice(slowest)}")
+        return lines
+
+    def _unfinished_advice(self, overdue: list[ExchangeTraffic]) -> str:
+        now = time.monotonic()
+        waits_s = []
+        for traffic in overdue:
+            exchange = traffic.exchange
+            # An abandoned reply was awaited only until the deadline.
+            awaited_until = now if exchange.is_owed else self._missed_at[exchange.process[0]]
+            waits_s.append(awaited_until - exchange.sent_at)
+        size = readable_bytes(max(traffic.down_bytes for traffic in overdue))
+
+        if self._deadline_s is None:
+            remedy = "check the device and its link, or set [devices] deadline_s to wait longer"
+        else:
+            remedy = f"raise [devices] deadline_s from {self._deadline_s:g}, or remove it"
+        return f"a round ({size} down) still had no reply after {max(waits_s):,.1f} s; {remedy}"
+
+    def _deadline_advice(self, traffic: ExchangeTraffic) -> str:
+        exchange = traffic.exchange
+        down = readable_bytes(traffic.down_bytes)
+        up = readable_bytes(traffic.up_bytes)
+        measured = f"round {exchange.round} took {exchange.seconds:.3g} s ({down} down, {up} up)"
+        suggested_s = _round_up(_DEADLINE_FACTOR * max(exchange.seconds, self._deadline_s or 0))
+        if self._deadline_s is None:
+            return (
+                f"{measured}, with too little progress for the default deadline; "
+                f"set [devices] deadline_s = {suggested_s:g} to wait that long, "
+                f"or always_await = {list(exchange.devices)}"
+            )
+        return (
+            f"{measured}, but [devices] deadline_s is {self._deadline_s:g}; "
+            f"raise it to {suggested_s:g}, remove it to wait for slow devices, "
+            "or compress the messages"
+        )
+
+
+def _is_power_of_two(number: int) -> bool:
+    return number.bit_count() == 1
+
+
+def _describe_share(devices: list[int], totals: Totals) -> str:
+    """Describe how rarely the most successful of these devices contributed."""
+    if totals.is_asynchronous:
+        accepted = max(totals.counted[device] for device in devices)
+        missing = totals.rounds - totals.skipped - accepted
+    else:
+        best = max(devices, key=lambda device: totals.replies["accepted"][device])
+        accepted = totals.replies["accepted"][best]
+        missing = totals.replies["missing"][best]
+
+    bound = "at most " if accepted and len(devices) > 1 else ""
+    rounds = accepted + missing
+    return f"{format_devices(devices)} contributed to {bound}{accepted} of {rounds} rounds"
+
+
+def _round_up(seconds: float) -> float:
+    """Round up to two significant digits."""
+    unit = 10.0 ** (math.floor(math.log10(seconds)) - 1)
+    return math.ceil(seconds / unit) * unit

@@ -1,0 +1,279 @@
+"""The end of a run: deliver the final model, and tell the devices that the run is over.
+
+A device that misses the end, because it is disconnected or far behind, would wait forever.
+
+The coordinator limits the wait for the final model. Every later wait has a fixed limit, so that no
+device can keep the server from exiting.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping
+from contextlib import closing, suppress
+from functools import cache, partial
+from typing import Any
+
+from comlad.rounds import LastAccepted, SiteReport
+from comlad.rounds.stages import TrainedModel
+from comlad.system.tcp import ConnectionIndex, TcpCounter
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import (
+    ModelDownload,
+    encode_final_model,
+    encode_final_offer,
+    readable_bytes,
+    with_last_accepted,
+)
+from comlad_server.connections._stream import Stream
+from comlad_server.coordinator import Coordinator, events
+from comlad_server.events import Observer, format_devices
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.model_description import describe_model
+
+# The time that connected devices get to receive Finished, and its increase per stream.
+_FINISH_S = 5.0
+_FINISH_PER_STREAM_S = 0.003
+# The interval between checks for an acknowledgement.
+_POLL_S = 0.05
+# The log mentions the cost of the final model if it exceeds both of these.
+_NOTABLE_ROUNDS = 10
+_NOTABLE_BYTES = 10**7
+
+
+def _encode_downloads(prepared: PreparedRun, models: list[TrainedModel]) -> list[ModelDownload]:
+    return [
+        encode_final_model(rounds, model, buffers, describe_model(prepared, model))
+        for rounds, model, buffers in models
+    ]
+
+
+class FinalModelSender:
+    """The final model and the best earlier one, for the device processes that ask for it."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
+        self.lost_states: set[int] = set()  # the scripts that evaluate it without their state
+        self._coordinator = coordinator
+        self._last_accepted: Mapping[int, LastAccepted] | None = None
+        self._rounds: int | None = None  # the number of rounds that produced the model
+        self._round_bytes: int | None = None  # the typical download of a device in the last round
+        self._fetching: set[int] = set()  # the devices that have begun a download
+        # Returns the downloads, with the final model first, or none if they are turned off. It is
+        # None until `publish`.
+        self._encode: Callable[[], list[ModelDownload]] | None = None
+
+    def publish(
+        self,
+        prepared: PreparedRun,
+        final: TrainedModel,
+        best: TrainedModel | None,
+        last_accepted: Mapping[int, LastAccepted] | None,
+        round_bytes: int | None = None,
+    ) -> None:
+        """Make the models available. They are encoded only if a process asks for them.
+
+        `last_accepted` tells scripts which of their states belongs to `final`; None if unknown.
+        `round_bytes` is the download of one round, with which the model's size is compared.
+        """
+        self._last_accepted = last_accepted if prepared.experiment.uses_scripts else None
+        self._rounds = final.rounds
+        self._round_bytes = round_bytes
+        models = [final]
+        if best is not None and best.rounds != final.rounds:
+            models.append(best)
+        if not prepared.experiment.devices.final_model:
+            models = []
+        self._encode = cache(partial(_encode_downloads, prepared, models))
+
+    def begin_download(self, stream: Stream, sha256: bytes) -> ModelDownload | None:
+        """The model with this digest; None if there is none, or the stream does not want it."""
+        if not stream.wants_model or self._encode is None:
+            return None
+        for download in self._encode():
+            if download.digest.sha256 == sha256:
+                self._fetching.update(stream.devices)
+                return download
+        return None
+
+    def is_due(self, stream: Stream) -> bool:
+        """Return True if the model is published, and this stream has yet to confirm it."""
+        return stream.wants_model and self._encode is not None
+
+    def offer(self, stream: Stream) -> None:
+        """Announce the model, in place of any unsent round, if the stream wants it."""
+        if not stream.wants_model or self._encode is None:
+            return
+        stream.drop_round()
+        offers = [download.offer for download in self._encode()]
+        if not offers:  # the download is turned off
+            assert self._rounds is not None
+            offers = [pb.FinalModel(rounds=self._rounds)]
+        announcement = encode_final_offer(*offers)
+        if self._last_accepted is not None:
+            replies = [self._last_accepted.get(device, LastAccepted()) for device in stream.devices]
+            announcement = with_last_accepted(announcement, replies)
+        with suppress(ConnectionError):  # it does not read its messages
+            stream.send(announcement)
+
+    def note_lost_state(self, device: int) -> int | None:
+        """Record that a script lacks its state; return the model's round, or None if repeated."""
+        if device in self.lost_states or self._last_accepted is None:
+            return None
+        self.lost_states.add(device)
+        return self._rounds
+
+    def measure_progress(self, streams: Collection[Stream]) -> events.Measured:
+        """Read the byte counts of the streams that have yet to confirm the model.
+
+        At most twice the models' size counts as progress, so a device cannot prolong the wait.
+        """
+        assert self._encode is not None
+        size = sum(download.offer.size for download in self._encode())
+        transfers = {}
+        for stream in filter(self.is_due, streams):
+            # A proxy may route the download over a different connection than the stream.
+            total_bytes = max(stream.transferred(), stream.message_bytes)
+            transfers[stream.devices] = events.Transfer(total_bytes, max_bytes=2 * size)
+        return events.Measured(transfers)
+
+    def confirm(self, stream: Stream, round: int, reports: Mapping[int, SiteReport]) -> bool:
+        """Receive a Report, and return True if it confirms the model."""
+        if not self.is_due(stream) or round != self._rounds:
+            return False
+
+        stream.wants_model = False
+        self.reports = {**reports, **self.reports}  # a device's first report counts
+        return True
+
+    def summary(self) -> dict[str, Any]:
+        """The key `final_model` of summary.json; empty if no device asked for the model."""
+        received = self._coordinator.final_received
+        missing = self._coordinator.final_missing
+        if self._encode is None or not (received or missing):
+            return {}
+        downloads = self._encode()
+        size = downloads[0].digest.size if downloads else 0
+        entry = {"bytes": size, "received": sorted(received), "missing": sorted(missing)}
+        if size and self._round_bytes:
+            entry["cost_in_rounds"] = round(size / self._round_bytes, 1)
+        if cut_off := self._cut_off():
+            entry["cut_off"] = cut_off
+        return {"final_model": entry}
+
+    def cost_notice(self) -> str | None:
+        """Describe the download if it is much larger than that of a round."""
+        downloads = self._encode() if self._encode else []
+        if not downloads or not self._round_bytes:
+            return None
+        size = downloads[0].digest.size
+        if size < max(_NOTABLE_ROUNDS * self._round_bytes, _NOTABLE_BYTES):
+            return None
+        return (
+            f"each site downloads {readable_bytes(size)} for the final model, as much as in "
+            f"{size / self._round_bytes:,.0f} rounds; devices.final_model = false turns this off"
+        )
+
+    def warnings(self) -> list[str]:
+        """Name the devices whose download or evaluation was unfinished when the wait ended."""
+        if not self._cut_off():
+            return []
+        return [
+            f"the wait for the final model ended before {format_devices(self._cut_off())} had "
+            "downloaded and evaluated it; to offer it again, start the server with --resume"
+        ]
+
+    def _cut_off(self) -> list[int]:
+        return sorted(self._fetching & self._coordinator.final_missing)
+
+
+class UnnotifiedDevices:
+    """The devices that do not know yet that the run is over."""
+
+    def __init__(self, observe: Observer) -> None:
+        self.finished: bytes | None = None  # the encoded `Finished`; None during the run
+        self._observe = observe
+        self._devices: set[int] = set()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._changed = asyncio.Event()
+        self._is_stopped = False
+
+    def expect(self, devices: Collection[int], finished: bytes) -> None:
+        """Answer every later Join with `finished`, and expect these devices to reconnect."""
+        self.finished = finished
+        self._devices = set(devices)
+
+    async def notify_and_wait(self, streams: Collection[Stream]) -> None:
+        """Send `Finished`, and wait a few seconds. Slower deliveries continue until `close`."""
+        sockets = ConnectionIndex()
+        for stream in streams:
+            self._devices.update(stream.devices)
+            self._tasks.append(asyncio.create_task(self._deliver_finished(stream, sockets)))
+        if streams:
+            timeout_s = _FINISH_S + _FINISH_PER_STREAM_S * len(streams)
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+
+    def notify_in_background(self, stream: Stream) -> None:
+        """Send Finished to a stream that was still receiving the final model."""
+        self._tasks.append(asyncio.create_task(self._deliver_finished(stream, ConnectionIndex())))
+
+    async def _deliver_finished(self, stream: Stream, sockets: ConnectionIndex) -> None:
+        """Send Finished, and wait until it has arrived or the connection breaks."""
+        assert self.finished is not None
+        # gRPC considers a message sent once the kernel has it, even during an outage.
+        tcp = None
+        if stream.tcp and stream.tcp.is_remote:
+            tcp = sockets.find(stream.peer)
+
+        if tcp is None:
+            await stream.flush_and_end(self.finished)
+        else:
+            with closing(tcp):
+                await stream.flush_and_end(self.finished)
+                is_delivered = await _wait_until_acknowledged(tcp)
+            if not is_delivered:
+                return
+
+        self._devices.difference_update(stream.devices)
+        self._changed.set()
+
+    def mark_notified(self, devices: Collection[int]) -> None:
+        """Record that these devices have received Finished in answer to a Join."""
+        if unnotified := sorted(self._devices.intersection(devices)):
+            self._observe({"event": "told", "devices": unnotified})
+            self._devices.difference_update(unnotified)
+        self._changed.set()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._changed.set()
+
+    async def wait(self, seconds: float | None) -> None:
+        """Wait until all devices are notified, `seconds` have passed, or `stop` is called.
+
+        If `seconds` is None, only `stop` ends the wait.
+        """
+        unnotified = sorted(self._devices)
+        if seconds and unnotified:
+            self._observe({"event": "staying", "devices": unnotified, "seconds": seconds})
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while (self._devices or seconds is None) and not self._is_stopped:
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+
+async def _wait_until_acknowledged(tcp: TcpCounter) -> bool:
+    """Wait until the peer has all bytes written so far; return False if the connection breaks."""
+    info = tcp.read()
+    end = info.sent_once + info.unsent
+    while True:
+        info = tcp.read()
+        if info.acknowledged >= end:
+            return True
+        if not info.is_open:
+            return False
+        await asyncio.sleep(_POLL_S)

@@ -1,0 +1,31 @@
+"""Round hooks that also see the connections, and therefore exist only in a networked run."""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from comlad.wire import ReadyClaims
+from comlad_server.rounds import RoundHook
+from comlad_server.security.peers import Call
+
+
+class ServerHook(RoundHook):
+    """A hook in `Session.hooks` with further methods for the events of a server.
+
+    Unlike other round hooks, it may write files. This base class does nothing.
+    """
+
+    def joined(self, devices: Iterable[int], call: Call) -> None:
+        """Called when a stream joins, before it receives its Welcome."""
+
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
+        """Raise MessageError to refuse a Ready; `is_match` if its fingerprint is the server's."""
+
+    def sending_round(self, devices: Iterable[int]) -> None:
+        """Called before a round is sent to these devices."""
+
+    def stop(self) -> None:
+        """Called when the run is ending, possibly more than once."""
+
+    def summary(self) -> dict[str, Any]:
+        """The keys that the hook adds to summary.json, or replaces."""
+        return {}

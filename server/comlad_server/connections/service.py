@@ -1,0 +1,349 @@
+"""The gRPC service for devices: forwards their messages, and turns errors into status codes."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+import grpc
+import grpc.aio
+
+from comlad.config import format_ids
+from comlad.errors import MessageError, Status
+from comlad.problems.datasets import columns_without_scales, states_samples_at_join
+from comlad.system.tls import PeerIdentity
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import (
+    MAX_JOIN_BYTES,
+    DatasetDigest,
+    Direction,
+    ReadyClaims,
+    encode_estimator_state,
+    parse_failure,
+    parse_join,
+    parse_ready,
+    parse_request,
+    starts_with_event,
+)
+from comlad_server.connections._datasets import DatasetCache
+from comlad_server.connections._device_claims import Fingerprints
+from comlad_server.connections._downloads import Downloads
+from comlad_server.connections._stream import Stream
+from comlad_server.connections.connections import Connections
+from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
+from comlad_server.security.peers import Call, Peers, abort
+from comlad_server.setup import PreparedRun
+
+_Context = grpc.aio.ServicerContext[bytes, bytes]
+# The time limit for sending Join.
+_JOIN_TIMEOUT_S = 20.0
+_IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
+
+
+class TrainingService:
+    """Implements TrainingService from proto/comlad/v1/training.proto."""
+
+    def __init__(
+        self, prepared: PreparedRun, connections: Connections, peers: Peers, run_id: str
+    ) -> None:
+        self._prepared = prepared
+        self._run_id = run_id
+        self._connections = connections
+        self._peers = peers
+        peers.on_revoked = connections.exclude_revoked
+
+        problem = prepared.experiment.problem
+        needs_samples = states_samples_at_join(problem)
+        columns = len(columns_without_scales(problem))
+        self._parse_ready = partial(
+            parse_ready,
+            needs_samples=needs_samples,
+            columns=columns,
+            is_script=prepared.experiment.uses_scripts,
+        )
+
+        self._datasets = DatasetCache(prepared)
+        self._welcome = shared_welcome(prepared)
+        self._fingerprints = Fingerprints(prepared)
+
+        # A join allocates memory for an untrusted peer, so each peer gets one at a time.
+        self._join_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._downloads = Downloads(
+            connections.coordinator.devices.min_bytes_per_s, connections.observe
+        )
+
+    def add_to(self, server: grpc.aio.Server) -> None:
+        """Register the service. Train requests stay encoded until their size is checked."""
+        methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Train": grpc.stream_stream_rpc_method_handler(self.train),
+            "FetchDataset": grpc.unary_stream_rpc_method_handler(
+                self.fetch_dataset, pb.FetchDatasetRequest.FromString
+            ),
+            "FetchEstimatorState": grpc.unary_stream_rpc_method_handler(
+                self.fetch_estimator_state, pb.FetchEstimatorStateRequest.FromString
+            ),
+            "ReportRetransmissions": grpc.unary_unary_rpc_method_handler(
+                self.report_retransmissions, pb.ReportRetransmissionsRequest.FromString
+            ),
+            "ReportFailure": grpc.unary_unary_rpc_method_handler(
+                self.report_failure, pb.ReportFailureRequest.FromString
+            ),
+        }
+        name = pb.DESCRIPTOR.services_by_name["TrainingService"].full_name
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(name, methods),))
+
+    def announce_scales(self, prepared: PreparedRun) -> None:
+        """Send the feature scales to the connected devices; later ones get them in Welcome."""
+        self._prepared = prepared
+        self._welcome = shared_welcome(prepared)
+        message = encode_scaled_problem(prepared.experiment.problem)
+        for stream in self._connections.streams.values():
+            stream.send(message)
+
+    async def train(self, _: AsyncIterator[bytes], context: _Context) -> None:
+        """Serve the stream of one device process, from its Join until either side ends it."""
+        peer = context.peer()
+        try:
+            with self._peers.admitted(context, "device") as call:
+                await self._serve(context, call)
+        except MessageError as error:
+            self._connections.reject_stranger(f"{peer}: {error}")
+            await abort(context, error)
+
+    async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: _Context) -> None:
+        """Send a stream's training data or the final model, whichever has the requested digest."""
+        try:
+            with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
+                stream = self._connections.stream_for_token(request.token, call.identity)
+                await self._send_dataset(stream, request, context)
+        except MessageError as error:
+            if error.code != "stopped":  # a download that timed out came from a known device
+                self._connections.reject_stranger(f"{context.peer()}: FetchDataset: {error}")
+            await abort(context, error)
+
+    async def fetch_estimator_state(
+        self, request: pb.FetchEstimatorStateRequest, context: _Context
+    ) -> None:
+        """Send the server's copy of an estimator state to a device that has lost its own."""
+        connections = self._connections
+        device = request.device_id
+        try:
+            with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
+                stream = connections.stream_for_token(request.token, call.identity)
+                state = connections.recover_state(stream, device, request.plan_id)
+                connections.traffic.count_call_message(
+                    stream, device, Direction.UP, request.ByteSize()
+                )
+
+                async def write(chunk: bytes, payload: int) -> None:
+                    connections.traffic.count_call_message(
+                        stream, device, Direction.DOWN, len(chunk), payload
+                    )
+                    await context.write(chunk)
+
+                async def chunks() -> Iterator[tuple[bytes, int]]:
+                    return encode_estimator_state(state)
+
+                await self._downloads.send(stream, chunks, write)
+        except MessageError as error:
+            await abort(context, error)
+
+    async def report_retransmissions(
+        self, request: pb.ReportRetransmissionsRequest, context: _Context
+    ) -> bytes:
+        """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
+        self._connections.traffic.count_retransmissions(context.peer(), request)
+        return b""
+
+    async def report_failure(self, request: pb.ReportFailureRequest, context: _Context) -> bytes:
+        """Record that the training script of a process has ended."""
+        experiment = self._prepared.experiment
+        try:
+            with self._peers.admitted(context, "device") as call:
+                join = pb.TrainRequest(join=request.join)
+                devices = parse_join(join, experiment.devices.count, call.identity)
+                _check_not_retired(devices, experiment.devices.retired)
+                if not experiment.uses_scripts or len(devices) > 1:
+                    reason = "only the training script of a single device can report a failure"
+                    raise MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")
+                failure = parse_failure(request.failure, ends_script=True)
+                self._connections.receive_failure(devices, request.join.process_key, failure)
+        except MessageError as error:
+            self._connections.reject_stranger(f"{context.peer()}: ReportFailure: {error}")
+            await abort(context, error)
+        return b""
+
+    async def _send_dataset(
+        self, stream: Stream, request: pb.FetchDatasetRequest, context: _Context
+    ) -> None:
+        final_model = self._connections.final.begin_download(stream, request.sha256)
+        if final_model is None:
+            digest = await self._datasets.digest(stream.devices)
+        else:
+            digest = final_model.digest
+
+        offset = request.offset
+        if digest.sha256 != request.sha256:
+            reason = f"this stream has no dataset with digest {request.sha256.hex()[:64]}"
+            raise MessageError(reason, Status.NOT_FOUND, key="sha256", code="mismatch")
+        if offset > digest.size:
+            reason = f"the offset {offset} exceeds the dataset's size of {digest.size} bytes"
+            raise MessageError(reason, key="offset", code="wrong-size")
+
+        async def write(chunk: bytes, _: int) -> None:
+            await context.write(chunk)
+            stream.count_sent(len(chunk))
+
+        async def chunks() -> Iterator[tuple[bytes, int]]:
+            if final_model is None:
+                dataset = await self._datasets.dataset(stream.devices)
+            else:
+                dataset = final_model.dataset
+            return dataset.chunks(offset, stream.chunk_sizer.next_size)
+
+        await self._downloads.send(stream, chunks, write, dataset=range(offset, digest.size))
+
+    async def _serve(self, context: _Context, call: Call) -> None:
+        devices, join = await self._read_join(context, call.identity)
+        # This may wait, so it comes first: nothing may happen between the join and its Welcome.
+        digest = await self._datasets.digest(devices)
+        stream = Stream(devices, context.write, peer=context.peer(), process_key=join.process_key)
+        stream.wants_model = join.wants_model
+
+        unnotified = self._connections.unnotified
+        needs_model = self._connections.final.is_due(stream) and not self._has_seen_end(join)
+        if unnotified.finished is not None and not needs_model:
+            with _IGNORE_LOST_PEER:
+                await context.write(unnotified.finished)
+                unnotified.mark_notified(devices)
+            return
+
+        with self._connections.traffic.counting(stream):
+            await self._serve_stream(stream, digest, context, call)
+
+    def _has_seen_end(self, join: pb.Join) -> bool:
+        """Return True if the run is over, and the process has already taken part in its end."""
+        finished = self._connections.unnotified.finished
+        if finished is None or join.last_run.run_id != self._run_id:
+            return False
+        return pb.TrainResponse.FromString(finished).finished.rounds == join.last_run.rounds
+
+    async def _serve_stream(
+        self, stream: Stream, digest: DatasetDigest, context: _Context, call: Call
+    ) -> None:
+        if call.identity is not None:  # a suspended certificate must not rejoin with other ids
+            stream.backoff_keys = (*stream.devices, call.identity)
+        # The certificate's owner may have lost a connection that still looks open here.
+        resume = self._connections.join(stream, replace=call.identity is not None)
+
+        devices = stream.devices
+        stream.send(
+            encode_welcome(
+                self._prepared,
+                devices,
+                dataset=digest,
+                token=stream.token,
+                resume=resume,
+                run_id=self._run_id,
+                shared=self._welcome,
+            )
+        )
+        self._peers.joined |= dict.fromkeys(devices, call)
+        for hook in self._connections.hooks:
+            hook.joined(devices, call)
+
+        call.end = partial(self._connections.revoke, stream)
+        reader = asyncio.create_task(self._read_messages(stream, context))
+        stream.on_end = reader.cancel
+        try:
+            await asyncio.wait({reader})
+        finally:
+            reader.cancel()
+            self._downloads.close(stream)
+            self._connections.leave(stream)
+
+        # The reader is cancelled if the server ends the stream.
+        error = stream.end_reason if reader.cancelled() else reader.exception()
+        if isinstance(error, MessageError):
+            await abort(context, error)
+        elif error is not None:
+            raise error
+
+    async def _read_join(
+        self, context: _Context, identity: PeerIdentity | None
+    ) -> tuple[tuple[int, ...], pb.Join]:
+        lock = self._join_locks.setdefault(context.peer(), asyncio.Lock())
+        try:
+            async with asyncio.timeout(_JOIN_TIMEOUT_S), lock:
+                data = await context.read()
+        except TimeoutError as error:  # the link may be down, so the device should try again
+            reason = f"no Join arrived within {_JOIN_TIMEOUT_S:.0f} s"
+            raise MessageError(reason, Status.UNAVAILABLE, key="join", code="missing") from error
+        if not isinstance(data, bytes):
+            raise MessageError("the stream ended before sending Join", key="join", code="missing")
+
+        request = parse_request(data, MAX_JOIN_BYTES)
+        settings = self._prepared.experiment.devices
+        devices = parse_join(request, settings.count, identity)
+        _check_not_retired(devices, settings.retired)
+        return devices, request.join
+
+    async def _read_messages(self, stream: Stream, context: _Context) -> None:
+        """Forward messages until the stream ends; cut it off if it violates the protocol."""
+        connections = self._connections
+        async with self._downloads.while_progressing(stream):
+            data = await context.read()
+        try:
+            if not isinstance(data, bytes):
+                return
+            claims = self._parse_ready(data, len(stream.devices))
+            await self._admit(stream, claims)
+
+            while True:
+                data = await context.read()
+                if not isinstance(data, bytes):  # the end of the stream
+                    return
+                stream.message_bytes += len(data)
+                if starts_with_event(data, "report"):
+                    connections.receive_report(stream, data)
+                elif starts_with_event(data, "state_chunk"):
+                    connections.receive_state(stream, data)
+                else:
+                    connections.receive(stream, data)
+                del data  # so that it is freed before the next message arrives
+        except MessageError as error:
+            connections.cut_off(stream, str(error))
+            raise
+
+    async def _admit(self, stream: Stream, claims: ReadyClaims) -> None:
+        connections = self._connections
+        devices = stream.devices
+        event = await self._fingerprints.compare(devices, claims.arithmetic)
+        is_match = event is not None and event["event"] == "arithmetic_match"
+        if event and connections.claims.set_build(devices, event["build"], differs=not is_match):
+            connections.observe(event)
+
+        for hook in connections.hooks:
+            hook.admit(devices, claims, is_match)
+
+        connections.set_counts(devices, claims)
+        if self._prepared.experiment.uses_scripts:
+            connections.sites.set_version(devices, claims.script_version)
+        stream.wants_unused = claims.wants_unused
+        stream.set_model(claims.model_id)
+        connections.set_ready(stream, claims.resume)
+
+
+def _check_not_retired(devices: Sequence[int], retired: Sequence[int]) -> None:
+    """Raise MessageError if a joining process has a retired device."""
+    refused = set(retired).intersection(devices)
+    if not refused:
+        return
+    others = set(devices) - refused
+    fix = "stop this process, or ask the server's operator for a new id"
+    if others:
+        fix = f"restart this process with --device {format_ids(others)}"
+    reason = f"device {min(refused)} has been retired from this federation; {fix}"
+    raise MessageError(reason, Status.PERMISSION_DENIED, key="device_ids", code="unexpected")

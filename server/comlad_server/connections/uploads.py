@@ -1,0 +1,201 @@
+"""Fetch private states from devices. An upload continues at its offset after a reconnect."""
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from comlad.algorithms.estimators import StateVectors
+from comlad.errors import MessageError, Status
+from comlad.rounds import Devices, StateRequest
+from comlad.wire import (
+    STATE_CHUNK_BYTES,
+    ByteCount,
+    Direction,
+    count_state_message,
+    decode_estimator_state,
+    encode_state_request,
+    estimator_state_bound,
+    parse_state_chunk,
+)
+from comlad_server.connections._stream import Stream
+from comlad_server.coordinator import ProgressTimer
+from comlad_server.stages import Method
+
+# The longest wait for a disconnected device; comlad-device pauses for up to 8 s.
+_RECONNECT_S = 10.0
+
+
+@dataclass(eq=False, slots=True)
+class _Upload:
+    """A state that has been requested, and the part of it that has arrived."""
+
+    data: bytearray = field(default_factory=bytearray)
+    stream: Stream | None = None  # the last stream that was asked
+    has_begun: bool = False  # that stream has sent a chunk
+    state: StateVectors | None = None  # once the upload is complete
+    failure: str = ""  # set if that stream's response was useless; the next stream is asked again
+
+    timer: ProgressTimer | None = None  # shared by the uploads of a stream, which take turns
+    credited_bytes: int = 0  # the longest `data` so far; repeated bytes are not progress
+    awaited_until: float = math.inf  # set while the device is disconnected
+
+
+class StateUploads:
+    """The uploads of the private states that hooks want.
+
+    Args:
+        method: The run's method, which determines the size of a state.
+        devices: The [devices] table.
+        stream_of: Returns the stream of a device; None unless it is ready.
+        byte_count: Returns the count to which messages are charged by default.
+
+    Attributes:
+        charged_to: Replaces the default count while a closed round waits for its states.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        devices: Devices,
+        stream_of: Callable[[int], Stream | None],
+        byte_count: Callable[[], ByteCount],
+    ) -> None:
+        self.charged_to: ByteCount | None = None
+        self._method = method
+        self._min_bytes_per_s = devices.min_bytes_per_s
+        self._stream_of = stream_of
+        self._get_default_count = byte_count
+        self._uploads: dict[StateRequest, _Upload] = {}
+
+        vectors = method.state.vector_count
+        if method.state.has_optimizer:  # an optimizer also keeps a counter
+            vectors += 1
+        self._max_bytes = estimator_state_bound(method.width, vectors)
+
+    def request(self, requests: Iterable[StateRequest]) -> None:
+        """Start the uploads that are not yet in progress."""
+        for request in requests:
+            self._uploads.setdefault(request, _Upload())
+        self.send_requests()
+
+    def keep_only(self, requests: Collection[StateRequest]) -> None:
+        """Abandon all other uploads."""
+        for request in self._uploads.keys() - requests:
+            del self._uploads[request]
+
+    def send_requests(self) -> None:
+        """Ask each device's current stream for its missing state, unless it has been asked."""
+        for request, upload in self._uploads.items():
+            stream = self._stream_of(request.device)
+            if upload.state is None and stream is not None and stream is not upload.stream:
+                self._send_request(request, upload, stream)
+
+    def receive(self, stream: Stream, data: bytes) -> None:
+        """Receive a StateChunk. It is dropped if its upload was abandoned.
+
+        Raises:
+            MessageError: The chunk is malformed, was never requested, or exceeds a state's size.
+        """
+        chunk = parse_state_chunk(data)
+        status = Status.RESOURCE_EXHAUSTED
+        stream.state_chunks_left -= 1
+        if stream.state_chunks_left < 0:
+            raise MessageError("no state was requested from this stream", status, code="unexpected")
+        upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
+        if upload is None or upload.stream is not stream:
+            return
+        if upload.state is not None or upload.failure:
+            return
+
+        self._count(Direction.UP, stream, chunk.device_id, data)
+        if not upload.has_begun:
+            if chunk.start not in (0, len(upload.data)):
+                reason = f"the upload must start at 0 or {len(upload.data)}, not at {chunk.start}"
+                raise MessageError(reason, key="start", code="unexpected")
+            del upload.data[chunk.start :]
+            upload.has_begun = True
+        if len(upload.data) + len(chunk.data) > self._max_bytes:
+            upload.data.clear()
+            reason = f"the uploaded state exceeds {self._max_bytes} bytes"
+            raise MessageError(reason, status, code="wrong-size")
+
+        upload.data += chunk.data
+        new_bytes = max(len(upload.data) - upload.credited_bytes, 0)
+        upload.credited_bytes += new_bytes
+        if upload.timer is not None:
+            upload.timer.advance(new_bytes, time.monotonic())
+        if chunk.last:
+            self._decode(upload)
+
+    def start_timers(self, requests: Iterable[StateRequest], silence_s: float) -> None:
+        """Begin to wait for uploads. The wait for each ends after `silence_s` without progress."""
+        now = time.monotonic()
+        timers: dict[Stream | None, ProgressTimer] = {}
+        for request in requests:
+            stream = self._stream_of(request.device)
+            if stream not in timers:
+                timers[stream] = ProgressTimer(now, silence_s, self._min_bytes_per_s)
+            self._uploads[request].timer = timers[stream]
+            self._uploads[request].awaited_until = math.inf
+
+    def seconds_left(self, requests: Iterable[StateRequest]) -> float:
+        """The time until the wait for the last of these uploads ends, if nothing else happens."""
+        now = time.monotonic()
+        wait_until = now
+        for request in requests:
+            upload = self._uploads[request]
+            assert upload.timer is not None
+            if upload.state is not None or upload.failure:
+                continue
+            if self._stream_of(request.device) is None:
+                upload.awaited_until = min(upload.awaited_until, now + _RECONNECT_S)
+            gives_up_at = min(upload.timer.expires_at, upload.awaited_until)
+            wait_until = max(wait_until, gives_up_at)
+        return wait_until - now
+
+    def take(self, request: StateRequest) -> StateVectors | None:
+        """Remove and return a complete state; None if it has not arrived."""
+        state = self._uploads[request].state
+        if state is not None:
+            del self._uploads[request]
+        return state
+
+    def describe_failure(self, request: StateRequest) -> str:
+        """The reason why a state has not arrived."""
+        if failure := self._uploads[request].failure:
+            return failure
+        if self._stream_of(request.device) is None:
+            return "it is disconnected"
+        return "its upload makes no progress"
+
+    def _send_request(self, request: StateRequest, upload: _Upload, stream: Stream) -> None:
+        upload.stream = stream
+        upload.has_begun = False
+        upload.failure = ""
+        upload.awaited_until = math.inf
+
+        message = encode_state_request(request, offset=len(upload.data))
+        with suppress(ConnectionError):
+            stream.send(message)
+            stream.state_chunks_left += self._max_bytes // STATE_CHUNK_BYTES + 1
+            self._count(Direction.DOWN, stream, request.device, message)
+
+    def _decode(self, upload: _Upload) -> None:
+        """Set the `state` or the `failure` of an upload whose last chunk has arrived."""
+        data = memoryview(upload.data)
+        upload.data = bytearray()
+        try:
+            state = decode_estimator_state(data, self._method.width, self._method.dtype)
+        except MessageError:
+            upload.failure = "its upload was invalid"
+            return
+        if state:
+            upload.state = state
+        else:
+            upload.failure = "it no longer has that state"
+
+    def _count(self, direction: Direction, stream: Stream, device: int, message: bytes) -> None:
+        byte_count = self.charged_to or self._get_default_count()
+        count_state_message(byte_count, direction, stream.devices, device, message)

@@ -1,0 +1,47 @@
+"""The coordinator decides whose updates count in a round, and when the round closes.
+
+It does no I/O. Its caller, the *driver*, is the gRPC server or the in-process engine. The driver
+passes in events and the current time, and performs the actions that the coordinator returns:
+
+    while MayOpen() not in coordinator.handle(Tick(), now):
+        ...                     # pass on events until coordinator.next_wakeup()
+    cohort = coordinator.open(round)
+    actions = coordinator.handle(Planned(), now)                # Send
+    while MayClose() not in coordinator.handle(Tick(), now):
+        ...                     # pass on events until coordinator.next_wakeup()
+    tally = coordinator.close()
+
+After the last round, a server sends `Published`, and waits in the same way for `MayFinish`.
+
+Other code may read the `Cohort` (the devices of one round) and the `Roster` (the facts that outlast
+a round), but can change them only by sending an event. Throughout this package, f is the number of
+Byzantine devices to tolerate, and a process is the tuple of the ids of the devices that it runs.
+
+Read `events.py` first, then `_coordinator.py`. The policies are in `_tally.py` (quorum, f and
+weights), `_closing.py` (deadlines), `_stragglers.py`, `_start.py`, `_final.py` and
+`_reminders.py`. They keep the promises in docs/concepts/threat-model.md.
+"""
+
+from comlad_server.coordinator._cohort import Cohort, ReplyStatus
+from comlad_server.coordinator._coordinator import Coordinator
+from comlad_server.coordinator._exchanges import SILENCE_S, Exchange
+from comlad_server.coordinator._membership import Membership
+from comlad_server.coordinator._tally import Tally, TallyPolicy, TooFew
+from comlad_server.coordinator._timers import ExponentialBackoff, ProgressTimer
+from comlad_server.coordinator.events import Action, Process
+
+__all__ = [
+    "SILENCE_S",
+    "Action",
+    "Cohort",
+    "Coordinator",
+    "Exchange",
+    "ExponentialBackoff",
+    "Membership",
+    "Process",
+    "ProgressTimer",
+    "ReplyStatus",
+    "Tally",
+    "TallyPolicy",
+    "TooFew",
+]

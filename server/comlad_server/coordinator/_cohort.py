@@ -1,0 +1,339 @@
+"""The devices of one round, each in exactly one `ReplyStatus`.
+
+Everybody may read a `Cohort`. Only the coordinator holds the `MutableCohort` behind it.
+"""
+
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
+from enum import Enum, auto
+
+from comlad.errors import ErrorCode
+from comlad.rounds import CacheView
+
+
+class ReplyStatus(Enum):
+    """The state of a device in a round; docs/concepts/architecture.md has the diagram."""
+
+    IDLE = auto()  # it was not drawn, and owes no reply that could count
+    UNSENT = auto()  # it participates, but is offline or still working on an expired round
+    BUSY = auto()  # it was sent this round, or an earlier one whose reply still counts
+    SILENT = auto()  # its reply had no update for it
+    DECLINED = auto()  # it has announced that it sends no update
+    ACCEPTED = auto()  # its update is valid
+    REJECTED = auto()  # its update is invalid
+    SUSPENDED = auto()  # it has not sent the state that an audit requested
+    EXCLUDED = auto()  # it is banned, or its certificate is revoked
+
+    __hash__ = object.__hash__  # Enum's own hash is several times slower
+
+
+# The states that have a set of devices. A device in none of these sets is IDLE.
+_STATUSES = tuple(status for status in ReplyStatus if status is not ReplyStatus.IDLE)
+# The states in which an update of the device would still be validated.
+_EXPECTED = (ReplyStatus.UNSENT, ReplyStatus.BUSY, ReplyStatus.SILENT, ReplyStatus.DECLINED)
+
+
+NO_CACHE = CacheView({})
+
+
+class Cohort:
+    """A read-only view of the devices of one round. It stays valid after the round has closed.
+
+    Attributes:
+        round: The index of the round, from 0.
+        participants: The ascending ids of the devices that were drawn, which are never retired;
+            None means all ids.
+        devices: The ascending ids of all devices that may reply: the participants, and the
+            devices that were busy with an earlier round when this one opened.
+        previously_rejected: The devices whose latest reply, in an earlier round, was rejected.
+    """
+
+    def __init__(
+        self,
+        round: int,
+        count: int,
+        participants: tuple[int, ...] | None,
+        earlier_rounds: Mapping[int, int],
+        cache: CacheView,
+    ) -> None:
+        self.round = round
+        self.participants = participants
+        self.devices: Sequence[int] = range(count)
+        if participants is not None:
+            self.devices = tuple(sorted({*participants, *earlier_rounds}))
+        self.previously_rejected = cache.rejected
+
+        self._by_status: dict[ReplyStatus, set[int]] = {status: set() for status in _STATUSES}
+        self._by_status[ReplyStatus.UNSENT].update(self.devices)
+        self._by_status[ReplyStatus.UNSENT].difference_update(earlier_rounds)
+        self._by_status[ReplyStatus.BUSY].update(earlier_rounds)
+        self._expected = set(self.devices)  # the union of the states in _EXPECTED, kept for speed
+
+        self._earlier_rounds = dict(earlier_rounds)
+        self._cached = dict(cache.rounds)
+        self._rejected: dict[int, str] = {}
+        self._not_finite_count = 0
+        self._sent: set[int] = set()
+        self._arrived: set[int] = set()
+        self._too_late: dict[int, int] = {}
+        self._recovered: set[int] = set()
+        self._steps: dict[int, int] = {}
+        self._pending: dict[int, int] = {}
+        self._accepted_before_suspension: set[int] = set()
+
+    def status(self, device: int) -> ReplyStatus:
+        for status, devices in self._by_status.items():
+            if device in devices:
+                return status
+        return ReplyStatus.IDLE
+
+    def with_status(self, status: ReplyStatus) -> Set[int]:
+        """Return the devices in this state, which must not be IDLE."""
+        return self._by_status[status]
+
+    @property
+    def expected(self) -> Set[int]:
+        """The devices whose update would be validated if it arrived now."""
+        return self._expected
+
+    @property
+    def missing(self) -> Set[int]:
+        """The devices among `devices` that are neither accepted, rejected nor excluded."""
+        suspended = self._by_status[ReplyStatus.SUSPENDED]
+        if not suspended:
+            return self._expected
+        return self._expected | suspended.intersection(self.devices)
+
+    @property
+    def unanswered(self) -> Set[int]:
+        """The missing devices that have not declined the round, so an update may still come."""
+        return self.missing - self._by_status[ReplyStatus.DECLINED]
+
+    @property
+    def accepted(self) -> Set[int]:
+        return self._by_status[ReplyStatus.ACCEPTED]
+
+    @property
+    def excluded(self) -> Set[int]:
+        """All excluded devices of the run, even those that are not among `devices`."""
+        return self._by_status[ReplyStatus.EXCLUDED]
+
+    @property
+    def rejected(self) -> Mapping[int, str]:
+        """Why devices of this round were rejected or excluded, by id, in order of occurrence."""
+        return self._rejected
+
+    @property
+    def not_finite_count(self) -> int:
+        """The number of updates that were rejected for NaN or infinity."""
+        return self._not_finite_count
+
+    @property
+    def earlier_rounds(self) -> Mapping[int, int]:
+        """The round of each device whose reply belongs to an earlier round."""
+        return self._earlier_rounds
+
+    @property
+    def cached(self) -> Mapping[int, int]:
+        """The round of each cached update that has not expired."""
+        return self._cached
+
+    @property
+    def sent(self) -> Set[int]:
+        """The devices that were sent this round."""
+        return self._sent
+
+    @property
+    def arrived(self) -> Set[int]:
+        """The devices whose reply has arrived in time, even if it was empty."""
+        return self._arrived
+
+    @property
+    def too_late(self) -> Mapping[int, int]:
+        """The round of each reply that had expired on arrival; empty without a grace period."""
+        return self._too_late
+
+    @property
+    def recovered(self) -> Set[int]:
+        """The devices that have fetched a lost estimator state from the server."""
+        return self._recovered
+
+    @property
+    def steps(self) -> Mapping[int, int]:
+        """The claimed number of local steps of each device that took fewer than [local] steps."""
+        return self._steps
+
+    @property
+    def pending(self) -> Mapping[int, int]:
+        """The round of each outstanding reply that may count later; empty until the close."""
+        return self._pending
+
+    @property
+    def counted(self) -> Set[int]:
+        """The devices whose update the aggregator receives if the round closes now."""
+        if not self._cached:  # avoids a copy for every reply of a synchronous round
+            return self.accepted
+        return self.accepted | (self._cached.keys() - self._rejected.keys())
+
+    @property
+    def faulty(self) -> Set[int]:
+        """The devices that are excluded, or whose latest reply was rejected."""
+        still_rejected = self.previously_rejected.difference(self.accepted)
+        return self.excluded | self._rejected.keys() | still_rejected
+
+    @property
+    def uncounted(self) -> Set[int]:
+        """The participants that are missing and have no cached update."""
+        devices = self.missing - self._cached.keys()
+        if self.participants is None:
+            return devices
+        return devices & set(self.participants)
+
+    def is_drawn(self, device: int) -> bool:
+        """Return True if a device is a participant."""
+        if self.participants is None:
+            return True
+        position = bisect_left(self.participants, device)
+        return position < len(self.participants) and self.participants[position] == device
+
+    def round_of(self, device: int) -> int:
+        """The round to which a device's reply belongs."""
+        return self._earlier_rounds.get(device, self.round)
+
+    def all_replied(self, devices: Iterable[int]) -> bool:
+        """Return True if no update of these devices is expected any more."""
+        return self._expected.isdisjoint(devices)
+
+    def any_replied(self, devices: Collection[int]) -> bool:
+        """Return True if an update of one of these devices was accepted or rejected."""
+        accepted = self._by_status[ReplyStatus.ACCEPTED]
+        rejected = self._by_status[ReplyStatus.REJECTED]
+        return not (accepted.isdisjoint(devices) and rejected.isdisjoint(devices))
+
+
+class MutableCohort(Cohort):
+    """A cohort with the methods that move devices between states.
+
+    A method documented as "A → B" ignores the devices that are not in state A.
+    """
+
+    def send(self, devices: Iterable[int]) -> None:
+        """UNSENT or SILENT → BUSY."""
+        devices = set(devices)
+        self._sent |= devices
+        self._move(devices, (ReplyStatus.UNSENT, ReplyStatus.SILENT), ReplyStatus.BUSY)
+
+    def give_up(self, devices: Iterable[int]) -> None:
+        """BUSY → UNSENT, or → IDLE if the device was busy with an earlier round and not drawn."""
+        for device in devices:
+            if device not in self._by_status[ReplyStatus.BUSY]:
+                continue
+            self._earlier_rounds.pop(device, None)
+            status = ReplyStatus.UNSENT if self.is_drawn(device) else ReplyStatus.IDLE
+            self._move({device}, (ReplyStatus.BUSY,), status)
+
+    def arrive(self, devices: Iterable[int]) -> None:
+        """BUSY → SILENT, at the end of a reply that arrives in time."""
+        devices = set(devices)
+        self._arrived |= devices
+        self._move(devices, (ReplyStatus.BUSY,), ReplyStatus.SILENT)
+
+    def decline(self, devices: Iterable[int]) -> None:
+        """BUSY → DECLINED."""
+        self._move(set(devices), (ReplyStatus.BUSY,), ReplyStatus.DECLINED)
+
+    def accept(self, devices: Iterable[int]) -> None:
+        """Any state in which an update is expected → ACCEPTED."""
+        self._move(set(devices), _EXPECTED, ReplyStatus.ACCEPTED)
+
+    def retract(self, devices: Iterable[int]) -> None:
+        """ACCEPTED → SILENT."""
+        self._move(set(devices), (ReplyStatus.ACCEPTED,), ReplyStatus.SILENT)
+
+    def reject(self, device: int, reason: str, code: ErrorCode) -> None:
+        """Any state in which an update is expected → REJECTED."""
+        if device not in self._expected:
+            return
+        self._move({device}, _EXPECTED, ReplyStatus.REJECTED)
+        self._rejected[device] = reason
+        if code == "not-finite":
+            self._not_finite_count += 1
+
+    def suspend(self, device: int) -> None:
+        """Any state but REJECTED and EXCLUDED → SUSPENDED."""
+        status = self.status(device)
+        if status in (ReplyStatus.REJECTED, ReplyStatus.EXCLUDED):
+            return
+        if status is ReplyStatus.ACCEPTED:
+            self._accepted_before_suspension.add(device)
+        self._remove(device)
+        self._by_status[ReplyStatus.SUSPENDED].add(device)
+
+    def reinstate(self, device: int, *, is_busy: bool) -> None:
+        """SUSPENDED → ACCEPTED if it was accepted before; otherwise BUSY, UNSENT or IDLE.
+
+        A device `is_busy` if its reply to this round is still on its way.
+        """
+        if device not in self._by_status[ReplyStatus.SUSPENDED]:
+            return
+        if device in self._accepted_before_suspension:
+            status = ReplyStatus.ACCEPTED
+        elif is_busy:
+            status = ReplyStatus.BUSY
+        else:  # any reply that it has sent was ignored
+            self._earlier_rounds.pop(device, None)
+            self._arrived.discard(device)
+            status = ReplyStatus.UNSENT if self.is_drawn(device) else ReplyStatus.IDLE
+        self._move({device}, (ReplyStatus.SUSPENDED,), status)
+
+    def exclude(self, device: int, reason: str) -> None:
+        """Any state → EXCLUDED."""
+        self._remove(device)
+        self._by_status[ReplyStatus.EXCLUDED].add(device)
+        if device in self.devices:
+            self._rejected[device] = reason
+
+    def evict(self, device: int) -> None:
+        self._cached.pop(device, None)
+
+    def note_too_late(self, devices: Iterable[int], round: int) -> None:
+        self._too_late.update(dict.fromkeys(devices, round))
+
+    def note_steps(self, device: int, steps: int) -> None:
+        self._steps[device] = steps
+
+    def forget_steps(self, device: int) -> None:
+        self._steps.pop(device, None)
+
+    def note_recovered(self, device: int) -> None:
+        self._recovered.add(device)
+
+    def close(self, oldest_round: int) -> None:
+        """Compute `pending`. Replies to rounds before `oldest_round` cannot count any more."""
+        for device in self._by_status[ReplyStatus.BUSY]:
+            if self.round_of(device) >= oldest_round:
+                self._pending[device] = self.round_of(device)
+
+    def drop_pending(self) -> None:
+        """Stop counting on the replies in transit, because the round has ended with a rollback."""
+        self._pending.clear()
+
+    def _move(self, devices: set[int], sources: Iterable[ReplyStatus], target: ReplyStatus) -> None:
+        for source in sources:
+            moved = self._by_status[source] & devices
+            if not moved:
+                continue
+            self._by_status[source] -= moved
+            if target is not ReplyStatus.IDLE:
+                self._by_status[target] |= moved
+            if target in _EXPECTED:
+                self._expected |= moved
+            else:
+                self._expected -= moved
+
+    def _remove(self, device: int) -> None:
+        """Take a device out of its state, and drop its cached update."""
+        for devices in self._by_status.values():
+            devices.discard(device)
+        self._expected.discard(device)
+        self.evict(device)

@@ -1,0 +1,703 @@
+"""The coordinator: the only object that decides whose updates count, and when a round closes.
+
+Two rules hold for this package. It does no I/O and reads no clock, so the same events at the same
+times always give the same actions. It does not know which engine drives it.
+"""
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import replace
+from typing import Any
+
+from comlad.algorithms.aggregation import Weighting
+from comlad.errors import RoundError
+from comlad.rounds import SHORTEST_DEADLINE_S, CacheView, Devices, draw_participants
+from comlad_server.coordinator import events
+from comlad_server.coordinator._closing import RoundWait
+from comlad_server.coordinator._cohort import NO_CACHE, Cohort, MutableCohort, ReplyStatus
+from comlad_server.coordinator._exchanges import SILENCE_S, Exchange, Exchanges, Progress
+from comlad_server.coordinator._final import FinalWait
+from comlad_server.coordinator._reminders import Reminders
+from comlad_server.coordinator._roster import Ban, MutableRoster, Roster
+from comlad_server.coordinator._start import StartPolicy
+from comlad_server.coordinator._stragglers import Stragglers
+from comlad_server.coordinator._tally import CachedWeigh, Tally, TallyPolicy, TooFew
+from comlad_server.coordinator.events import Action, Event, Process
+
+
+class Coordinator:
+    """Coordinates the devices of one run. See the package's docstring for a driver's loop.
+
+    Args:
+        policy: The [devices] table, the aggregator and the weights.
+        seed: The seed of the run, from which participants are drawn.
+        samples: The sample counts that are already known, by device id.
+        was_absent: For a resumed run, the devices that were absent at its checkpoint.
+        accepts_claims: False if `samples` are the server's own counts, which no device can change.
+    """
+
+    def __init__(
+        self,
+        policy: TallyPolicy,
+        seed: int,
+        samples: Mapping[int, int] | None = None,
+        was_absent: Set[int] | None = None,
+        *,
+        accepts_claims: bool = True,
+    ) -> None:
+        if policy.weigh is not None:
+            policy = replace(policy, weigh=CachedWeigh(policy.weigh))
+        self._policy = policy
+        self._seed = seed
+        self._id_count = policy.devices.count  # a round's plan has one row for each id
+        self._accepts_claims = accepts_claims
+        self._now = 0.0
+        self._roster = MutableRoster(samples or {})
+        self._exchanges = Exchanges()
+        self._stragglers = Stragglers(policy.devices)
+        self._final_wait = FinalWait(policy.devices, self._stragglers.delays)
+        self._evictions: set[tuple[int, int]] = set()  # pairs of a device and a round
+        self._reinstated: set[int] = set()  # reinstated devices that do not take part yet
+        self._pending: dict[int, int] = {}  # see the property `pending`
+
+        if was_absent is not None:
+            was_absent = {device for device in was_absent if policy.devices.is_member(device)}
+        # None once the first round may open.
+        self._start_policy: StartPolicy | None = StartPolicy(policy.devices, was_absent)
+        self._cohort: MutableCohort | None = None  # while a round is open
+        self._last_closed: MutableCohort | None = None
+        self._round_wait: RoundWait | None = None  # from the broadcast of the open round on
+        self._wakeup = 0.0  # the time of the next `Tick` while there is no `_round_wait`
+        # When to log the absent devices next; None unless the run waits for devices to connect.
+        self._next_notice: float | None = None
+        self._reminders = Reminders()  # for the current wait
+
+    def handle(self, event: Event, now: float | None = None) -> list[Action]:
+        """Apply an event, and return the actions that the driver must perform, in order.
+
+        Args:
+            event: The fact to apply.
+            now: The time in seconds on the driver's monotonic clock (default: the previous time).
+                Validation and audits omit it. Their events never lead to actions.
+        """
+        if now is not None:
+            self._now = now
+        if isinstance(event, events.Tick):
+            actions = [*self._admit_reinstated(), *self._on_tick()]
+            if self.devices.waits_without_limit:
+                return self._reminders.filter(actions, self._now)
+            return actions
+
+        actions = self._apply(event)
+        if self._round_wait is None:
+            self._wakeup = self._now
+        elif not isinstance(event, events.Measured | events.Working):
+            # Signs of progress only postpone timeouts, but any other event may close the round.
+            self._round_wait.reschedule(self._now)
+        return actions
+
+    def next_wakeup(self) -> float:
+        """The time at which the driver must send a `Tick` at the latest; it may be infinite."""
+        if self._final_wait.has_begun:
+            return self._final_wait.wakeup
+        if self._round_wait is None:
+            return self._wakeup
+        return min(self._round_wait.wakeup, self._next_notice or math.inf)
+
+    def open(
+        self, round: int, cache: CacheView = NO_CACHE, candidates: Collection[int] | None = None
+    ) -> Cohort:
+        """Open a round and draw its participants. Nothing is sent until the event `Planned`.
+
+        Args:
+            cache: The cached updates; empty if rounds are synchronous.
+            candidates: The devices to draw from, in a replay (default: the available devices).
+        """
+        devices = self.devices
+        oldest_round = round - devices.max_staleness  # updates from earlier rounds have expired
+        self._exchanges.forget_finished()
+        earlier_rounds = {
+            device: sent_round
+            for device, sent_round in self._pending.items()
+            if sent_round >= oldest_round and devices.is_member(device)
+        }
+        for exchange in self._exchanges.owed.values():
+            exchange.is_expired = earlier_rounds.keys().isdisjoint(exchange.devices)
+
+        participants = None
+        if devices.per_round is not None:
+            available = self._available_devices() if candidates is None else set(candidates)
+            available -= self._roster.departed(round) | earlier_rounds.keys()
+            participants = draw_participants(devices, self._seed, round, available)
+        elif devices.member_count < self._id_count:
+            participants = tuple(devices.members)
+
+        cohort = MutableCohort(
+            round=round,
+            count=self._id_count,
+            participants=participants,
+            earlier_rounds=earlier_rounds,
+            cache=self._usable_cache(cache, round),
+        )
+
+        # A reinstated device stays suspended until its reply to an earlier round has arrived.
+        self._reinstated = {device for device in self._reinstated if self._owes_reply(device)}
+        for device in self._roster.suspended | self._reinstated:
+            cohort.suspend(device)
+        for device, reason in self._roster.exclusions().items():
+            cohort.exclude(device, reason)
+        self._stragglers.grace.update()
+        self._cohort = cohort
+        self._start_policy = None
+        return cohort
+
+    def close(self) -> Tally | TooFew:
+        """Close the open round, and return the updates that count, or the reason to skip it."""
+        cohort = self._cohort
+        assert cohort is not None
+        cohort.close(oldest_round=cohort.round + 1 - self.devices.max_staleness)
+        self._pending = dict(cohort.pending)
+        self._last_closed = cohort
+        self._cohort = None
+        self._round_wait = None
+        self._reminders = Reminders()
+        self._wakeup = self._now
+        return self._policy.tally(cohort, self._roster.samples)
+
+    # Read-only views.
+
+    @property
+    def devices(self) -> Devices:
+        """The [devices] table."""
+        return self._policy.devices
+
+    @property
+    def roster(self) -> Roster:
+        return self._roster
+
+    @property
+    def cohort(self) -> Cohort | None:
+        """The devices of the open round; None between rounds."""
+        return self._cohort
+
+    @property
+    def connected(self) -> Mapping[int, Process]:
+        """The process of each device that can be sent rounds, by device id."""
+        return self._exchanges.connected
+
+    @property
+    def owed(self) -> Mapping[Process, Exchange]:
+        """The exchange of each process that owes a reply."""
+        return self._exchanges.owed
+
+    @property
+    def pending(self) -> Mapping[int, int]:
+        """Between rounds: by device id, the round of each reply that may still count."""
+        return self._pending
+
+    @property
+    def awaited(self) -> Set[int]:
+        """The devices that the open round waits for even if it has enough updates."""
+        return frozenset() if self._round_wait is None else self._round_wait.awaited
+
+    @property
+    def pause(self) -> events.Paused | None:
+        """Why the open round waits without limit; None if it does not."""
+        return None if self._round_wait is None else self._round_wait.pause
+
+    @property
+    def fixed_end(self) -> float:
+        """The last moment at which a reply is sure to count; infinite if progress decides."""
+        return math.inf if self._round_wait is None else self._round_wait.fixed_end
+
+    @property
+    def grace_is_known(self) -> bool:
+        """True once enough devices have replied to fix the length of the grace period."""
+        return self._stragglers.grace.seconds < math.inf
+
+    @property
+    def final_missing(self) -> Set[int]:
+        """The devices that have asked for the final model, and have not confirmed it."""
+        return self._final_wait.missing
+
+    @property
+    def final_received(self) -> Set[int]:
+        """The devices that have confirmed the final model."""
+        return self._final_wait.received
+
+    def absent(self) -> list[int]:
+        """The ascending ids of the devices that are not connected, excluded or retired."""
+        if len(self._exchanges.connected) == self.devices.member_count:  # as in most rounds
+            return []
+        everyone = set(self.devices.members)
+        return sorted(everyone - self._exchanges.connected.keys() - self._roster.excluded)
+
+    def weighting(self) -> Weighting | None:
+        """Return the devices' weights; None if updates are unweighted or no count is known."""
+        samples = self._roster.samples
+        if self._policy.weigh is None or not samples:
+            return None
+        return self._policy.weigh(samples, self.devices)
+
+    def delays(self) -> events.Delayed | None:
+        """Return a notice about the devices that have at least doubled the run's time, or None."""
+        return self._stragglers.delays.summary()
+
+    def state(self) -> dict[str, Any]:
+        """A copy of the exchanges and measurements between two rounds, as JSON values.
+
+        Only a simulation can continue from it, because a real restart ends all exchanges.
+        """
+        return {
+            "exchanges": self._exchanges.state(),
+            "pending": list(self._pending.items()),
+            "stragglers": self._stragglers.state(),
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Continue from a result of `state`, as if the run had never stopped."""
+        self._exchanges.restore(state["exchanges"])
+        self._pending = dict(state["pending"])
+        self._stragglers.restore(state["stragglers"])
+        self._start_policy = None
+
+    # The decisions.
+
+    def _on_tick(self) -> list[Action]:
+        if self._final_wait.has_begun:
+            return self._final_wait.review(self._roster.excluded, self._now)
+
+        wait = self._round_wait
+        if wait is None:
+            return self._review_opening()
+
+        actions = wait.review(self._roster.samples, self._now)
+        if wait.is_paused:
+            return self._wait_for_connections()
+        self._next_notice = None
+        if events.MayClose() in actions:
+            delay_notice = wait.charge_delay(self._now)
+            if delay_notice is not None:
+                return [delay_notice, *actions]
+        return actions
+
+    def _review_opening(self) -> list[Action]:
+        """Decide whether the next round may open; otherwise schedule the next review."""
+        opens_at = self._now
+        advice = ""
+        if self._start_policy is not None:
+            connected = self._exchanges.connected.keys()
+            opens_at = self._start_policy.starts_at(connected, self._roster.excluded, self._now)
+            advice = self._start_policy.advice(self._now)
+        if opens_at <= self._now:
+            if self._can_open():
+                self._start_policy = None
+                self._next_notice = None
+                return [events.MayOpen()]
+            opens_at = math.inf  # only a new connection can help
+            advice = ""
+
+        actions = self._wait_for_connections(advice)
+        self._wakeup = min(opens_at, self._next_notice or math.inf)
+        return actions
+
+    def _can_open(self) -> bool:
+        connected = self._exchanges.connected
+        if not connected:
+            return False
+        if self.devices.per_round is None:
+            return True
+
+        excluded = self._roster.excluded
+        unusable = excluded | self._roster.suspended
+        unusable_count = sum(device in connected for device in unusable)
+        return self._policy.can_draw(len(connected) - unusable_count, len(excluded))
+
+    def _wait_for_connections(self, advice: str = "") -> list[Action]:
+        """Return a `Waiting` notice if one is due, or `Stop` if no device can ever return."""
+        if len(self._roster.banned) == self.devices.member_count:
+            error = RoundError("all devices have been banned", code="too-few-replies")
+            return [events.Stop(error)]
+        if self._is_waiting_futile():
+            reason = "too few devices are left for [devices] per_round"
+            return [events.Stop(RoundError(reason, code="too-few-replies"))]
+
+        interval_s = SILENCE_S
+        if self._start_policy is not None:
+            interval_s = self.devices.deadline_s or SHORTEST_DEADLINE_S
+            if self._next_notice is None:  # devices usually need a moment to join
+                self._next_notice = self._now + interval_s
+        if self._next_notice is not None and self._now < self._next_notice:
+            return []
+        self._next_notice = self._now + interval_s
+        unavailable = set(self.absent())
+        if self.devices.per_round is not None and not advice and self._roster.suspended:
+            unavailable |= self._roster.suspended
+            advice = "a suspended device must first deliver its state to an audit"
+        return [events.Waiting(sorted(unavailable), advice)]
+
+    def _is_waiting_futile(self) -> bool:
+        """Return True if no device can still connect or be reinstated, because bans are final."""
+        connected = self._exchanges.connected
+        disconnected_bans = sum(device not in connected for device in self._roster.banned)
+        are_all_here = len(connected) + disconnected_bans == self.devices.member_count
+        return are_all_here and not self._roster.suspended
+
+    def _available_devices(self) -> set[int]:
+        """The devices that a round may draw. An asynchronous round skips busy processes."""
+        # An absence of an indispensable device must pause the run instead of changing the draw.
+        awaited = self.devices.indispensable - self._roster.excluded
+        available = (self._exchanges.connected.keys() | awaited) - self._roster.suspended
+        if self.devices.max_staleness:
+            for busy_process in self._exchanges.owed:
+                available.difference_update(busy_process)
+        return available
+
+    def _usable_cache(self, cache: CacheView, round: int) -> CacheView:
+        """The cache without expired or evicted updates, and without retired devices.
+
+        A retired device whose last reply was rejected would otherwise lower f for good.
+        """
+        devices = self.devices
+        oldest_round = round - devices.max_staleness
+        rounds = {
+            device: update_round
+            for device, update_round in cache.rounds.items()
+            if update_round >= oldest_round
+            and (device, round) not in self._evictions
+            and devices.is_member(device)
+        }
+        return CacheView(rounds, cache.rejected.difference(devices.retired))
+
+    # The events.
+
+    def _apply(self, event: Event) -> list[Action]:
+        match event:
+            case events.Replied(processes):
+                return self._on_replied(processes)
+            case events.Planned():
+                return self._on_planned()
+            case events.Joined(process, is_returning, wants_model):
+                self._final_wait.joined(process, wants_model, self._now)
+                return self._on_joined(process, is_returning)
+            case events.Ready():
+                return self._on_ready(event)
+            case events.Dismissed(devices):
+                return self._dismiss(devices)
+            case _:
+                self._apply_without_actions(event)
+                return []
+
+    def _apply_without_actions(self, event: Event) -> None:  # noqa: PLR0912  # one case for each event
+        """Apply an event that requires no action."""
+        cohort = self._cohort
+        match event:
+            case events.Left(process):
+                self._on_left(process)
+            case events.Published(needs_reports):
+                self._final_wait.begin(self._now, needs_reports=needs_reports)
+            case events.Confirmed(process):
+                self._final_wait.confirmed(process, self._now)
+            case events.Measured(transfers) if self._final_wait.has_begun:
+                self._final_wait.credit_transfers(transfers, self._now)
+            case events.Working(process) if self._final_wait.has_begun:
+                self._final_wait.credit_computation(process, self._now)
+            case events.Measured(transfers):
+                if self._round_wait is not None:
+                    self._round_wait.credit_transfers(transfers, self._now)
+            case events.Working(process):
+                if (exchange := self._exchanges.owed.get(process)) is not None:
+                    exchange.progress.credit_computation(self._now)
+            case events.ReplyLost(process):
+                self._forget_pending(process)
+            case events.RolledBack():
+                self._on_rolled_back()
+            case events.Claimed(samples):
+                self._on_claimed(samples)
+            case events.Banned(device, reason, first_round):
+                self._roster.ban(device, Ban(reason, first_round))
+                self._apply_without_actions(events.Excluded(device, reason))
+            case events.Revoked(device, reason) if self.devices.is_member(device):
+                self._roster.revoke(device, reason)
+            case events.Suspended(device):
+                self._roster.suspend(device)
+                self._reinstated.discard(device)
+            case events.Reinstated(device):
+                self._reinstate(device)
+            case events.Evicted(device, round):
+                self._evictions.add((device, round))
+            case events.StalenessChanged(max_staleness):
+                devices = replace(self.devices, max_staleness=max_staleness)
+                self._policy = replace(self._policy, devices=devices)
+            case events.MembershipChanged(membership):
+                self._policy = replace(self._policy, devices=membership.applied_to(self.devices))
+        if cohort is not None:
+            no_longer_awaited = _apply_to_cohort(cohort, event)
+            self._release(no_longer_awaited)
+
+    def _on_claimed(self, samples: Mapping[int, int]) -> None:
+        if self._policy.weigh is None or not self._accepts_claims:
+            return
+        accepted = () if self._cohort is None else self._cohort.accepted
+        known = self._roster.samples
+        claims = {
+            device: count
+            for device, count in samples.items()
+            if device not in accepted or device not in known
+        }
+        self._roster.set_samples(claims)
+
+    def _on_planned(self) -> list[Action]:
+        cohort = self._cohort
+        assert cohort is not None
+        drawn = cohort.devices if cohort.participants is None else cohort.participants
+        actions = self._send(self._exchanges.processes_of(drawn))
+        self._round_wait = RoundWait(
+            cohort, self._exchanges, self._policy, self._stragglers, self._now
+        )
+        return actions
+
+    def _send(self, processes: Iterable[Process]) -> list[Action]:
+        """Send the open round to those of these connected processes that owe no reply."""
+        cohort = self._cohort
+        assert cohort is not None
+        recipients = []
+        asked_devices: list[int] = []
+        for process in processes:
+            devices = self._devices_to_ask(process)
+            if not devices or process in self._exchanges.owed:
+                continue
+            progress = self._progress_in_round(process)
+            exchange = Exchange(
+                process, devices, round=cohort.round, sent_at=self._now, progress=progress
+            )
+            self._exchanges.begin(exchange)
+            recipients.append(process)
+            asked_devices += devices
+
+        cohort.send(asked_devices)
+        self._stragglers.grace.sent(asked_devices)
+        return [events.Send(recipients)] if recipients else []
+
+    def _devices_to_ask(self, process: Process) -> tuple[int, ...]:
+        """The participants in a process; empty if the open round needs no reply from it."""
+        cohort = self._cohort
+        assert cohort is not None
+        devices = process
+        if cohort.participants is not None:
+            devices = tuple(device for device in process if cohort.is_drawn(device))
+        suspended = cohort.with_status(ReplyStatus.SUSPENDED)
+        all_are_suspended = all(device in suspended for device in devices)
+        if all_are_suspended or cohort.any_replied(process):
+            return ()
+        return devices
+
+    def _progress_in_round(self, process: Process) -> Progress:
+        """Return the process's progress timeout for the open round, or start a new one.
+
+        The timeout is reused so that a process cannot gain time by reconnecting.
+        """
+        assert self._cohort is not None
+        for exchange in self._exchanges.latest_for(process):
+            if exchange.round == self._cohort.round:
+                return exchange.progress
+        return Progress(self._now, self.devices.min_bytes_per_s)
+
+    def _on_replied(self, processes: Iterable[Process]) -> list[Action]:
+        """End the exchanges of these processes.
+
+        A process whose reply to an earlier round did not count is then sent the open round.
+        """
+        cohort = self._cohort
+        arrived: list[int] = []
+        lagging: list[Process] = []
+        for process in processes:
+            exchange = self._exchanges.owed.get(process)
+            if exchange is None:
+                continue
+            self._exchanges.end(exchange)
+            exchange.replied_at = self._now
+            if cohort is None:
+                self._forget_pending(process)
+                continue
+
+            self._stragglers.grace.replied(exchange.devices, exchange.seconds)
+            if self._round_wait is not None:
+                self._round_wait.replied(exchange.devices, self._now)
+            if exchange.round == cohort.round:
+                arrived += exchange.devices
+                continue
+            if cohort.any_replied(process):  # its reply to an earlier round was validated
+                arrived += cohort.earlier_rounds.keys() & process
+            else:
+                cohort.give_up(process)
+                lagging.append(process)
+            is_too_late = exchange.round < cohort.round - self.devices.max_staleness
+            if is_too_late and self.devices.grace_factor is not None:
+                cohort.note_too_late(exchange.devices, exchange.round)
+
+        if cohort is None:
+            return []
+        cohort.arrive(arrived)
+        if not lagging:
+            return []
+        self._release_idle(lagging)
+        connected = [process for process in lagging if process[0] in self._exchanges.connected]
+        return self._send(connected)
+
+    def _on_joined(self, process: Process, is_returning: bool) -> list[Action]:
+        """Let a returning process resume its exchange, and abandon its devices' other exchanges."""
+        # The process counts as connected only from the event `Ready` on.
+        self._exchanges.disconnect(process)
+        for device in process:
+            self._roster.lift_revocation(device)
+
+        actions: list[Action] = []
+        for exchange in self._exchanges.latest_for(process):
+            if is_returning and exchange.process == process and self._can_resume(exchange):
+                actions.append(events.OfferResume(process))
+            else:
+                actions.append(self._abandon(exchange))
+        return actions
+
+    def _can_resume(self, exchange: Exchange) -> bool:
+        """Return True if the open round would still count the reply of an exchange."""
+        cohort = self._cohort
+        if cohort is None or not exchange.is_owed or exchange.is_expired:
+            return False
+        return not cohort.any_replied(exchange.process)
+
+    def _on_ready(self, event: events.Ready) -> list[Action]:
+        actions: list[Action] = []
+        for process in event.processes:
+            self._exchanges.connect(process)
+            exchange = self._exchanges.owed.get(process)
+            if exchange is None:
+                continue
+            # A resumed reply is already on its way, so it continues even if it has since expired.
+            can_download = event.resumes == "download" and self._can_resume(exchange)
+            if event.resumes == "reply" or can_download:
+                exchange.reconnect_deadline = None
+                actions.append(events.Resume(process))
+            else:
+                actions.append(self._abandon(exchange))
+
+        if self._round_wait is not None:
+            actions += self._send(event.processes)
+            for process in event.processes:
+                self._round_wait.await_ready_process(process, self._now)
+        return actions
+
+    def _reinstate(self, device: int) -> None:
+        if device not in self._roster.suspended:
+            return
+        self._roster.reinstate(device)
+        self._reinstated.add(device)
+        if self._round_wait is not None:
+            self._round_wait.wakeup = self._now
+
+    def _admit_reinstated(self) -> list[Action]:
+        """Add reinstated devices to the open round, and send it to them if necessary."""
+        cohort = self._cohort
+        if not self._reinstated or cohort is None or self._round_wait is None:
+            return []
+
+        admitted = []
+        for device in sorted(self._reinstated):
+            exchange = self._exchanges.latest(device)
+            is_busy = self._owes_reply(device)
+            # A reply to an earlier round must arrive first, or it could be taken for a new one.
+            if is_busy and exchange is not None and exchange.round != cohort.round:
+                continue
+            cohort.reinstate(device, is_busy=is_busy)
+            admitted.append(device)
+        self._reinstated.difference_update(admitted)
+
+        processes = self._exchanges.processes_of(cohort.expected & set(admitted))
+        actions = self._send(processes)
+        for process in processes:
+            self._round_wait.await_ready_process(process, self._now)
+        return actions
+
+    def _owes_reply(self, device: int) -> bool:
+        exchange = self._exchanges.latest(device)
+        return exchange is not None and exchange.is_owed and device in exchange.devices
+
+    def _on_left(self, process: Process) -> None:
+        self._final_wait.left(process, self._now)
+        self._exchanges.disconnect(process)
+        if (exchange := self._exchanges.owed.get(process)) is not None:
+            exchange.set_reconnect_deadline(self._now)
+        if self._round_wait is not None:
+            self._round_wait.left(process, self._now)
+
+    def _dismiss(self, devices: Collection[int]) -> list[Action]:
+        self._final_wait.left(devices, self._now)
+        self._exchanges.disconnect(devices)
+        self._release(devices)
+        return [self._abandon(exchange) for exchange in self._exchanges.latest_for(devices)]
+
+    def _abandon(self, exchange: Exchange) -> Action:
+        """Give up the reply of an exchange. Its participants can then be sent the open round."""
+        if exchange.is_owed:
+            self._exchanges.end(exchange)
+            self._forget_pending(exchange.process)
+            if self._cohort is not None:
+                self._cohort.give_up(exchange.process)
+                self._release_idle([exchange.process])
+        return events.Abandon(exchange.process)
+
+    def _on_rolled_back(self) -> None:
+        """Stop counting on the replies in transit, which belong to a discarded model."""
+        self._pending = {}
+        # Hooks and the round's record still read the closed cohort.
+        if self._last_closed is not None:
+            self._last_closed.drop_pending()
+
+    def _forget_pending(self, process: Process) -> None:
+        for device in process:
+            self._pending.pop(device, None)
+
+    def _release(self, devices: Iterable[int]) -> None:
+        if self._round_wait is not None:
+            self._round_wait.release(devices)
+
+    def _release_idle(self, processes: Iterable[Process]) -> None:
+        """Stop awaiting the devices that have dropped out of the open round."""
+        assert self._cohort is not None
+        for process in processes:
+            self._release([device for device in process if device not in self._cohort.expected])
+
+
+def _apply_to_cohort(  # noqa: PLR0911  # one case for each event
+    cohort: MutableCohort, event: Event
+) -> Collection[int]:
+    """Apply an event to the open round, and return the devices that it no longer awaits."""
+    match event:
+        case events.Accepted(devices):
+            cohort.accept(devices)
+            return devices
+        case events.Declined(devices):
+            cohort.decline(devices)
+            return cohort.with_status(ReplyStatus.DECLINED) & set(devices)
+        case events.Rejected(device, reason, code):
+            cohort.reject(device, reason, code)
+            return [device]
+        case events.Discarded(device):
+            cohort.forget_steps(device)  # a second attempt makes its own claim
+            return [device]
+        case events.Excluded(device, reason):
+            cohort.exclude(device, reason)
+            return [device]
+        case events.Suspended(device):
+            cohort.suspend(device)
+            return [device]
+        case events.Retracted(devices):
+            cohort.retract(devices)
+        case events.Shortened(device, steps):
+            cohort.note_steps(device, steps)
+        case events.Recovered(device):
+            cohort.note_recovered(device)
+        case events.Evicted(device, round) if round == cohort.round:
+            cohort.evict(device)
+    return ()

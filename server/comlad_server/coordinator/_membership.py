@@ -1,0 +1,48 @@
+"""The membership of a round: the devices that belong to the run, and the keys that refer to them.
+
+A resumed run may add devices, which get the next ids, and retire devices. Ids are never reused.
+Each round records its membership, so that a replay can follow the changes.
+"""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, fields, replace
+from typing import Any
+
+from comlad.rounds import Devices
+
+
+@dataclass(frozen=True, slots=True)
+class Membership:
+    """The keys of [devices] that an operator adjusts when sites come, go or grow."""
+
+    count: int
+    retired: tuple[int, ...] = ()
+    quorum: int | None = None
+    always_await: tuple[int, ...] = ()
+    samples: tuple[int, ...] | None = None
+    cap: float | None = None
+
+    @classmethod
+    def of(cls, devices: Devices) -> "Membership":
+        return cls(**{field.name: getattr(devices, field.name) for field in fields(cls)})
+
+    def applied_to(self, devices: Devices) -> Devices:
+        """Return the [devices] table with this membership; raises ConfigError if it is invalid."""
+        names = devices.names and devices.names[: self.count]
+        return replace(devices, names=names, **asdict(self))
+
+    def to_json(self) -> dict[str, Any]:
+        """The keys that are set."""
+        return {
+            key: list(value) if isinstance(value, tuple) else value
+            for key, value in asdict(self).items()
+            if value
+        }
+
+    @classmethod
+    def from_json(cls, table: Mapping[str, Any]) -> "Membership":
+        """The inverse of `to_json`; raises TypeError if a key is unknown or `count` is missing."""
+        values: dict[str, Any] = {
+            key: tuple(value) if isinstance(value, list) else value for key, value in table.items()
+        }
+        return cls(**values)

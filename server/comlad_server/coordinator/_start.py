@@ -1,0 +1,94 @@
+"""The policy that decides when a run starts or resumes although devices are absent."""
+
+import math
+from collections.abc import Set
+
+from comlad.rounds import SHORTEST_DEADLINE_S, Devices
+from comlad_server.coordinator._exchanges import SILENCE_S
+
+
+class StartPolicy:
+    """Decides when the first round of a server may open.
+
+    A run starts as soon as all devices are connected. With [devices] quorum, it also starts once
+    that many devices have been connected for 10 s. Without a quorum, a resumed run also starts:
+
+    - once all devices that were present at the checkpoint have been connected for 10 s;
+    - once all but max(f, 1) of these devices have been connected for 60 s.
+
+    [devices] deadline_s replaces these durations. The last two rules always wait at least 10 s,
+    because a device that has lost its server pauses for seconds between attempts to reconnect.
+
+    With [devices] too_few = "wait", a first start also needs the devices in `always_await`. If
+    every round needs all devices, a resumed run starts at once, because the round does the waiting.
+    Its devices then need not be connected at the same time.
+
+    Each rule has its own timer, so attackers cannot postpone a start by connecting and leaving.
+
+    Args:
+        was_absent: The devices that were absent at the checkpoint, or have been added since; None
+            for a first start.
+    """
+
+    def __init__(self, settings: Devices, was_absent: Set[int] | None) -> None:
+        self._settings = settings
+        self._was_absent = was_absent
+        self._indispensable = settings.indispensable
+        self._lacks_indispensable = False
+        self._start_times: dict[str, float] = {}  # by the name of each rule that currently holds
+
+    def starts_at(self, connected: Set[int], excluded: Set[int], now: float) -> float:
+        """Update the timers, and return the start time if nothing changes; it may be infinite."""
+        settings = self._settings
+        # Count instead of listing the absent devices, because this runs for every join.
+        absent_excluded_count = sum(device not in connected for device in excluded)
+        absent_count = settings.member_count - len(connected) - absent_excluded_count
+        if absent_count == 0:
+            return now
+
+        if self._was_absent is not None and len(self._indispensable) == settings.member_count:
+            return now
+        if self._was_absent is None:
+            # A first start fixes the feature scales, to which these devices must contribute.
+            present = (device in connected or device in excluded for device in self._indispensable)
+            self._lacks_indispensable = not all(present)
+        if self._lacks_indispensable:
+            self._start_times = {}
+            return math.inf
+
+        waits_s = {}
+        if settings.quorum is not None and len(connected) >= settings.quorum:
+            waits_s["quorum"] = settings.deadline_s or SHORTEST_DEADLINE_S
+        if self._was_absent is not None and settings.quorum is None:
+            absent_before = self._was_absent - excluded
+            still_absent_count = sum(device not in connected for device in absent_before)
+            newly_absent_count = absent_count - still_absent_count
+            if newly_absent_count == 0:
+                waits_s["all are back"] = self._resume_wait_s(default=SHORTEST_DEADLINE_S)
+            if newly_absent_count <= max(settings.tolerated, 1):
+                waits_s["most are back"] = self._resume_wait_s(default=SILENCE_S)
+
+        # A rule keeps its timer for as long as it holds.
+        start_times = {}
+        for rule, wait_s in waits_s.items():
+            start_times[rule] = self._start_times.get(rule, now + wait_s)
+        self._start_times = start_times
+        return min(start_times.values(), default=math.inf)
+
+    def advice(self, now: float) -> str:
+        """Return a sentence for the log that says when the run will start."""
+        if self._start_times:
+            remaining_s = min(self._start_times.values()) - now
+            seconds = max(math.ceil(remaining_s), 1)
+            return f"the run starts in at most {seconds} s"
+        if self._lacks_indispensable and self._settings.always_await:
+            return "the run does not start without the devices in [devices] always_await"
+        if self._settings.quorum is not None:
+            return f"the run starts once {self._settings.quorum} devices are connected"
+        if self._was_absent is None:
+            return "a first start waits for all devices, unless [devices] quorum is set"
+        return "to resume with fewer devices, set [devices] quorum"
+
+    def _resume_wait_s(self, default: float) -> float:
+        wait_s = self._settings.deadline_s or default
+        return max(wait_s, SHORTEST_DEADLINE_S)

@@ -1,0 +1,309 @@
+"""The policy that decides whether a round's updates suffice, and with which f and weights.
+
+f is the number of counted updates that the aggregator must assume to be Byzantine. A rejected or
+excluded device is known to be faulty, and lowers f by one. A missing device may be honest, so it
+never lowers f, unless [devices] missing = "fault". A round makes a step only if f updates are a
+minority, and if the aggregator supports that f.
+
+A *shortfall* is a reason why the updates do not suffice. The methods with that name return None if
+their requirement is met.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.aggregation import Weighting
+from comlad.errors import ErrorCode
+from comlad.rounds import Devices
+from comlad_server.coordinator._cohort import Cohort, ReplyStatus
+from comlad_server.stages import RoundAggregator
+
+# Turns the sample counts of devices, by id, into their weights under a [devices] table.
+Weigh = Callable[[Mapping[int, int], Devices], Weighting]
+
+
+class CachedWeigh:
+    """A `Weigh` that repeats its last result for the same objects, which must not be modified.
+
+    Capping the counts of 10,000 devices takes 60 ms, and a round may be reviewed after each reply.
+    """
+
+    def __init__(self, weigh: Weigh) -> None:
+        self._weigh = weigh
+        self._last: tuple[Mapping[int, int], Devices, Weighting] | None = None
+
+    def __call__(self, samples: Mapping[int, int], devices: Devices) -> Weighting:
+        if self._last is not None:
+            last_samples, last_devices, weighting = self._last
+            if last_samples is samples and last_devices is devices:
+                return weighting
+        weighting = self._weigh(samples, devices)
+        self._last = samples, devices, weighting
+        return weighting
+
+
+class Tally(NamedTuple):
+    """The updates that count in a round."""
+
+    devices: tuple[int, ...]  # the ascending ids that have an accepted reply or a cached update
+    f: int  # the largest number of Byzantine updates, or their largest total weight if weighted
+    weights: NDArray[np.int64] | None = None  # one per device; None if updates are unweighted
+
+
+class TooFew(NamedTuple):
+    """The verdict that a round's updates do not suffice."""
+
+    reason: str
+    code: ErrorCode = "too-few-replies"
+
+
+class _Counts(NamedTuple):
+    """The sizes of the sets of a `Cohort` that have the same names."""
+
+    accepted: int
+    rejected: int
+    excluded: int
+    faulty: int
+    counted: int
+    uncounted: int  # without the devices that are already faulty; 0 in a synchronous round
+
+
+@dataclass(frozen=True, slots=True)
+class TallyPolicy:
+    """Decides whether the updates of a round suffice.
+
+    In every method, `samples` maps device ids to sample counts. It is empty if updates are
+    unweighted, and `weigh` is then None.
+    """
+
+    devices: Devices
+    aggregator: RoundAggregator
+    weigh: Weigh | None = None
+
+    def tally(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
+        """Decide which updates of a closing round count, and how many may be Byzantine."""
+        counts = self._counts_of(cohort)
+        # A round that may not be skipped closes only once it has its quorum. Do not check that
+        # again, because a run may be replayed with a different quorum.
+        is_skippable = self.may_skip(cohort) or self.may_be_held_up(cohort)
+        if is_skippable or counts.accepted == 0:
+            too_few = self._quorum_shortfall(counts) or self._always_await_shortfall(cohort)
+            if too_few:
+                return too_few
+        if too_few := self._majority_shortfall(counts):
+            return too_few
+
+        if samples:
+            return self._weighted_tally(cohort, samples)
+        return Tally(tuple(sorted(cohort.counted)), self._remaining_f(counts))
+
+    def shortfall(self, cohort: Cohort, samples: Mapping[int, int]) -> TooFew | None:
+        """The reason why a round should wait for more replies; None if it can close."""
+        if len(cohort.accepted) < self.devices.member_count:  # saves the counting in most rounds
+            counts = self._counts_of(cohort)
+            too_few = self._unweighted_shortfall(counts) or self._always_await_shortfall(cohort)
+            if too_few:
+                return self._with_cause(too_few, cohort)
+        if not samples:
+            return None
+
+        is_drawn = self.devices.per_round is not None
+        if is_drawn and cohort.accepted >= set(cohort.participants or ()):
+            return None  # waiting cannot improve an unlucky draw, so the round is skipped at once
+        tally = self._weighted_tally(cohort, samples)
+        return tally if isinstance(tally, TooFew) else None
+
+    def may_skip(self, cohort: Cohort) -> bool:
+        """Return True if a round with too few replies closes without changing the model."""
+        return self.devices.skips_rounds or self.is_declined(cohort)
+
+    def is_declined(self, cohort: Cohort) -> bool:
+        """Return True if all missing devices, or more than f devices, have declined the round.
+
+        With [devices] too_few = "wait", all must decline: an absent device may yet save the round.
+        """
+        declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
+        if declined_count == 0 or self.devices.too_few == "stop":
+            return False
+        if declined_count == len(cohort.missing):
+            return True
+        return declined_count > self.devices.tolerated and not self.devices.waits_without_limit
+
+    def may_be_held_up(self, cohort: Cohort) -> bool:
+        """Return True if a device has declined, and all other missing devices may be attackers.
+
+        Such a round is skipped once its repeats are used up. Otherwise attackers could keep it open
+        forever, or stop the run at this round after every resume.
+        """
+        declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
+        if declined_count == 0 or self.devices.too_few in ("stop", "wait"):
+            return False
+        silent_count = len(cohort.missing) - declined_count
+        return silent_count <= self.devices.tolerated
+
+    def can_draw(self, available_count: int, excluded_count: int) -> bool:
+        """Return True if a draw from the available devices gives enough updates if all reply."""
+        drawn = min(available_count, self.devices.participants)
+        counts = _Counts(
+            accepted=drawn,
+            rejected=0,
+            excluded=excluded_count,
+            faulty=excluded_count,
+            counted=drawn,
+            uncounted=0,
+        )
+        return self._unweighted_shortfall(counts) is None
+
+    def _counts_of(self, cohort: Cohort) -> _Counts:
+        uncounted = 0
+        if self.devices.max_staleness:
+            uncounted = len(cohort.uncounted - cohort.previously_rejected)
+        return _Counts(
+            accepted=len(cohort.accepted),
+            rejected=len(cohort.rejected),
+            excluded=len(cohort.excluded),
+            faulty=len(cohort.faulty),
+            counted=len(cohort.counted),
+            uncounted=uncounted,
+        )
+
+    def _remaining_f(self, counts: _Counts) -> int:
+        """The number of counted updates that may be Byzantine."""
+        devices = self.devices
+        left_in_round = devices.tolerated_per_round - counts.rejected
+        left_in_run = devices.tolerated - counts.faulty
+        f = min(left_in_round, left_in_run)
+        if devices.missing == "fault":
+            f -= self._missing_count(counts)
+        return max(f, 0)
+
+    def _missing_count(self, counts: _Counts) -> int:
+        """The number of devices that should have an update, and are not known to be faulty."""
+        if self.devices.max_staleness:
+            return counts.uncounted
+        asked = self.devices.participants - counts.rejected
+        not_faulty = self.devices.member_count - counts.faulty
+        return min(asked, not_faulty) - counts.counted
+
+    def _unweighted_shortfall(self, counts: _Counts) -> TooFew | None:
+        if counts.accepted == self.devices.participants:
+            return None
+        if too_few := self._quorum_shortfall(counts):
+            return too_few
+        if self.devices.max_staleness and self.devices.per_round:
+            return None  # waiting cannot fill the cache: only later rounds draw different devices
+        if too_few := self._majority_shortfall(counts):
+            return too_few
+        f = self._remaining_f(counts)
+        if reason := self.aggregator.shortfall(counts.counted, f):
+            return TooFew(f"{self._describe_replies(counts)}: {reason}")
+        return None
+
+    def _quorum_shortfall(self, counts: _Counts) -> TooFew | None:
+        if counts.accepted == 0:
+            return TooFew(self._describe_replies(counts))
+        quorum = min(self.devices.required_replies, self.devices.member_count - counts.excluded)
+        if counts.accepted < quorum:
+            return TooFew(f"{self._describe_replies(counts)}, but the quorum is {quorum}")
+        return None
+
+    def _majority_shortfall(self, counts: _Counts) -> TooFew | None:
+        devices = self.devices
+        f = self._remaining_f(counts)
+        if counts.counted > 2 * f:
+            return None
+
+        if not devices.max_staleness:
+            requirement = f"f = {f} requires {2 * f + 1} for an honest majority"
+            return TooFew(f"{self._describe_replies(counts)}, but {requirement}")
+
+        problem = f"only {counts.counted} of {devices.member_count} devices have a cached update"
+        reason = f"{problem}, so attackers could be the majority"
+        if devices.per_round:
+            reason += "; if this persists, increase [devices] per_round or max_staleness"
+        return TooFew(reason)
+
+    def _always_await_shortfall(self, cohort: Cohort) -> TooFew | None:
+        """Require a reply from each device in [devices] always_await, even if it is empty."""
+        unanswered = [ReplyStatus.UNSENT, ReplyStatus.BUSY]
+        if self.devices.waits_without_limit:
+            unanswered.append(ReplyStatus.SILENT)  # as after the device's script was killed
+        for device in self.devices.always_await:
+            if cohort.status(device) in unanswered:
+                return TooFew(f"device {device} has not replied, and is in [devices] always_await")
+        return None
+
+    def _describe_replies(self, counts: _Counts) -> str:
+        share = f"{counts.accepted} of {self.devices.participants}"
+        if counts.rejected:
+            return f"{share} replies were accepted and {counts.rejected} rejected"
+        return f"{share} devices replied" if counts.accepted else "no device replied"
+
+    def _with_cause(self, too_few: TooFew, cohort: Cohort) -> TooFew:
+        """Add one device's rejection to the reason, and report divergence if it is the cause."""
+        invalid = cohort.with_status(ReplyStatus.REJECTED)
+        if not invalid:
+            return too_few
+
+        device = min(invalid)
+        reason = f"{too_few.reason}; device {device}: {cohort.rejected[device]}"
+        max_attackers = max(self.devices.tolerated, self.devices.byzantine_count)
+        honest_update_is_not_finite = cohort.not_finite_count > max_attackers
+        # Round 0 starts from the initial model, so the learning rate cannot be the cause.
+        if cohort.round > 0 and honest_update_is_not_finite:
+            return TooFew(f"{reason}; the run diverged: try a smaller learning rate", "diverged")
+        return TooFew(reason)
+
+    def _weighted_tally(self, cohort: Cohort, samples: Mapping[int, int]) -> Tally | TooFew:
+        """Tally by weight instead of by count.
+
+        The bound on the Byzantine weight refers to all devices, so a missing device does not lower
+        it, unless [devices] missing = "fault".
+        """
+        assert self.weigh is not None
+        aggregation = self.aggregator.aggregation
+        weighting = self._without_excluded(self.weigh(samples, self.devices), cohort)
+        if reason := weighting.shortfall(aggregation, "[devices] tolerate"):
+            return TooFew(reason)
+        weighting = self._of_participants(weighting, cohort)
+
+        faulty = cohort.rejected.keys() | (cohort.previously_rejected - cohort.accepted)
+        if self.devices.missing == "fault":
+            faulty |= cohort.uncounted
+        byzantine_weight = weighting.byzantine_weight(faulty)
+        counted = tuple(sorted(cohort.counted))
+        total_weight = sum(weighting.weights[device] for device in counted)
+
+        if reason := aggregation.weighted_shortfall(total_weight, byzantine_weight):
+            return TooFew(reason)
+        # Even an aggregator without an f must not lose its honest majority to an outage.
+        had_majority = 2 * weighting.byzantine_weight() < weighting.total
+        if had_majority and 2 * byzantine_weight >= total_weight:
+            share = f"{byzantine_weight:,} of the {total_weight:,} samples"
+            return TooFew(f"{share} behind these updates may be Byzantine")
+        return Tally(counted, byzantine_weight, weighting.weights_of(counted))
+
+    def _without_excluded(self, weighting: Weighting, cohort: Cohort) -> Weighting:
+        """Drop the weights of excluded devices, so that a false count does not outlive a ban."""
+        tolerates_fraction = isinstance(weighting.tolerate, float)
+        if not cohort.excluded or tolerates_fraction:
+            return weighting
+        weights = {
+            device: weight
+            for device, weight in weighting.weights.items()
+            if device not in cohort.excluded
+        }
+        remaining_f = max(self.devices.tolerated - len(cohort.excluded), 0)
+        return replace(weighting, weights=weights, tolerate=remaining_f)
+
+    def _of_participants(self, weighting: Weighting, cohort: Cohort) -> Weighting:
+        """Restrict the weights of a synchronous round to the devices that were drawn."""
+        if self.devices.per_round is None or self.devices.max_staleness:
+            return weighting
+        assert cohort.participants is not None
+        tolerate = min(self.devices.tolerated_per_round, weighting.tolerate)
+        return weighting.restricted_to(cohort.participants, tolerate)

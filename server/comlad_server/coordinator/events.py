@@ -1,0 +1,428 @@
+"""The events that a driver passes to the coordinator, and the actions that it gets back.
+
+An event states a fact and never a decision: a process has joined, a reply was invalid, time has
+passed. An action is something that only the driver can do, such as sending or logging.
+"""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from comlad.errors import ErrorCode, RoundError
+from comlad_server.coordinator._membership import Membership
+
+# A device process is identified by the ids of its devices, which share one stream.
+Process = tuple[int, ...]
+
+
+# Events from the connections.
+
+
+@dataclass(frozen=True, slots=True)
+class Joined:
+    """A process has opened a stream, which replaces any earlier stream of its devices.
+
+    Attributes:
+        is_returning: The process has proven that it received these devices' last `Round` message.
+        wants_model: The process asks for the final model.
+    """
+
+    process: Process
+    is_returning: bool = False
+    wants_model: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Ready:
+    """Processes have finished their setup, and can be sent rounds.
+
+    `resumes` is the transfer that a process wants to continue after an `OfferResume`.
+    """
+
+    processes: Sequence[Process]
+    resumes: Literal["download", "reply"] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Left:
+    """The connection of a process has broken. The process may return and continue its round."""
+
+    process: Process
+
+
+@dataclass(frozen=True, slots=True)
+class Dismissed:
+    """The server has ended the stream of these devices, and gives up their replies."""
+
+    devices: Collection[int]
+
+
+class Transfer(NamedTuple):
+    """A measurement of the traffic of one process."""
+
+    total_bytes: int  # in both directions, since its stream opened
+    max_bytes: int  # the number of bytes that may count as progress in its current exchange
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """The traffic of the awaited processes. Drivers measure it every few seconds."""
+
+    transfers: Mapping[Process, Transfer]
+
+
+@dataclass(frozen=True, slots=True)
+class Working:
+    """A process claims that it is still computing."""
+
+    process: Process
+
+
+@dataclass(frozen=True, slots=True)
+class Declined:
+    """Devices have announced that they send no update in the open round."""
+
+    devices: Collection[int]
+
+
+@dataclass(frozen=True, slots=True)
+class ReplyLost:
+    """A part of a reply arrived while no round was open, so the reply cannot count."""
+
+    process: Process
+
+
+@dataclass(frozen=True, slots=True)
+class Replied:
+    """Processes have sent the last message of their reply, which may be empty or too late.
+
+    The driver must first pass the `Accepted` and `Rejected` events for the updates in the reply.
+    """
+
+    processes: Sequence[Process]
+
+
+@dataclass(frozen=True, slots=True)
+class Confirmed:
+    """A process has confirmed that it has the final model."""
+
+    process: Process
+
+
+# Events from the validation of replies.
+
+
+@dataclass(frozen=True, slots=True)
+class Accepted:
+    """The updates of these devices are valid."""
+
+    devices: Collection[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Retracted:
+    """Undoes an `Accepted` that a simulation sent before it had computed these updates."""
+
+    devices: Collection[int]
+
+
+@dataclass(frozen=True, slots=True)
+class Rejected:
+    """A device has sent an invalid update, which proves that it is faulty."""
+
+    device: int
+    reason: str
+    code: ErrorCode = "invalid-value"
+
+
+@dataclass(frozen=True, slots=True)
+class Discarded:
+    """A device has sent an update that cannot count, but that an honest device could have sent.
+
+    The device stays missing, which never lowers f. The round no longer waits for it.
+    """
+
+    device: int
+
+
+@dataclass(frozen=True, slots=True)
+class Shortened:
+    """A device claims that its time budget allowed only this number of local steps."""
+
+    device: int
+    steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class Recovered:
+    """A device has fetched its lost estimator state from the server."""
+
+    device: int
+
+
+@dataclass(frozen=True, slots=True)
+class Claimed:
+    """The numbers of training samples that devices claim, by id.
+
+    A claim replaces the device's earlier one, unless the open round has already accepted an update
+    of the device. That update was computed on the earlier samples.
+    """
+
+    samples: Mapping[int, int]
+
+
+# Events from audits, certificates and replays.
+
+
+@dataclass(frozen=True, slots=True)
+class Excluded:
+    """A device counts as faulty in the open round, even if its update was already accepted."""
+
+    device: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Banned:
+    """A device is excluded for the rest of the run, including the open round."""
+
+    device: int
+    reason: str
+    first_round: int
+
+
+@dataclass(frozen=True, slots=True)
+class Revoked:
+    """A device is excluded from the next round on, until it joins with a valid certificate."""
+
+    device: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Suspended:
+    """A device's updates do not count, including in the open round, until it is `Reinstated`.
+
+    A suspended device may be honest, so it is treated as absent and never lowers f.
+    """
+
+    device: int
+
+
+@dataclass(frozen=True, slots=True)
+class Reinstated:
+    """A suspended device takes part again.
+
+    The next `Tick` adds it to the open round, which may be unable to close without it.
+    """
+
+    device: int
+
+
+@dataclass(frozen=True, slots=True)
+class Evicted:
+    """The cached update of a device must not count in `round`, which may already be open."""
+
+    device: int
+    round: int
+
+
+@dataclass(frozen=True, slots=True)
+class RolledBack:
+    """The model was replaced between two rounds, so no reply to an earlier round may count."""
+
+
+@dataclass(frozen=True, slots=True)
+class StalenessChanged:
+    """[devices] max_staleness has a new value, because a replayed run was resumed with it."""
+
+    max_staleness: int
+
+
+@dataclass(frozen=True, slots=True)
+class MembershipChanged:
+    """The next round of a replay has this membership. It may have fewer ids than the experiment."""
+
+    membership: Membership
+
+
+# Events from the driver's loop.
+
+
+@dataclass(frozen=True, slots=True)
+class Planned:
+    """The plan of the open round is complete, and can be sent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The last round is over, and the final model is offered to the devices that want it.
+
+    With `needs_reports`, the run's only result is the devices' evaluation of that model.
+    """
+
+    needs_reports: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """The driver is free to open or close a round. No other event leads to these decisions."""
+
+
+Event = (
+    Joined
+    | Ready
+    | Left
+    | Dismissed
+    | Measured
+    | Working
+    | Declined
+    | ReplyLost
+    | Replied
+    | Confirmed
+    | Accepted
+    | Retracted
+    | Rejected
+    | Discarded
+    | Shortened
+    | Recovered
+    | Claimed
+    | Excluded
+    | Banned
+    | Revoked
+    | Suspended
+    | Reinstated
+    | Evicted
+    | RolledBack
+    | StalenessChanged
+    | MembershipChanged
+    | Planned
+    | Published
+    | Tick
+)
+
+
+# Actions on the connections.
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    """Send the open round to these processes."""
+
+    processes: Sequence[Process]
+
+
+@dataclass(frozen=True, slots=True)
+class OfferResume:
+    """Tell a process that has just joined that it may continue its interrupted round."""
+
+    process: Process
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """Continue the transfer that a process has asked for in `Ready`."""
+
+    process: Process
+
+
+@dataclass(frozen=True, slots=True)
+class Abandon:
+    """Discard the incomplete transfers of a process."""
+
+    process: Process
+
+
+# Decisions, which only a `Tick` returns.
+
+
+@dataclass(frozen=True, slots=True)
+class MayOpen:
+    """Call `Coordinator.open`."""
+
+
+@dataclass(frozen=True, slots=True)
+class MayClose:
+    """Call `Coordinator.close`."""
+
+
+@dataclass(frozen=True, slots=True)
+class MayFinish:
+    """Stop waiting for devices to confirm the final model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """End the run. The open round is lost, and all earlier rounds are kept."""
+
+    error: RoundError
+
+
+# Notices for the log.
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """The run cannot start or continue until more of these devices connect or are reinstated."""
+
+    devices: list[int]
+    advice: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class StillWaiting:
+    """A round has been open for `seconds`, and these devices have not replied."""
+
+    round: int
+    devices: list[int]
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class DeadlineMissed:
+    """These devices have not replied by the deadline, `seconds` after the broadcast."""
+
+    round: int
+    devices: list[int]
+    seconds: float
+    overdue: list[Process]  # the awaited processes that still owe their reply
+
+
+@dataclass(frozen=True, slots=True)
+class Extended:
+    """A round has too few replies at its deadline, and stays open for the missing `devices`."""
+
+    round: int
+    devices: list[int]
+    reason: str
+    repeats_left: int
+
+
+@dataclass(frozen=True, slots=True)
+class Paused:
+    """A round has had too few replies for `seconds`, and waits for `devices` without limit."""
+
+    round: int
+    devices: list[int]
+    reason: str
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Delayed:
+    """Waiting for these devices has cost `seconds` so far, and the others needed `others_s`."""
+
+    devices: list[int]
+    seconds: float
+    others_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Delivering:
+    """The run waits for these devices to confirm the final model."""
+
+    devices: list[int]
+
+
+Notice = Waiting | StillWaiting | DeadlineMissed | Extended | Paused | Delayed | Delivering
+Action = Send | OfferResume | Resume | Abandon | MayOpen | MayClose | MayFinish | Stop | Notice

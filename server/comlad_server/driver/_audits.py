@@ -1,0 +1,135 @@
+"""The part of audits that only a server has: certificates, admission, and files."""
+
+import secrets
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from numpy.random import default_rng
+
+from comlad.errors import MessageError, Status
+from comlad.rounds import describe_build
+from comlad.wire import ReadyClaims
+from comlad_server.audit import (
+    Auditor,
+    has_negligible_tolerance,
+    has_same_arithmetic,
+    why_tolerance_is_unsafe,
+)
+from comlad_server.connections.connections import Connections
+from comlad_server.connections.hooks import ServerHook
+from comlad_server.records import Finding
+from comlad_server.rounds import Work
+from comlad_server.security.peers import Call, Peers
+from comlad_server.storage.audit_files import (
+    DebtFiles,
+    DeviceKey,
+    read_findings,
+    read_key,
+    write_audit,
+)
+
+
+class AuditEnforcement(ServerHook):
+    """Saves the findings and debts of an `Auditor`, and enforces its bans on the connections.
+
+    It must follow the auditor in the list of hooks. The files in the run's `directory` are written
+    at once, so bans and debts survive a restart even if they are newer than the checkpoint.
+    """
+
+    def __init__(
+        self, auditor: Auditor, connections: Connections, directory: Path, peers: Peers
+    ) -> None:
+        self._auditor = auditor
+        self._method = auditor.method
+        self._connections = connections
+        self._peers = peers
+        self._directory = directory
+        self._keys: dict[int, DeviceKey] = {}  # by device id
+        self._debt_files = DebtFiles(directory, auditor.method)
+        self._build = describe_build()
+
+        # Attackers may know the seed, so the random numbers come from the operating system.
+        auditor.generator = lambda _: default_rng(secrets.randbits(128))
+
+        findings = read_findings(directory)
+        auditor.resume(findings, self._debt_files.read())
+        for finding in findings:  # the server may have died right after writing one
+            if not finding.is_ban:
+                continue
+            if key := read_key(directory, finding):
+                auditor.ban_with(finding, key.devices)
+                self._revoke(finding, key)
+        for device, debt in auditor.debts.open.items():
+            owed = f"it has owed an audit its estimator state since round {debt.round}"
+            connections.warn([f"device {device} remains suspended: {owed}"])
+
+    def joined(self, devices: Iterable[int], call: Call) -> None:
+        """Remember the devices' certificate: all devices that it names are banned together."""
+        if call.identity is None:
+            return
+
+        count = self._method.device_count
+        named: set[int] = set()
+        for ids in call.identity.ranges:
+            # The slice avoids iterating over a huge range.
+            named.update(device for device in ids[:count] if device < count)
+        in_certificate = frozenset(named)
+
+        for device in devices:
+            banned_together = in_certificate
+            # After a change of certificate, only the devices that both certificates name remain.
+            if device in self._keys:
+                banned_together = self._keys[device].devices & in_certificate
+            self._keys[device] = DeviceKey(call.serial_number, banned_together)
+            self._auditor.shared_certificates[device] = banned_together
+
+    def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
+        """Refuse a process whose honest replies could fail an audit."""
+        status = Status.FAILED_PRECONDITION
+        if not claims.audited:
+            reason = "this run is audited, but the device does not support audits"
+            raise MessageError(reason, status, key="audited", code="missing")
+        if has_same_arithmetic(
+            self._method, claims.arithmetic, self._build, fingerprint_matches=is_match
+        ):
+            return
+
+        if self._auditor.settings.heterogeneous is None and has_negligible_tolerance(self._method):
+            self._auditor.heterogeneous_ids.update(devices)
+        elif not self._auditor.heterogeneous_ids.issuperset(devices):
+            ids = sorted({*self._auditor.heterogeneous_ids, *devices})
+            if risk := why_tolerance_is_unsafe(self._method):
+                fix = f" (audits cannot allow a tolerance, because {risk})"
+            else:
+                fix = f", or start the server with audit.heterogeneous = {ids}"
+            reason = (
+                "this host's floating-point results may differ from the server's, so its updates "
+                f"would fail audits; use the server's CPU type and builds, {self._build}{fix}"
+            )
+            raise MessageError(reason, status, key="arithmetic", code="mismatch")
+
+    def work_while_waiting(self) -> Iterable[Work]:
+        self._debt_files.update(self._auditor.debts.open)
+        return ()
+
+    def work_after_close(self) -> Iterable[Work]:
+        """Save and enforce the results of the round's audit; raises OSError if the disk is full."""
+        # Write first, so that a server that dies from here on finds the bans when it resumes.
+        findings = write_audit(self._directory, self._auditor, self._keys)
+        self._debt_files.update(self._auditor.debts.open)
+        for finding in findings:
+            self._announce(finding)
+        return ()
+
+    def _announce(self, finding: Finding) -> None:
+        fields = {"round": finding.round, "device": finding.device, "out": finding.is_ban}
+        self._connections.emit("caught", **fields, reason=finding.sentence)
+        if finding.is_ban:
+            self._connections.drop_if_banned(finding.device)
+            if key := self._keys.get(finding.device):
+                self._revoke(finding, key)
+
+    def _revoke(self, finding: Finding, key: DeviceKey) -> None:
+        """Revoke the certificate of a device that has provably sent a wrong reply."""
+        if self._auditor.settings.revoke and finding.kind in ("wrong", "earlier"):
+            self._peers.revoke_caught(key.serial_number, finding)

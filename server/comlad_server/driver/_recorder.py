@@ -1,0 +1,217 @@
+"""Evaluate the model, and write round records and checkpoints in order."""
+
+import asyncio
+import math
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from comlad.wire import total_setup_bytes
+from comlad_server.connections.connections import Connections
+from comlad_server.driver._work import HookWorker
+from comlad_server.records import Metrics, RoundRecord
+from comlad_server.session import ClosedRound, Session
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
+from comlad_server.storage.result_files import Results
+
+# Evaluations that take longer than this run in a thread.
+_LONG_EVALUATION_S = 0.005
+
+
+class TimedRound(NamedTuple):
+    """A closed round, and the duration of its phases."""
+
+    closed: ClosedRound
+    reply_seconds: float  # from opening the round until it could close
+    close_seconds: float  # for aggregating the replies and updating the model
+
+
+class Recorder:
+    """Records the closed rounds of a run, and writes its checkpoints one at a time in a thread.
+
+    While a large model is evaluated in a thread, later rounds can close. Their records are held
+    back, so that the results do not depend on how long the evaluation takes.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        results: Results,
+        checkpoints: Checkpoints,
+        connections: Connections,
+        worker: HookWorker,
+    ) -> None:
+        self._worker = worker
+        self._session = session
+        self._results = results
+        self._checkpoints = checkpoints
+        self._connections = connections
+        self.unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
+        self._evaluation_task: asyncio.Task[RoundRecord] | None = None  # in a thread
+        self._held_back_records: list[RoundRecord] = []  # until the evaluation has finished
+        self._evaluation_seconds = math.inf  # duration of the last evaluation
+        self._save_task: asyncio.Task[None] | None = None
+        connections.send_checkpoints(checkpoints.rounds())
+
+    async def finish_hook_work(self) -> None:
+        """Let the hooks finish their work on the last closed round, such as its audit."""
+        if self.unrecorded is None:
+            return
+        timed_round = self.unrecorded
+        self.unrecorded = None  # if a hook fails, the round is not recorded
+        await self._worker.after_close()
+        self.unrecorded = timed_round
+
+    async def record(self) -> None:
+        """Record the last closed round, if there is one; only one evaluation runs at a time."""
+        await self.finish_hook_work()
+        if self.unrecorded is None:
+            return
+        closed, reply_seconds, close_seconds = self.unrecorded
+        self.unrecorded = None
+
+        is_evaluation_due = self._session.is_evaluation_due(closed)
+        if self._evaluation_task is not None and (
+            is_evaluation_due or self._evaluation_task.done()
+        ):
+            await self._finish_evaluation()
+        if not self._session.is_resumable:  # the run has diverged
+            return
+
+        started = time.perf_counter()
+        record = self._session.new_record(closed, reply_seconds + close_seconds)
+        record_seconds = time.perf_counter() - started
+        phases = {"replies": reply_seconds, "close": close_seconds, "record": record_seconds}
+        mismatched_builds = self._connections.claims.take_mismatched()
+        record = replace(record, phases=phases, mismatched_builds=mismatched_builds)
+
+        if self._evaluation_task is not None:
+            self._held_back_records.append(record)
+        elif not is_evaluation_due:
+            del closed  # a checkpoint builds the new model, which can then reuse the old memory
+            self._write([record])
+        elif self._evaluation_seconds > _LONG_EVALUATION_S:
+            in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
+            self._evaluation_task = asyncio.create_task(in_thread)
+            self._evaluation_task.add_done_callback(lambda _: self._connections.notify())
+        else:
+            self._write([self._evaluate(record, self._session.evaluation(closed))])
+
+    async def record_all(self) -> None:
+        """Write the records of all closed rounds, waiting for an evaluation if necessary."""
+        await self.record()
+        await self._finish_evaluation()
+
+    async def record_finished_evaluation(self) -> None:
+        """Record the background evaluation if it has finished. Its result may end the run."""
+        if self._evaluation_task is not None and self._evaluation_task.done():
+            await self._finish_evaluation()
+
+    @property
+    def is_run_over(self) -> bool:
+        return self._session.is_over
+
+    @property
+    def _is_lagging(self) -> bool:
+        """True if devices no longer have their states after the last recorded round.
+
+        They keep the states of only the last two rounds, unless a checkpoint is announced. During a
+        long evaluation, the recorded rounds can lag further behind.
+        """
+        unrecorded_count = self._session.state.round - self._results.rounds
+        return unrecorded_count > 1
+
+    def save_while_waiting(self) -> None:
+        """Write a checkpoint if time alone has made one due."""
+        if not self._is_lagging:
+            self._save_if_due()
+
+    def save_after_resume(self) -> None:
+        """Rewrite the checkpoint of a resumed run, so that its new totals survive another crash."""
+        self._save_if_due(at_the_end=True)
+
+    def save_during_evaluation(self) -> None:
+        """Checkpoint the recorded rounds now, in case the process is killed while evaluating."""
+        would_lose_states = self._is_lagging and self._session.method.state.needs_last_accepted
+        if self._evaluation_task is not None and not would_lose_states:
+            self._save_if_due(at_the_end=True)
+
+    async def save_last(self) -> None:
+        """Write a checkpoint of all recorded rounds, unless it already exists."""
+        await self.finish_saving()
+        self._save_if_due(at_the_end=True)
+        await self.finish_saving()
+
+    async def finish_saving(self) -> None:
+        """Wait for the checkpoint that is being written, if any."""
+        if self._save_task is not None:
+            await self._save_task
+
+    async def _finish_evaluation(self) -> None:
+        evaluation = self._evaluation_task
+        if evaluation is None:
+            return
+        if not evaluation.done():
+            await asyncio.wait([evaluation])
+
+        held_back = self._held_back_records
+        self._evaluation_task = None
+        self._held_back_records = []
+        self._write([evaluation.result(), *held_back])
+
+    def _evaluate(self, record: RoundRecord, evaluation: Callable[[], Metrics]) -> RoundRecord:
+        started = time.perf_counter()
+        metrics = evaluation()
+        self._evaluation_seconds = time.perf_counter() - started
+        phases = {**record.phases, "record": record.phases["record"] + self._evaluation_seconds}
+        return replace(record, metrics=metrics, phases=phases)
+
+    def _write(self, records: list[RoundRecord]) -> None:
+        for new_record in records:
+            record = self._session.add(new_record)
+            self._connections.traffic.forget_round(record.round)
+            self._results.add_round(record)
+            event: dict[str, Any] = {"event": "round", "record": record}
+            if record.replies:  # the setup bytes rarely change, so measured rounds suffice
+                event["setup_bytes"] = total_setup_bytes(self._connections.totals.summary())
+            self._connections.observe(event)
+            if not self._session.is_resumable:
+                return
+        self._save_if_due()
+
+    def _save_if_due(self, *, at_the_end: bool = False) -> None:
+        if self._save_task is not None and not self._save_task.done():
+            return
+        results = self._results
+        connections = self._connections
+        if not self._session.is_resumable:
+            return
+        if not self._checkpoints.due(results.rounds, at_the_end):
+            connections.warn(self._checkpoints.take_warnings())
+            return
+
+        snapshot = self._session.snapshot()
+        if snapshot.round != results.rounds:  # the last round could not be written to rounds.jsonl
+            return
+
+        connections.send_checkpoints({*self._checkpoints.rounds(), snapshot.round})
+        checkpoint = Checkpoint(
+            snapshot,
+            rounds_bytes=results.rounds_bytes(),
+            totals=connections.totals.to_table(),
+            run=results.run,
+        )
+        self._save_task = asyncio.create_task(self._save(checkpoint))
+
+    async def _save(self, checkpoint: Checkpoint) -> None:
+        started = time.perf_counter()
+        rounds = checkpoint.snapshot.round
+        try:
+            path = await asyncio.to_thread(self._checkpoints.save, checkpoint, self._results.sync)
+        except OSError as error:  # the run continues; the previous checkpoint is still there
+            event = {"event": "no_checkpoint", "round": rounds, "reason": str(error)}
+        else:
+            seconds = time.perf_counter() - started
+            event = {"event": "checkpoint", "round": rounds, "file": str(path), "seconds": seconds}
+        self._connections.observe(event)

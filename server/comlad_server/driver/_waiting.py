@@ -1,0 +1,123 @@
+"""Wait until the coordinator lets the run proceed, and log its notices."""
+
+import math
+import time
+from contextlib import suppress
+
+from comlad.errors import RoundError
+from comlad_server.connections.connections import Connections
+from comlad_server.coordinator import Action, events
+from comlad_server.driver._recorder import Recorder
+from comlad_server.driver._work import HookWorker
+
+# The interval between measurements of the devices' progress.
+_MEASUREMENT_INTERVAL_S = 1.0
+
+
+class Waiter:
+    """Waits for the coordinator, which learns from `Tick` events that time has passed.
+
+    The methods raise RoundError if the run must stop.
+    """
+
+    def __init__(self, connections: Connections, recorder: Recorder, worker: HookWorker) -> None:
+        self._worker = worker
+        self._connections = connections
+        self._coordinator = connections.coordinator
+        self._recorder = recorder
+
+    def may_proceed(self) -> bool:
+        """Send a `Tick`; return True if a round may now open or close, or the run may finish."""
+        actions = self._connections.dispatcher.handle(events.Tick())
+        for action in actions:
+            if isinstance(action, events.Stop):
+                raise action.error
+            self._log_notice(action)
+        permissions = events.MayOpen | events.MayClose | events.MayFinish
+        return any(isinstance(action, permissions) for action in actions)
+
+    async def wait(self) -> bool:
+        """Wait until `may_proceed`. Return False if an evaluation ends the run in the meantime."""
+        interval_s = min(_MEASUREMENT_INTERVAL_S, self._coordinator.devices.deadline_s or math.inf)
+        next_measurement = time.monotonic() + interval_s
+        while not self.may_proceed():
+            await self._wait_and_run_hooks(until=next_measurement)
+            await self._recorder.record_finished_evaluation()
+            if self._recorder.is_run_over:
+                return False
+            if time.monotonic() >= next_measurement:
+                self._recorder.save_while_waiting()
+                self._connections.dispatcher.measure_progress()
+                next_measurement = time.monotonic() + interval_s
+        return True
+
+    async def wait_for_start(self, max_connections: int) -> None:
+        """Wait until the first round may open."""
+        while not self.may_proceed():
+            self._check_capacity(max_connections)
+            await self._wait_and_run_hooks()
+
+    async def wait_for_final_model(self) -> None:
+        """Wait for devices to confirm the final model. Stopping the server only ends this wait."""
+        connections = self._connections
+        next_measurement = time.monotonic()
+        with suppress(RoundError):
+            while not connections.is_stopped and not self.may_proceed():
+                await self._wait_and_run_hooks(until=next_measurement)
+                if time.monotonic() >= next_measurement:
+                    measured = connections.final.measure_progress(connections.streams.values())
+                    connections.dispatcher.handle(measured)
+                    next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
+
+    async def _wait_and_run_hooks(self, until: float = math.inf) -> None:
+        """Wait for a change, and then let the hooks react to it.
+
+        The wait ends early at the coordinator's next wakeup, or at the monotonic time `until`.
+        """
+        wakeup = min(self._coordinator.next_wakeup(), until)
+        timeout_s = None if wakeup == math.inf else wakeup - time.monotonic()
+        await self._connections.wait_for_change(timeout_s)
+        await self._worker.while_waiting()
+
+    def _check_capacity(self, max_connections: int) -> None:
+        """Raise RoundError if the limit on open files keeps too many devices from joining."""
+        devices = self._coordinator.devices
+        ready = self._connections.ready
+        has_quorum = len(self._coordinator.connected) >= (devices.quorum or devices.member_count)
+        if has_quorum or len(ready) < max_connections:
+            return
+        if len({stream.peer for stream in ready}) >= max_connections:
+            raise RoundError(
+                f"{len(self._coordinator.absent())} devices cannot join, because ulimit -n allows "
+                f"only {max_connections} connections; raise it, or run more devices per process",
+                code="unavailable",
+            )
+
+    def _log_notice(self, action: Action) -> None:
+        connections = self._connections
+        match action:
+            case events.Waiting(devices, advice):
+                fields = {"advice": advice} if advice else {}
+                connections.emit("waiting", devices=devices, **fields)
+            case events.StillWaiting(round, devices, seconds):
+                connections.emit("long_round", round=round, seconds=seconds, devices=devices)
+            case events.DeadlineMissed():
+                self._log_missed_deadline(action)
+            case events.Extended(round, devices, reason, left):
+                connections.emit("repeated", round=round, devices=devices, reason=reason, left=left)
+            case events.Paused(round, devices, reason, seconds):
+                connections.emit(
+                    "paused", round=round, devices=devices, reason=reason, seconds=seconds
+                )
+            case events.Delivering(devices):
+                connections.emit("delivering", devices=devices)
+            case events.Delayed():
+                connections.warn([connections.slow.describe_delay(action)])
+
+    def _log_missed_deadline(self, missed: events.DeadlineMissed) -> None:
+        connections = self._connections
+        for process in missed.overdue:
+            if (traffic := connections.dispatcher.owed_by(process)) is not None:
+                connections.slow.note_overdue(traffic)
+        fields = {} if self._coordinator.devices.deadline_s else {"waited_s": missed.seconds}
+        connections.emit("late", round=missed.round, devices=missed.devices, **fields)

@@ -1,0 +1,150 @@
+"""Perform the work of a run's hooks without blocking the server's event loop."""
+
+import asyncio
+import math
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+
+from comlad.errors import RoundError
+from comlad.rounds import StateRequest
+from comlad_server.connections.connections import Connections
+from comlad_server.connections.uploads import StateUploads
+from comlad_server.coordinator import SILENCE_S
+from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work
+from comlad_server.session import ClosedRound, Session
+
+# A computation runs in a thread if the previous one took longer than this.
+_LONG_COMPUTATION_S = 0.005
+
+
+class HookWorker:
+    """Performs the `Work` items of hooks. Only the round loop calls it, so work never overlaps."""
+
+    def __init__(self, session: Session, connections: Connections) -> None:
+        self._session = session
+        self._connections = connections
+        self._uploads = StateUploads(
+            session.method,
+            session.coordinator.devices,
+            stream_of=connections.stream_of,
+            byte_count=lambda: connections.traffic.current,
+        )
+        connections.uploads = self._uploads
+        self._unfinished: ClosedRound | None = None  # from `closed` until `after_close`
+        self._computation_s = math.inf  # the duration of the last computation
+        self._is_stopped = False
+
+        # The duration of a round excludes the work of hooks, which an attacker could prolong.
+        self._finished_at = -math.inf
+        self._longest_round_s = 0.0
+        self._uploads.request(self._wanted_states())
+
+    @property
+    def has_work_after_close(self) -> bool:
+        """True if any hook, such as an audit, works on rounds that have closed."""
+        default = RoundHook.work_after_close
+        return any(type(hook).work_after_close is not default for hook in self._session.hooks)
+
+    async def while_waiting(self) -> None:
+        """Let the hooks react to a change, such as a state that has arrived late."""
+        if self._is_stopped:
+            return
+        for hook in self._session.hooks:
+            await self._perform(hook.work_while_waiting())
+
+    async def before_close(self) -> None:
+        """Do the work that precedes the step of the open round.
+
+        Raises:
+            RoundError: The run was stopped. A resumed run repeats the round and its work.
+        """
+        for hook in self._session.hooks:
+            for item in hook.work_before_close():
+                await self._perform([item])
+                self._connections.raise_if_stopped()
+
+    def closed(self, closed: ClosedRound) -> None:
+        """Request the states that hooks need, before the devices start the next round."""
+        since_work_s = time.monotonic() - self._finished_at
+        round_s = min(self._connections.dispatcher.elapsed, since_work_s)
+        self._longest_round_s = max(self._longest_round_s, round_s)
+
+        self._unfinished = closed
+        self._uploads.charged_to = closed.opened.byte_count
+        self._uploads.request(self._wanted_states())
+
+    async def after_close(self) -> None:
+        """Do the work on the last closed round, unless it is done; raises the hooks' errors."""
+        closed = self._unfinished
+        if closed is None:
+            return
+        self._unfinished = None
+
+        is_last_round = closed.state.round == self._session.rounds
+        may_upload = bool(self._wanted_states())
+        for hook in self._session.hooks:
+            await self._perform(hook.work_after_close())
+        if may_upload and is_last_round:  # no open round would count this traffic
+            self._connections.count_traffic(closed.opened.byte_count)
+
+        self._finished_at = time.monotonic()
+        self._uploads.charged_to = None
+        self._uploads.keep_only(self._wanted_states())
+
+    def stop(self) -> None:
+        """Stop waiting for states, without blaming their devices."""
+        self._is_stopped = True
+
+    def _wanted_states(self) -> list[StateRequest]:
+        return [request for hook in self._session.hooks for request in hook.wanted_states()]
+
+    async def _perform(self, work: Iterable[Work]) -> None:
+        for item in work:
+            match item:
+                case FetchStates():
+                    await self._fetch(item)
+                case Compute():
+                    await self._compute(item)
+                case Announce(event, fields):
+                    self._connections.emit(event, **fields)
+
+    async def _compute(self, computation: Compute) -> None:
+        def timed() -> None:
+            started = time.perf_counter()
+            computation.function()
+            self._computation_s = time.perf_counter() - started
+
+        if computation.is_long or self._computation_s > _LONG_COMPUTATION_S:
+            await asyncio.to_thread(timed)
+        else:
+            timed()
+
+    async def _fetch(self, fetch: FetchStates) -> None:
+        self._uploads.request(fetch.requests)
+        if fetch.waits:
+            await self._wait_for_uploads(fetch.requests)
+
+        blames_devices = fetch.waits and not self._is_stopped
+        for request in fetch.requests:
+            state = self._uploads.take(request)
+            if state is not None:
+                fetch.states[request.device] = state
+            elif blames_devices:
+                fetch.failures[request.device] = self._uploads.describe_failure(request)
+
+    async def _wait_for_uploads(self, requests: Iterable[StateRequest]) -> None:
+        """Wait until every upload has ended or stopped making progress, or the run is stopped."""
+        connections = self._connections
+        # An honest device may first have to finish its next reply.
+        deadline_s = self._session.coordinator.devices.deadline_s
+        round_s = deadline_s or max(SILENCE_S / 2, self._longest_round_s)
+        self._uploads.start_timers(requests, silence_s=2 * round_s)
+
+        with suppress(RoundError):
+            while not self._is_stopped:
+                seconds = self._uploads.seconds_left(requests)
+                if seconds <= 0:
+                    break
+                await connections.wait_for_change(seconds)
+        connections.notify()  # the round loop must see the changes too

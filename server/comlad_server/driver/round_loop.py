@@ -1,0 +1,357 @@
+"""The round loop of a networked run: broadcast, wait for replies until the deadline, and record.
+
+`Session.open_round` plans a round. `Connections` sends its broadcast and feeds the devices'
+messages to its inbox. `Session.close_round` then aggregates the replies and updates the model.
+"""
+
+import asyncio
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from comlad.arrays.memory import is_large
+from comlad.errors import RoundError
+from comlad.problems.datasets import columns_without_scales
+from comlad.rounds import ServerState
+from comlad.rounds.stages import TrainedModel
+from comlad_server.connections.connections import Connections
+from comlad_server.connections.service import TrainingService
+from comlad_server.coordinator import events
+from comlad_server.driver._features import server_hooks
+from comlad_server.driver._recorder import Recorder, TimedRound
+from comlad_server.driver._waiting import Waiter
+from comlad_server.driver._weight_log import WeightLog
+from comlad_server.driver._work import HookWorker
+from comlad_server.events import Observer
+from comlad_server.rounds import Outcome
+from comlad_server.security.peers import Peers
+from comlad_server.session import ClosedRound, OpenRound, RoundStep, Session
+from comlad_server.setup import PreparedRun, with_reported_scales
+from comlad_server.storage.checkpoints import Checkpoints
+from comlad_server.storage.result_files import Results, versions, write_experiment_file
+
+
+class TrainingRun:
+    """Runs an experiment; raises ConfigError if the checkpoint that it resumes does not fit."""
+
+    def __init__(
+        self,
+        prepared: PreparedRun,
+        results: Results,
+        checkpoints: Checkpoints,
+        observe: Observer,
+        peers: Peers,
+    ) -> None:
+        self._prepared = prepared
+        self._results = results
+        self._checkpoints = checkpoints
+        results.write_start_facts(prepared)
+        experiment = prepared.experiment
+        session = Session(prepared, results.take_snapshot())
+        connections = Connections(session.coordinator, results.totals, observe)
+        self._session = session
+        self.connections = connections
+        connections.sites.notes = session.site_notes
+        self._weight_log = WeightLog(session.coordinator, experiment.aggregator, observe)
+
+        connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
+        session.hooks = [*session.hooks, *connections.hooks]
+        for device in session.last_excluded:  # unless an audit banned it, it was revoked
+            connections.exclude_revoked(device, "its certificate was revoked")
+
+        self.service = TrainingService(prepared, connections, peers, results.run.id)
+        self._worker = HookWorker(session, connections)
+        self._recorder = Recorder(session, results, checkpoints, connections, self._worker)
+        self._waiter = Waiter(connections, self._recorder, self._worker)
+
+    async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
+        """Run all rounds, write the results, and return the summary.
+
+        Args:
+            transport: The description of the transport for the summary.
+            max_connections: The number of connections that the limit on open files allows.
+
+        Raises:
+            RoundError: The run ended early. The summary has been written nevertheless.
+        """
+        session = self._session
+        connections = self.connections
+        self._announce_resumption()
+        try:
+            if self._prepared.needs_site_reports:
+                await self._start(max_connections)
+                await self._evaluate_at_sites()
+            elif not session.is_over or session.rounds == 0:
+                await self._start(max_connections)
+                await self._run_rounds()
+                connections.close()
+                await self._recorder.record_all()  # here, so that an error still gets a summary
+        except RoundError as error:
+            session.failure = error
+        except BaseException as error:
+            session.failure = RoundError(f"failed: {error}")
+            connections.interrupt()
+            raise
+        finally:
+            summary = await self._write_results(transport)
+
+        connections.emit("summary", summary=summary)
+        already_logged = connections.traffic.congestion.warnings
+        warnings = summary.get("warnings", ())
+        connections.warn(warning for warning in warnings if warning not in already_logged)
+
+        if session.failure is None or not session.is_resumable:
+            best_rounds = None if session.best is None else session.best.rounds
+            await connections.finish(session.state.round, best_rounds)
+        else:
+            connections.interrupt()
+        if session.failure is not None:
+            connections.emit("stopped", reason=str(session.failure), resumable=session.is_resumable)
+            raise session.failure
+        return summary
+
+    def _announce_resumption(self) -> None:
+        connections = self.connections
+        restart = self._results.restart
+        if restart is not None:
+            connections.observe(restart.event())
+        connections.warn(self._session.membership_notices())
+        unfinished_traffic = connections.totals.unfinished.bytes_to_json()
+        if unfinished_traffic:
+            connections.emit("unfinished", traffic=unfinished_traffic)
+
+    async def _start(self, max_connections: int) -> None:
+        """Wait for the devices, and prepare the first round."""
+        connections = self.connections
+        await self._waiter.wait_for_start(max_connections)
+        if columns_without_scales(self._prepared.experiment.problem):
+            self._set_scales()
+
+        connections.emit("started", round=self._session.state.round)
+        connections.count_traffic()
+        connections.totals.start_clock()
+        self._recorder.save_after_resume()
+
+    async def _wait_to_open(self) -> bool:
+        """Wait until the next round may open; return False if the run ends first."""
+        if self._waiter.may_proceed():
+            return True
+        await self._recorder.record_all()  # the wait may be long
+        if self._session.is_over:
+            return False
+        return await self._waiter.wait()
+
+    async def _wait_to_close(self) -> bool:
+        """Wait until the open round may close; return False if an evaluation ends the run first."""
+        if self._session.is_over:
+            return False
+        may_close = await self._waiter.wait()
+        if not may_close:
+            return False
+        if self._session.step_may_block:  # it may share a module with the user's evaluation
+            await self._recorder.record_all()
+        await self._recorder.record_finished_evaluation()
+        return not self._session.is_over
+
+    async def _run_rounds(self) -> None:
+        session = self._session
+        connections = self.connections
+        recorder = self._recorder
+        while not session.is_over:
+            if not await self._wait_to_open():
+                return
+
+            opened_at = time.perf_counter()
+            opened = self._open_round()
+            await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
+            await recorder.record()  # the previous round, which would have delayed the broadcast
+            if not await self._wait_to_close():
+                return
+
+            replied_at = time.perf_counter()
+            closed = await self._close_round(opened)
+            reply_seconds = replied_at - opened_at
+            close_seconds = time.perf_counter() - replied_at
+            recorder.unrecorded = TimedRound(closed, reply_seconds, close_seconds)
+
+            may_stop = session.may_stop_after(closed)
+            del opened, closed  # frees the round's model as soon as it is recorded
+            if session.is_over:  # a hook may still add rounds
+                await recorder.finish_hook_work()
+            elif may_stop:
+                await recorder.record_all()
+            elif self._records_before_opening:
+                await recorder.finish_saving()  # a checkpoint in progress still reads the old model
+                await recorder.record()
+            connections.run_is_over = session.is_over
+
+    @property
+    def _records_before_opening(self) -> bool:
+        """True if the old model should be freed first, so that the new one can reuse its memory.
+
+        The work of hooks can take long, and must overlap with the next round.
+        """
+        method = self._session.method
+        return is_large(method.width, method.dtype) and not self._worker.has_work_after_close
+
+    async def _evaluate_at_sites(self) -> None:
+        """Let the devices evaluate the initial model; raises RoundError if the server is stopped.
+
+        No result is written before the reports have arrived. A server that is killed in the
+        meantime therefore repeats the evaluation when it resumes.
+        """
+        self.connections.run_is_over = True
+        self._publish_final_model()
+        await self._deliver_final_model()
+
+    def _open_round(self) -> OpenRound:
+        connections = self.connections
+        self._session.coordinator.handle(events.Claimed(connections.claims.samples))
+        self._weight_log.review()
+
+        opened = self._session.open_round()
+        connections.open(opened)
+        return opened
+
+    async def _close_round(self, opened: OpenRound) -> ClosedRound:
+        connections = self.connections
+        claims = connections.claims
+        await self._worker.before_close()
+        connections.count_traffic()
+        # A replay needs the counts that set the weights. A newer claim may not apply yet.
+        opened.samples = {**claims.samples, **self._session.coordinator.roster.samples}
+        opened.held_out = dict(claims.held_out)
+        opened.reports = claims.take_reports()
+
+        step = self._session.begin_closing(opened)
+        connections.traffic.end_round()
+        connections.close()
+        stepped, outcome = await self._run_step(step)
+        closed = self._session.finish_closing(opened, stepped, outcome)
+
+        self._worker.closed(closed)
+        connections.slow.note_expired_replies(closed)
+        connections.unused.round_closed(closed, connections.dispatcher.elapsed)
+        return closed
+
+    async def _run_step(self, step: RoundStep) -> tuple[ServerState, Outcome]:
+        """Run a step that may block in a thread, so that the connections stay responsive."""
+        if self._session.step_may_block:
+            return await asyncio.to_thread(step)
+        return step()
+
+    def stop(self, reason: str) -> None:
+        """End the run before its next round."""
+        self.connections.stop(reason)
+        self._stop_hooks()
+        self._recorder.save_during_evaluation()
+
+    def _stop_hooks(self) -> None:
+        self._worker.stop()
+        for hook in self.connections.hooks:
+            hook.stop()
+
+    def _set_scales(self) -> None:
+        """Fix the run's feature scales from the statistics that devices have reported so far."""
+        self._prepared = with_reported_scales(self._prepared, self.connections.claims.scales)
+        self.connections.warn(self._prepared.data.warnings)
+        self._session.replace_job(self._prepared)
+        write_experiment_file(self._results.directory, self._prepared.experiment)
+        self._checkpoints.set_scales(self._prepared)
+        self.service.announce_scales(self._prepared)
+
+    async def _write_results(self, transport: str) -> dict[str, Any]:
+        session = self._session
+        connections = self.connections
+        totals = self._results.totals
+        ended_at = time.monotonic()
+        self._stop_hooks()
+        connections.run_is_over = True
+        connections.close()
+        write_summary = self._results.finish_run
+        try:
+            await self._recorder.record_all()
+            seconds = totals.seconds
+            await self._recorder.save_last()
+            if not self._prepared.needs_site_reports and self._publish_final_model():
+                # Devices can prolong the delivery, so the results must not depend on its end.
+                provisional = self._summary(transport, seconds) | {"provisional": True}
+                self._results.finish_run(self._prepared, session, provisional)
+                write_summary = self._results.update_run
+                await self._deliver_final_model()
+                ended_at = time.monotonic()
+            # Stop the transfers of the last round, so that the summary has all of their bytes.
+            for stream in connections.ready:
+                stream.drop_round()
+            is_interrupted = session.failure is not None and session.is_resumable
+            if is_interrupted:
+                connections.interrupt()
+            await connections.traffic.settle(ended_at, is_interrupted=is_interrupted)
+        finally:
+            connections.traffic.close(connections.ready, totals.unfinished)
+
+        summary = self._summary(transport, seconds, connections.final.warnings())
+        write_summary(self._prepared, session, summary)
+        return summary
+
+    def _summary(
+        self, transport: str, seconds: float, final_warnings: Sequence[str] = ()
+    ) -> dict[str, Any]:
+        session = self._session
+        connections = self.connections
+        totals = self._results.totals
+        unfinished = totals.unfinished.bytes_to_json()
+        summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
+        summary["transport"] = transport
+        summary |= self._results.run.to_table()
+        summary |= totals.summary()
+        summary |= self._checkpoints.summary()
+        summary |= connections.final.summary()
+        for hook in connections.hooks:
+            summary |= hook.summary()
+
+        warnings = connections.slow.warnings(session.totals)
+        if delayed := session.coordinator.delays():
+            warnings.append(connections.slow.describe_delay(delayed))
+        warnings += connections.traffic.congestion.warnings
+        warnings += final_warnings
+        if warnings:
+            summary["warnings"] = [*warnings, *summary.get("warnings", ())]
+        return summary
+
+    def _publish_final_model(self) -> bool:
+        """Publish the model of a successful run; return True if any device has asked for it."""
+        session = self._session
+        if session.failure is not None:
+            return False
+        recorded = session.recorded_state
+        final = TrainedModel(session.state.round, recorded.model, recorded.buffers)
+        self.connections.final.publish(
+            self._prepared,
+            final,
+            session.best,
+            recorded.last_accepted,
+            round_bytes=self.connections.dispatcher.round_bytes,
+        )
+        return bool(session.coordinator.final_missing)
+
+    async def _deliver_final_model(self) -> None:
+        """Send the final model, and collect the devices' metrics of it."""
+        connections = self.connections
+        coordinator = self._session.coordinator
+        needs_reports = self._prepared.needs_site_reports
+        if coordinator.final_missing and (notice := connections.final.cost_notice()):
+            connections.warn([notice])
+        connections.offer_final_model(needs_reports=needs_reports)
+        await self._waiter.wait_for_final_model()
+        if needs_reports:
+            connections.raise_if_stopped()
+
+        if missing := sorted(coordinator.final_missing):
+            connections.emit("undelivered", devices=missing)
+        self._session.add_final_lost_states(connections.final.lost_states)
+        self._session.add_final_reports(
+            connections.final.reports,
+            missing=missing + coordinator.absent(),
+            with_local_tensors=connections.claims.with_local_tensors,
+        )

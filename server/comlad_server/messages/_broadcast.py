@@ -1,0 +1,377 @@
+"""Broadcast a round: the Round message with the model, for each device process.
+
+A stream is identified by the ids of its devices, and a device's position there is its slot. The
+fields that all streams share are serialized once, and each stream's own fields are appended.
+Protobuf accepts fields in any order, so the concatenation is a valid Round. Streams also share
+the encoded chunks that contain none of their own fields, so the memory per stream does not grow
+with the model.
+"""
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression import Buffer, Compressor, encode_indices, mask_for
+from comlad.arrays.blocks import blocks
+from comlad.rounds import RoundPlan
+from comlad.rounds.stages import MASK_KEY_BYTES, Downlink
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import (
+    MODEL_FIELDS,
+    ByteCount,
+    Direction,
+    MessageCounter,
+    MessagePart,
+    NextSize,
+    as_field,
+    chunk_bounds,
+    encode_chunk,
+    encode_permutation,
+    group_by_message_size,
+    index_type,
+    largest_chunk,
+    small_chunks,
+    total_size,
+    varint_sizes,
+)
+
+_Stream = tuple[int, ...]
+
+_CHECKSUM_BYTES = 4
+# Only the newest encoded chunks are kept, so that a large model is not in memory twice.
+_MAX_SHARED_BYTES = 2**22
+
+
+class _Encoded(NamedTuple):
+    """A serialized message, chunk or group of fields."""
+
+    pieces: list[Buffer]
+    payload: int  # the number of payload bytes in it that are meant for all devices
+    parts: Sequence[MessagePart] = ()  # the size of each device's own section
+    key: Hashable = None  # equal for identical chunks; None if the bytes are specific to a stream
+    counted_size: int = 0  # the message bytes of a chunk, which exclude its header
+
+
+class Broadcast:
+    """Encodes the messages of one round for each stream.
+
+    With `downlink.bits`, a stream that has a recent model receives only the updates since then.
+
+    Args:
+        plan: The round to send.
+        downlink: The settings that determine how the model is encoded.
+        previous: The `as_base` attribute of the previous broadcast. A stream that received that
+            round gets only the changed coordinates of the model, if they take fewer bytes.
+        mask_compressor: As in `DownlinkStage`. Its mask may replace the indices of those changes.
+    """
+
+    def __init__(
+        self,
+        plan: RoundPlan,
+        downlink: Downlink,
+        previous: RoundPlan | None = None,
+        mask_compressor: Compressor | None = None,
+    ) -> None:
+        self._plan = plan
+        self.plan_id = plan.plan_id
+        self.model_id = plan.plan_id
+        self.is_compressed = plan.sent is not None
+        self._bases: list[int | None] = []  # the ids of the models that updates can start from
+        if plan.sent is not None:
+            self.model_id = plan.sent.id
+            self._bases = [update.base for update in plan.sent.updates]
+            self._bases.append(plan.sent.id)
+
+        self._full = _encode_shared(plan, downlink)
+        self._changes: dict[int | None, _Encoded] = {}  # by the id of the base model
+        if previous is not None:
+            choices = [self._full, *_encode_changes(plan, previous, downlink, mask_compressor)]
+            shortest = min(choices, key=lambda choice: total_size(choice.pieces))
+            if shortest is not self._full:
+                self._changes[previous.plan_id] = shortest
+
+        self._device_payload, self._device_sizes = _device_bytes(plan)
+        self._chunks: dict[Hashable, bytes] = {}  # by `_Encoded.key`, oldest first
+        # The plan from which the next broadcast may be a delta. None lets the model be freed.
+        self.as_base = plan if downlink.delta else None
+
+    def messages(
+        self,
+        stream: _Stream,
+        last_sent: int | None,
+        byte_count: Callable[[], MessageCounter],
+        offset: int = 0,
+        next_size: NextSize = small_chunks,
+    ) -> Iterator[tuple[bytes, bool]]:
+        """Yield each serialized message for a stream, with a flag that marks the last one.
+
+        Args:
+            stream: The ids of the stream's devices.
+            last_sent: The id of the model that the stream already has, or None.
+            byte_count: Returns the counter that is charged for a message. It is called for each
+                chunk, because the next round may open before all chunks are sent.
+            offset: The byte from which an interrupted Round continues. It must be below `size`, and
+                `stream` and `last_sent` must be the same as in the interrupted transfer.
+            next_size: Returns the chunk size that suits the stream's link at the moment.
+        """
+        shared = self._shared_for(last_sent)
+        largest = largest_chunk(receivers=len(self._plan.tasks))
+        for encoded in self._encode(shared, stream, offset, lambda: min(next_size(), largest)):
+            message = self._joined(encoded)
+            byte_count().add_message(
+                Direction.DOWN, [stream], encoded.counted_size, encoded.payload, encoded.parts
+            )
+            is_last = bool(encoded.parts)  # only the last chunk has parts
+            yield message, is_last
+
+    def size(self, stream: _Stream, last_sent: int | None) -> int:
+        """The size in bytes of a stream's whole Round message, without the framing of chunks."""
+        shared = self._shared_for(last_sent)
+        return total_size(self._whole(shared, stream))
+
+    def _joined(self, encoded: _Encoded) -> bytes:
+        """The bytes of a message or chunk; they are reused if another stream had the same chunk."""
+        if encoded.key in self._chunks:
+            return self._chunks[encoded.key]
+
+        message = b"".join(encoded.pieces)
+        if encoded.key is not None:
+            self._chunks[encoded.key] = message
+            while total_size(self._chunks.values()) > _MAX_SHARED_BYTES:
+                oldest = next(iter(self._chunks))
+                del self._chunks[oldest]
+        return message
+
+    def _shared_for(self, last_sent: int | None) -> _Encoded:
+        """The shared fields for streams that have this model."""
+        if last_sent in self._bases and last_sent not in self._changes:
+            self._changes[last_sent] = _encode_updates(self._plan, self._bases.index(last_sent))
+        return self._changes.get(last_sent, self._full)
+
+    def _whole(self, shared: _Encoded, stream: _Stream) -> list[Buffer]:
+        """A stream's message: its tag and length, the shared fields, and the stream's fields."""
+        fields = [*shared.pieces, _encode_stream_fields(self._plan, stream)]
+        return as_field(pb.TrainResponse.ROUND_FIELD_NUMBER, fields)
+
+    def _encode(
+        self, shared: _Encoded, stream: _Stream, offset: int, next_size: NextSize
+    ) -> Iterator[_Encoded]:
+        """Yield the message for a stream, or its chunks; only the last chunk has `parts`."""
+        plan = self._plan
+        whole = self._whole(shared, stream)
+        size = total_size(whole)
+        head_size = len(whole[0])
+        shared_end = size - len(whole[-1])  # the stream's own fields start here
+        slots = plan.slots_for(stream) or range(len(stream))
+        parts = [
+            MessagePart(slot, self._device_payload, self._device_sizes[stream[slot]])
+            for slot in slots
+        ]
+
+        # Count the framing first and the devices' own sections last, so that an interrupted
+        # broadcast never counts more payload than was sent.
+        payload_end = size - self._device_payload * len(parts)
+        payload_start = payload_end - shared.payload
+
+        for start, end in chunk_bounds(size, offset, next_size):
+            is_last = end == size
+            pieces = encode_chunk(pb.TrainResponse, self.plan_id, whole, start=start, end=end)
+            overlap = min(end, payload_end) - max(start, payload_start)
+
+            key = None
+            if end <= shared_end and not is_last:
+                # The head (the message's tag and length) differs between streams whose messages
+                # differ in size. That affects the chunk that contains the head. All later chunks
+                # depend only on the head's own length, which shifts their bytes.
+                size_in_chunk = size if start < head_size else 0
+                key = (id(shared), size_in_chunk, head_size, start, end)
+            yield _Encoded(
+                pieces,
+                payload=max(overlap, 0),
+                parts=parts if is_last else (),
+                key=key,
+                counted_size=end - start,
+            )
+
+    def count_simulated(
+        self, streams: Sequence[_Stream], models: Mapping[_Stream, int | None], counter: ByteCount
+    ) -> None:
+        """Count the bytes that `messages` would send; `models` has each stream's model id."""
+        by_model: dict[int | None, list[_Stream]] = {None: list(streams)}
+        if self._changes or self.is_compressed:  # otherwise all streams get the whole model
+            by_model = defaultdict(list)
+            for stream in streams:
+                by_model[models.get(stream)].append(stream)
+
+        for model_id, group in by_model.items():
+            # Streams whose messages have equal sizes need to be encoded only once.
+            for alike in group_by_message_size(group, self._device_sizes):
+                shared = self._shared_for(model_id)
+                [whole] = self._encode(shared, alike[0], offset=0, next_size=lambda: sys.maxsize)
+                size = whole.counted_size
+                counter.add_message(Direction.DOWN, alike, size, whole.payload, whole.parts)
+
+
+def _encode_shared(plan: RoundPlan, downlink: Downlink) -> _Encoded:
+    """Encode the fields that all streams share, with the whole model."""
+    dtype = _sent_type(plan, downlink)
+    model = np.ascontiguousarray(plan.model, dtype)
+    others, payload = _without_model(plan)
+    # If the model comes first, it has offset 8 in messages of 16 KiB to 2 MiB. It is then aligned,
+    # and a device can use it without a copy.
+    field = as_field(MODEL_FIELDS[dtype.name], [model.view(np.uint8).data])
+    return _Encoded([*field, *others], payload + model.nbytes)
+
+
+def _sent_type(plan: RoundPlan, downlink: Downlink) -> np.dtype[np.floating]:
+    return np.dtype(downlink.dtype or plan.model.dtype).newbyteorder("<")
+
+
+def _encode_changes(
+    plan: RoundPlan, base: RoundPlan, downlink: Downlink, mask_compressor: Compressor | None
+) -> Iterator[_Encoded]:
+    """Yield the shared fields with each form of a delta that may be shorter than the model."""
+    # Compare bit patterns, because 0.0 and -0.0 are equal as floats.
+    bits = np.dtype(f"u{plan.model.itemsize}")
+    new = plan.model.view(bits)
+    old = base.model.view(bits)
+    changed = sum(int(np.count_nonzero(new[block] != old[block])) for block in blocks(len(new)))
+
+    dtype = _sent_type(plan, downlink)
+
+    def encode(coordinates: NDArray[Any], *, uses_mask: bool) -> _Encoded:
+        values = plan.model[coordinates].astype(dtype, copy=False).tobytes()
+        indices = b"" if uses_mask else encode_indices(coordinates, len(new))
+        field = _change_field(base.plan_id, indices, values, dtype.name, uses_mask=uses_mask)
+        others, payload = _without_model(plan)
+        return _Encoded([*field, *others], payload + len(values) + len(indices))
+
+    max_values = len(new)
+    if mask_compressor is not None:
+        mask = mask_for(mask_compressor, len(new), base.common_mask_key)
+        # A rollback can change coordinates outside the mask.
+        if mask is not None and np.count_nonzero(new[mask] != old[mask]) == changed:
+            max_values = len(mask)
+            yield encode(mask, uses_mask=True)
+
+    # Building a delta of nearly all coordinates would take six times the model's memory.
+    min_index_bytes = changed // 8  # a Rice code takes at least one bit per index
+    if changed * dtype.itemsize + min_index_bytes < max_values * dtype.itemsize:
+        yield encode(np.flatnonzero(new != old), uses_mask=False)
+
+
+def _change_field(
+    base_plan_id: int, indices: bytes, values: Buffer, dtype: str, *, uses_mask: bool = False
+) -> list[Buffer]:
+    """The field Round.model_change. Protobuf itself cannot serialize more than 2 GiB."""
+    head = pb.ModelChange(base_plan_id=base_plan_id, uses_mask=uses_mask)
+    pieces: list[Buffer] = [head.SerializeToString()]
+    if indices:
+        pieces += as_field(pb.ModelChange.INDICES_FIELD_NUMBER, [indices])
+    pieces += as_field(pb.ModelChange.DESCRIPTOR.fields_by_name[dtype].number, [values])
+    return as_field(pb.Round.MODEL_CHANGE_FIELD_NUMBER, pieces)
+
+
+def _encode_updates(plan: RoundPlan, first: int) -> _Encoded:
+    """The shared fields of a Round, with the updates from index `first` on as its model."""
+    assert plan.sent is not None
+    others, payload = _without_model(plan)
+    updates = plan.sent.updates[first:]
+    base = updates[0].base if updates else plan.sent.id
+
+    pieces: list[Buffer] = [pb.ModelUpdates(base_id=base, crc32=plan.checksum).SerializeToString()]
+    for position, update in enumerate(updates):
+        fields = as_field(pb.ModelUpdate.VALUES_FIELD_NUMBER, [update.values])
+        if update.indices:
+            fields += as_field(pb.ModelUpdate.INDICES_FIELD_NUMBER, [update.indices])
+
+        rest = pb.ModelUpdate(count=update.value_count)
+        # The stream has missed the rounds of all updates after the first, and thus their keys.
+        knows_key = plan.omits_mask_keys or (position == 0 and update.base_implies_key)
+        if update.mask_key and knows_key and update.round is not None:
+            rest.mask_round = update.round
+        else:
+            rest.mask_key = update.mask_key
+        fields.append(rest.SerializeToString())
+
+        pieces += as_field(pb.ModelUpdates.UPDATES_FIELD_NUMBER, fields)
+        payload += len(update.values) + len(update.indices) + len(rest.mask_key)
+
+    field = as_field(pb.Round.MODEL_UPDATES_FIELD_NUMBER, pieces)
+    return _Encoded([*field, *others], payload)
+
+
+def _without_model(plan: RoundPlan) -> tuple[list[Buffer], int]:
+    """The shared fields other than the model, and the size of their payload."""
+    message = pb.Round(
+        round=plan.round,
+        plan_id=plan.plan_id,
+        common_mask_key=b"" if plan.omits_mask_keys else plan.common_mask_key,
+        full_round=plan.full_round,
+        max_staleness=plan.max_staleness,
+        model_id=0 if plan.sent is None else plan.sent.id,
+    )
+    if plan.permutation is not None and not _is_known(plan.permutation, plan):
+        message.permutation = encode_permutation(plan.permutation)
+
+    pieces: list[Buffer] = [message.SerializeToString()]
+    if len(plan.buffers):
+        pieces += as_field(pb.Round.BUFFERS_FIELD_NUMBER, [plan.buffers.tobytes()])
+    payload = len(message.common_mask_key) + len(message.permutation) + plan.buffers.nbytes
+    return pieces, payload
+
+
+def _is_known(permutation: NDArray[np.intp], plan: RoundPlan) -> bool:
+    """Return True if devices assume this permutation when a Round has none.
+
+    Even with fixed or rotating tasks, audits change the permutation when they exclude a device.
+    """
+    if plan.announced_permutation is not None:
+        return np.array_equal(permutation, plan.announced_permutation)
+    # The identity is the only permutation in ascending order.
+    return plan.omits_identity and bool((permutation[1:] > permutation[:-1]).all())
+
+
+def _encode_stream_fields(plan: RoundPlan, devices: Sequence[int]) -> bytes:
+    """The fields of a Round that are specific to one stream."""
+    assignment = plan.assignment_for(devices)
+    message = pb.Round(
+        slots=assignment.slots,
+        tasks=assignment.tasks.tolist(),
+        mask_keys=b"".join(assignment.mask_keys),
+    )
+    if assignment.subsets is not None:
+        message.subsets = assignment.subsets.astype(index_type(len(plan.tasks))).tobytes()
+    if assignment.last_accepted is not None:
+        for accepted in assignment.last_accepted:
+            message.last_accepted.append(accepted.next_round)
+            message.state_checksums.append(accepted.checksum)
+    return message.SerializeToString()
+
+
+def _device_bytes(plan: RoundPlan) -> tuple[int, list[int]]:
+    """Measure the devices' sections of `_encode_stream_fields`.
+
+    Returns:
+        The payload bytes per device, which are the same for all, and the total bytes by device id.
+        The total is 0 for a device that does not participate.
+    """
+    payload = 0
+    if plan.mask_keys:
+        payload += MASK_KEY_BYTES
+    if plan.subsets is not None:
+        payload += plan.subsets.shape[1] * index_type(len(plan.tasks)).itemsize
+
+    sizes = payload + varint_sizes(plan.tasks)
+    if plan.last_accepted is not None:
+        next_rounds = [accepted.next_round for accepted in plan.last_accepted]
+        sizes += varint_sizes(next_rounds) + _CHECKSUM_BYTES
+    if plan.participants is not None:
+        participates = np.zeros(len(sizes), bool)
+        participates[list(plan.participants)] = True
+        sizes[~participates] = 0
+    return payload, sizes.tolist()

@@ -1,0 +1,430 @@
+"""Replies: encode them on a device; bound their size, receive and count them on the server.
+
+`Inbox` passes each device's update on to `Replies`. If a message is invalid, `Inbox` answers with a
+Rejection rather than raising an exception, so that one device cannot disturb the others.
+"""
+
+import logging
+from collections import Counter
+from collections.abc import Hashable, Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import product
+from typing import NamedTuple
+
+from google.protobuf.message import DecodeError
+
+from comlad.algorithms.compression import (
+    SAMPLES_BYTES,
+    Attachments,
+    Buffer,
+    Payload,
+    expected_size,
+)
+from comlad.errors import MessageError, Status, describe_exception
+from comlad.rounds import Assignment
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import (
+    MAX_MESSAGE_BYTES,
+    MIN_VIEWED_BYTES,
+    NO_VIEWS,
+    ByteCount,
+    Chunk,
+    Direction,
+    MessagePart,
+    StrayError,
+    Uploads,
+    Views,
+    counted_size,
+    encode_rejection,
+    encode_reply,
+    field_head,
+    field_size,
+    group_by_message_size,
+    parse_request,
+    parse_with_views,
+    report_bound,
+    split_message,
+    starts_with_event,
+    stray_reply_error,
+    total_size,
+    varint,
+    view_chunk,
+)
+from comlad_server.rounds import Replies
+from comlad_server.stages import Method
+
+logger = logging.getLogger(__name__)
+
+# A stream is identified by the ids of its devices, and a device's position there is its slot.
+_Stream = tuple[int, ...]
+# Payloads by device id, with None for a device that does not reply.
+_Payloads = Sequence[Payload | None]
+
+# An upper bound on the tags, lengths, round, plan and slot around a payload.
+_FRAMING_BYTES = 64
+_REPLY_FIELDS = 3  # a Reply, its round and its plan
+_PART_FIELDS = 1 + len(pb.DevicePart.DESCRIPTOR.fields)  # a DevicePart and its fields
+# The size of a Reply with only a round and a plan.
+_EMPTY_REPLY_BYTES = 13
+# The gRPC limit is never below this size. A message that is only slightly too large then reaches
+# `Inbox`, which can tell the device what is wrong.
+_MIN_TRANSPORT_BOUND = 2**16
+
+
+class _ReplyPart(NamedTuple):
+    """The fields of a DevicePart. `values` may be a view of the received message."""
+
+    slot: int
+    values: Buffer
+    indices: bytes
+    attached: Attachments
+
+    @property
+    def size(self) -> MessagePart:
+        return part_size(self.slot, _Sizes.of(self.values, self.indices, self.attached))
+
+
+class _Sizes(NamedTuple):
+    """The numbers that determine the size of a DevicePart: its steps, and its fields' bytes."""
+
+    values: int
+    indices: int
+    steps: int = 0
+    buffers: int = 0
+    commitment: int = 0
+    samples: int = 0
+
+    @classmethod
+    def of(cls, values: Buffer, indices: bytes, attached: Attachments) -> "_Sizes":
+        steps, buffers, commitment, samples = attached
+        samples_bytes = SAMPLES_BYTES if samples else 0
+        return cls(len(values), len(indices), steps, len(buffers), len(commitment), samples_bytes)
+
+
+_Parsed = tuple[pb.Reply, list[_ReplyPart]]
+
+
+class Inbox:
+    """Receives the messages of one round, and counts their bytes and those of the Rejections."""
+
+    def __init__(self, replies: Replies, byte_count: ByteCount) -> None:
+        self.replies = replies
+        self._byte_count = byte_count
+        self._rejections: Counter[_Stream] = Counter()
+        self._bounds: dict[_Stream, int] = {}  # every chunk of a stream needs its bound
+        self.uploads = Uploads()
+
+    def receive(self, stream: _Stream, data: bytes) -> list[bytes]:
+        """Receive a message from a stream, and return the serialized Rejections to send back."""
+        sizes: list[MessagePart] = []
+        try:
+            parsed = self._parse(stream, data)
+            if parsed is None:
+                return []
+            reply, parts = parsed
+            known_parts = [part for part in parts if part.slot < len(stream)]
+            sizes = [part.size for part in known_parts]
+            self._check_plan(stream, reply)
+        except Exception as error:
+            return [self._reject(stream, slot=None, error=error)]
+        finally:
+            self._byte_count.add_message(Direction.UP, [stream], counted_size(data), parts=sizes)
+        del reply, parsed  # free the parsed copy of a large update
+
+        errors = self.replies.accept_all(
+            [(stream[part.slot], part.values, part.indices) for part in known_parts],
+            [part.attached for part in known_parts],
+        )
+        rejections = [
+            self._reject(stream, known_parts[position].slot, error)
+            for position, error in errors.items()
+        ]
+
+        for part in parts:
+            if part.slot >= len(stream):
+                reason = f"there is no slot {part.slot}: the stream has {len(stream)} devices"
+                stray = StrayError(reason, Status.NOT_FOUND, key="slot")
+                rejections.append(self._reject(stream, part.slot, stray))
+        return rejections
+
+    def _max_reply_bytes(self, stream: _Stream) -> int:
+        if stream not in self._bounds:
+            self._bounds[stream] = plan_bound(self.replies, stream)
+        return self._bounds[stream]
+
+    def _parse(self, stream: _Stream, data: Buffer, is_reassembled: bool = False) -> _Parsed | None:
+        """Parse a Reply, or add a chunk and parse the Reply that it completes.
+
+        The result is None if more chunks follow. `is_reassembled` is True if `data` was itself put
+        together from chunks, in which case it must not be a chunk again.
+        """
+        bound = self._max_reply_bytes(stream)
+        if len(data) <= bound:
+            if not is_reassembled:
+                chunk = view_chunk(data, pb.TrainRequest)
+                if chunk is not None:
+                    return self._add_chunk(stream, chunk, bound)
+
+            has_large_parts = len(data) >= MIN_VIEWED_BYTES * len(stream)
+            viewed = view_reply(data, len(stream)) if has_large_parts else None
+            if viewed is not None:
+                reply, parts = viewed
+                # A view keeps its whole message in memory, so allow only one per stream and round.
+                if self.replies.cohort.any_replied(stream):
+                    parts = [part._replace(values=bytes(part.values)) for part in parts]
+                return reply, parts
+
+        request = parse_request(data, bound)
+        if request.HasField("chunk") and not is_reassembled:
+            return self._add_chunk(stream, request.chunk, bound)
+        if not request.HasField("reply"):
+            raise MessageError("expected a Reply after Ready", key="event", code="unexpected")
+
+        part_count = len(request.reply.parts)
+        if part_count > _max_rejections(stream):
+            # Parsing this used a lot of memory, so do not let the stream repeat it in this round.
+            self._rejections[stream] += _max_rejections(stream)
+            reason = f"the Reply has {part_count} parts, but must have at most {len(stream)}"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, key="parts", code="wrong-size")
+        return _with_parts(request.reply)
+
+    def _add_chunk(self, stream: _Stream, chunk: Chunk, bound: int) -> _Parsed | None:
+        """Add a chunk to the stream's reply, and parse the reply if it is now complete."""
+        plan_id = self.replies.plan_of(*stream).plan_id
+        is_first = chunk.plan_id == plan_id and chunk.offset == 0
+        if is_first and self.replies.cohort.all_replied(stream):
+            self.uploads.fail(stream)  # refuse a second reply before memory is reserved for it
+            raise self.replies.unexpected_reply_error(stream[0])
+
+        whole = self.uploads.add(stream, chunk, plan_id=plan_id, max_bytes=bound)
+        if whole is None:
+            return None
+        return self._parse(stream, whole, is_reassembled=True)
+
+    def _check_plan(self, stream: _Stream, reply: pb.Reply) -> None:
+        plan = self.replies.plan_of(*stream)
+        if reply.round != plan.round:
+            raise stray_reply_error("round", reply.round, plan.round)
+        if reply.plan_id != plan.plan_id:
+            raise stray_reply_error("plan", reply.plan_id, plan.plan_id)
+        if not reply.parts:
+            raise StrayError("the Reply has no parts", key="parts", code="missing")
+
+    def _reject(self, stream: _Stream, slot: int | None, error: Exception) -> bytes:
+        """Reject the reply of one device, or of the whole stream if `slot` is None."""
+        if not isinstance(error, MessageError):  # a bug must not lose the other devices' replies
+            device = stream[slot or 0]
+            logger.error("failed to process the reply of device %d", device, exc_info=error)
+            reason = f"internal server error: {describe_exception(error)}"
+            error = MessageError(reason, Status.INTERNAL, code="failed")
+
+        if isinstance(error, StrayError):
+            self.replies.stray.append((stream[0], str(error)))
+            slot = None
+        else:
+            devices = stream if slot is None else (stream[slot],)
+            for device in devices:
+                self.replies.reject(device, error)
+
+        self._rejections[stream] += 1
+        rejection = encode_rejection(
+            round=self.replies.plan.round, slot=slot, status=error.status, reason=str(error)
+        )
+        self._byte_count.add_message(Direction.DOWN, [stream], len(rejection))
+        return rejection
+
+    def is_flooding(self, stream: _Stream) -> bool:
+        """Return True if a stream has sent so much invalid data that it should be disconnected."""
+        limit = _max_rejections(stream)
+        dropped = self.uploads.dropped_bytes[stream]
+        return self._rejections[stream] > limit or dropped > limit * self._max_reply_bytes(stream)
+
+    def receive_simulated(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
+        """Receive the replies of simulated processes, without serializing and parsing them.
+
+        `payloads` is indexed by device id, and has None for a device that does not reply.
+        """
+        method = self.replies.method
+        cohort = self.replies.cohort
+        # A payload up to this size is within the bound of whichever compressor its device uses.
+        safe_bytes = method.extra_bytes + min(
+            compressor.max_bytes(method.width) for compressor in method.possible_compressors
+        )
+
+        sizes = [_payload_sizes(payload) for payload in payloads]
+        size_keys: Sequence[Hashable] = sizes
+        if cohort.earlier_rounds:  # the size of a message also depends on its round number
+            size_keys = [(size, cohort.round_of(device)) for device, size in enumerate(sizes)]
+
+        # Streams whose messages have equal sizes need to be encoded only once.
+        senders: list[tuple[_Stream, int]] = []
+        for alike in group_by_message_size(streams, size_keys):
+            slot_sizes = [sizes[device] for device in alike[0]]
+            parts = [part_size(slot, size) for slot, size in enumerate(slot_sizes) if size]
+            if any(part.payload_bytes > safe_bytes for part in parts):
+                self._receive_serialized(alike, payloads)  # the message may be too large
+            else:
+                self._count_simulated(alike, payloads, parts)
+                senders.extend(product(alike, [part.slot for part in parts]))
+        self._accept_simulated(senders, payloads)
+
+    def _receive_serialized(self, streams: Sequence[_Stream], payloads: _Payloads) -> None:
+        for stream in streams:
+            plan_id = self.replies.plan_of(*stream).plan_id
+            for pieces in split_message(pb.TrainRequest, plan_id, self._encode(stream, payloads)):
+                self.receive(stream, b"".join(pieces))
+
+    def _count_simulated(
+        self, alike: Sequence[_Stream], payloads: _Payloads, parts: Sequence[MessagePart]
+    ) -> None:
+        """Count the replies of streams whose messages have equal sizes."""
+        size = total_size(self._encode(alike[0], payloads))
+        self._byte_count.add_message(Direction.UP, alike, size, parts=parts)
+
+    def _accept_simulated(
+        self, senders: Sequence[tuple[_Stream, int]], payloads: _Payloads
+    ) -> None:
+        """Accept or reject the payload of each (stream, slot) in `senders`."""
+        replies = []
+        attachments = []
+        for stream, slot in senders:
+            device = stream[slot]
+            payload = payloads[device]
+            assert payload is not None
+            replies.append((device, payload.value_bytes, payload.index_bytes))
+            attachments.append(payload.attachments)
+
+        errors = self.replies.accept_all(replies, attachments)
+        for position, error in errors.items():
+            stream, slot = senders[position]
+            self._reject(stream, slot, error)
+
+    def _encode(self, stream: _Stream, payloads: _Payloads) -> list[Buffer]:
+        """The pieces of the reply that a simulated process would send."""
+        plan = self.replies.plan_of(*stream)
+        return encode_reply(plan, enumerate([payloads[device] for device in stream]))
+
+
+def _with_parts(reply: pb.Reply, views: Views = NO_VIEWS) -> _Parsed:
+    """Pair a Reply with its parts. Only their values remain views."""
+    parts = []
+    for part in reply.parts:
+        buffers = bytes(views.of(part.buffers))
+        attached = Attachments(part.steps, buffers, part.commitment, part.samples)
+        indices = bytes(views.of(part.indices))
+        parts.append(_ReplyPart(part.slot, views.of(part.values), indices, attached))
+    return reply, parts
+
+
+def _payload_sizes(payload: Payload | None) -> _Sizes | None:
+    if payload is None:
+        return None
+    return _Sizes.of(payload.value_bytes, payload.index_bytes, payload.attachments)
+
+
+def _max_rejections(stream: _Stream) -> int:
+    """The number of Rejections per round above which a stream counts as flooding."""
+    return 4 * len(stream) + 4
+
+
+def reply_size(plan: Assignment, payloads: Iterable[Payload | None]) -> int:
+    """The size in bytes of a Reply with a payload for each slot, without the framing of chunks."""
+    return total_size(encode_reply(plan, enumerate(payloads)))
+
+
+def expected_reply_size(method: Method, round: int) -> int:
+    """Predict `reply_size` for one training script that has replied before."""
+    (compressor,) = method.compressors(full_round=False, is_first=[False])
+    payload = expected_size(compressor, method.width)
+    sizes = _Sizes(
+        values=payload.values,
+        indices=payload.indices,
+        buffers=method.initial_buffers.nbytes,
+        samples=method.claim_bytes,
+    )
+    head = pb.Reply(round=round, plan_id=1).ByteSize()
+    part = field_size(pb.Reply.PARTS_FIELD_NUMBER, part_size(0, sizes).bytes)
+    return field_size(pb.TrainRequest.REPLY_FIELD_NUMBER, head + part)
+
+
+def ends_reply(data: bytes) -> bool:
+    """Return False if a serialized TrainRequest is a chunk that further chunks follow."""
+    if starts_with_event(data, "chunk"):
+        with suppress(DecodeError):
+            view = view_chunk(data, pb.TrainRequest)
+            if view is not None:
+                return view.last
+            return pb.TrainRequest.FromString(data).chunk.last
+    return True
+
+
+def is_empty_reply(data: bytes) -> bool:
+    """Return True if a serialized TrainRequest is a Reply without parts."""
+    if len(data) <= _EMPTY_REPLY_BYTES:
+        with suppress(DecodeError):
+            request = pb.TrainRequest.FromString(data)
+            return request.HasField("reply") and not request.reply.parts
+    return False
+
+
+def view_reply(data: Buffer, devices: int) -> _Parsed | None:
+    """Parse a Reply of any size, and return its values as views of `data`.
+
+    Returns None unless the message is a valid Reply with at most `devices` parts.
+    """
+    viewed = parse_with_views(pb.TrainRequest, data, _REPLY_FIELDS + _PART_FIELDS * devices)
+    if viewed is None:
+        return None
+    request, views = viewed
+    if not request.HasField("reply") or len(request.reply.parts) > devices:
+        return None
+    return _with_parts(request.reply, views)
+
+
+@lru_cache(maxsize=2**10)  # most replies of a run have the same few sizes
+def part_size(slot: int, sizes: _Sizes) -> MessagePart:
+    """The size of a device's part of a reply."""
+    # Each of these fields has a one-byte tag and a varint, which is either its value or its length.
+    # Protobuf omits the fields for which that number is 0.
+    varints = (slot, sizes.values, sizes.indices, sizes.steps, sizes.buffers)
+    heads = sum(1 + len(varint(number)) for number in varints if number)
+    if sizes.commitment:
+        heads += len(field_head(pb.DevicePart.COMMITMENT_FIELD_NUMBER, sizes.commitment))
+    if sizes.samples:
+        heads += pb.DevicePart(samples=1).ByteSize() - SAMPLES_BYTES
+    payload = sizes.values + sizes.indices + sizes.buffers + sizes.commitment + sizes.samples
+    return MessagePart(slot, payload, heads + payload)
+
+
+def plan_bound(replies: Replies, devices: Sequence[int]) -> int:
+    """The maximum size in bytes of these devices' reply in this round."""
+    width = replies.method.width
+    compressors = replies.compressors
+    overhead = _FRAMING_BYTES + replies.method.extra_bytes
+    part_bounds = [compressors[device].max_bytes(width) + overhead for device in devices]
+    return sum(part_bounds) + _FRAMING_BYTES
+
+
+def reply_bound(method: Method, devices: int) -> int:
+    """The maximum size in bytes of a reply from a process with this many devices, in any round."""
+    return devices * (method.max_payload_bytes + _FRAMING_BYTES) + _FRAMING_BYTES
+
+
+def transport_bound(method: Method, columns: int = 0, *, has_reports: bool = False) -> int:
+    """The largest message in bytes that gRPC should accept from a device process.
+
+    A message occupies memory before it can be validated, so the limit should be tight. It is the
+    size of the largest message that a process with all devices could send. That is a reply, a Ready
+    with the statistics of `columns` columns, or, if `has_reports` is set, a Report. A Join is
+    always smaller, and so is the Report of a training script, whose process has only one device.
+    """
+    bounds = [_MIN_TRANSPORT_BOUND, reply_bound(method, method.device_count)]
+    if columns:
+        statistics_bytes = 16 * columns  # a float64 mean and standard deviation per column
+        bounds.append(
+            method.device_count * (statistics_bytes + _FRAMING_BYTES) + _MIN_TRANSPORT_BOUND
+        )
+    if has_reports:
+        bounds.append(report_bound(method.device_count))
+    return min(max(bounds), MAX_MESSAGE_BYTES)

@@ -1,0 +1,148 @@
+"""Encode the Welcome message: the settings that a device process needs."""
+
+import json
+from collections.abc import Sequence
+
+from comlad.algorithms.coding import CODINGS
+from comlad.algorithms.compression import (
+    COMPRESSORS,
+    RoundRobin,
+    stages_with_integer_keep,
+)
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.config import Registry, without_directories
+from comlad.problems import (
+    PROBLEMS,
+    Pretrained,
+    Problem,
+)
+from comlad.problems.datasets import (
+    is_on_devices,
+)
+from comlad.rng import RandomStream, device_key, server_key
+from comlad.rounds import (
+    draw_tasks,
+)
+from comlad.rounds.stages import (
+    Local,
+)
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import (
+    PROTOCOL,
+    UNRECORDED_RUN_ID,
+    DatasetDigest,
+    T,
+    encode_permutation,
+)
+from comlad_server.setup import PreparedRun
+
+
+def encode_welcome(
+    prepared: PreparedRun,
+    devices: Sequence[int],
+    dataset: DatasetDigest,
+    token: bytes = b"",
+    resume: pb.Resume | None = None,
+    *,
+    run_id: str = UNRECORDED_RUN_ID,
+    shared: pb.Welcome | None = None,
+) -> bytes:
+    """Serialize the Welcome for these devices.
+
+    `shared` is the result of `shared_welcome(prepared)`. Pass it to avoid recomputing it.
+    """
+    welcome = pb.Welcome(
+        dataset_bytes=dataset.size,
+        dataset_sha256=dataset.sha256,
+        device_ids=devices,
+        device_keys=[device_key(prepared.experiment.seed, device) for device in devices],
+        token=token,
+        resume=resume,
+        run_id=run_id,
+    )
+    welcome.MergeFrom(shared_welcome(prepared) if shared is None else shared)
+    return pb.TrainResponse(welcome=welcome).SerializeToString()
+
+
+def shared_welcome(prepared: PreparedRun) -> pb.Welcome:
+    """The fields of Welcome that are the same for all processes."""
+    experiment = prepared.experiment
+    stages = stages_with_integer_keep(experiment.compressor, prepared.method.width)
+    welcome = pb.Welcome(
+        device_count=experiment.devices.count,
+        dimension=prepared.objective.dimension,
+        rounds=experiment.rounds,
+        problem=_encode_component(PROBLEMS, experiment.problem),
+        coding=_encode_component(CODINGS, experiment.coding),
+        estimator=_encode_component(ESTIMATORS, experiment.estimator),
+        compressors=[_encode_component(COMPRESSORS, stage) for stage in stages],
+        batch=prepared.method.local.minibatches.size or 0,
+        local_steps=_encode_local_steps(experiment.local),
+        evaluation_every=experiment.evaluation.every or 1,
+        protocol=PROTOCOL,
+        audited=experiment.audit is not None,
+        overlap=experiment.devices.overlap,
+        run_name=experiment.name,
+        script_settings=experiment.script.text,
+    )
+
+    privacy = experiment.privacy
+    if privacy is not None:
+        privacy_message = pb.Privacy(
+            epsilon=privacy.epsilon,
+            delta=privacy.delta,
+            clip=privacy.clip,
+            simulated=not privacy.is_protected,
+        )
+        welcome.privacy.CopyFrom(privacy_message)
+    if experiment.downlink.bits is not None:
+        welcome.downlink_bits = experiment.downlink.bits
+        if prepared.shares_initial_model:
+            welcome.initial_key = server_key(experiment.seed, RandomStream.INITIAL)
+
+    method = prepared.method
+    if method.downlink.announces_permutation(method.coding):
+        _, permutation = draw_tasks(method, method.seed, round=0)
+        welcome.permutation = encode_permutation(permutation)
+    if method.derives_mask_keys:
+        welcome.round_robin_key = RoundRobin.run_key(method.seed)
+    return welcome
+
+
+def encode_scaled_problem(problem: Problem) -> bytes:
+    """The serialized message that adds the standardization statistics to Welcome's problem."""
+    component = _encode_component(PROBLEMS, problem)
+    return pb.TrainResponse(scaled_problem=component).SerializeToString()
+
+
+def _encode_local_steps(local: Local) -> pb.LocalSteps | None:
+    if not local.trains:
+        return None
+    optimizer = "" if local.optimizer is None else json.dumps(local.optimizer.to_table())
+    return pb.LocalSteps(
+        count=local.steps,
+        learning_rate=local.learning_rate or 0.0,
+        optimizer=optimizer,
+        budget_s=local.budget_s or 0.0,
+    )
+
+
+def _encode_component(registry: Registry[T], part: T) -> pb.Component:
+    """Encode a component as its kind and settings, without those that devices must not get."""
+    announced = part.announced() if isinstance(part, Pretrained) else part
+    table = registry.write(announced)
+
+    omitted_keys = list(getattr(part, "EVALUATION_KEYS", ()))
+    if not is_on_devices(part):  # devices with local data need the keys that describe its format
+        omitted_keys.extend(getattr(part, "SERVER_ONLY", ()))
+    for key in omitted_keys:
+        table.pop(key, None)
+    if table.get("standardize") == "test":  # devices get the statistics, but no test set
+        table["standardize"] = True
+
+    table, digests = without_directories(table)
+    return pb.Component(
+        kind=table.pop("kind"),
+        parameters=json.dumps(table),
+        files=[pb.PythonFile(name=name, sha256=digest) for name, digest in digests.items()],
+    )

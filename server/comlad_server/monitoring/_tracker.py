@@ -1,0 +1,213 @@
+"""Track the status of a run from its events, in memory that does not grow with the rounds."""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from comlad.experiment import Experiment, write_experiment
+from comlad.rounds.stages import Failure, FailureReason
+from comlad.system.printable import printable
+from comlad.wire import total_setup_bytes
+from comlad_server.coordinator import Membership
+from comlad_server.events import Event, format_devices
+from comlad_server.records import DeviceStatus, RoundRecord, RunState, RunStatus, SiteTable, Totals
+from comlad_server.storage.checkpoints import Checkpoint
+
+# The approximate window over which the speed is measured.
+_SPEED_WINDOW_S = 10
+# Peers can cause warnings at will, so their number and their length in characters are limited.
+_MAX_WARNINGS = 10
+_MAX_WARNING_LENGTH = 1000
+
+
+class _SpeedSample(NamedTuple):
+    time_s: float
+    closed_rounds: int
+
+
+class StatusTracker:
+    """The totals of all rounds and the state of the connections; safe to read from any thread."""
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        resumed: Checkpoint | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        # The number of events so far. Readers compare it to find out whether the status changed.
+        self.changes = 0
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._name = experiment.name
+        self._rounds = experiment.rounds
+        self._devices = experiment.devices
+        self._seed = experiment.seed
+        self._tables = write_experiment(experiment)
+        self._state = RunState.WAITING
+        self._reason = ""
+
+        # The tracker keeps its own totals, because the session changes its totals without this
+        # lock.
+        self._totals = Totals(experiment.devices.count)
+        # These events are counted by name. "stranger" is a rejected connection, and "repeated" is a
+        # round that stays open because it cannot be completed yet.
+        self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}
+        if resumed is not None:
+            self._totals = resumed.snapshot.totals()
+            self._totals.set_membership(Membership.of(experiment.devices))
+            self._faults["stranger"] = resumed.totals.get("strangers", 0)
+        self._waits_for_all = False  # whether the last wait was for every device
+        self._checkpoint_round: int | None = None
+        self._certificates: Mapping[str, float] = {}
+        self._setup_bytes: int | None = None
+        self._warnings: deque[str] = deque(maxlen=_MAX_WARNINGS)
+
+        # At most one sample is taken per second.
+        self._speed_samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)
+        self._ended_s: float | None = None
+
+        self._connected: set[int] = set()
+        self._late: set[int] = set()
+        self._peer_addresses: dict[int, str] = {}
+        # Each device's latest fault, including faults that are not in a round record yet.
+        self._reasons: dict[int, str] = {}
+
+    def observe(self, event: Event) -> None:
+        with self._lock:
+            if event["event"] in self._faults:
+                self._faults[event["event"]] += 1
+            self._update_run(event)
+            self._update_devices(event)
+            self._update_sites(event)
+            self._update_setup_and_warnings(event)
+            self.changes += 1
+
+    def restore(self, records: Iterable[RoundRecord], summary: Mapping[str, Any]) -> None:
+        """Add the rounds and the summary of a finished run to the status."""
+        for record in records:
+            self.observe({"event": "round", "record": record})
+        self.observe({"event": "summary", "summary": summary})
+
+        unfinished = summary.get("unfinished")  # the bytes of rounds that have no record
+        if unfinished:  # a finished run keeps only the total bytes, not those of each device
+            self.observe({"event": "unfinished", "traffic": unfinished | {"devices": {}}})
+
+    def status(self) -> RunStatus:
+        with self._lock:
+            sites = SiteTable(self._totals, self._devices, self._seed, self._tables)
+            status = RunStatus.from_totals(
+                self._totals,
+                sites,
+                name=self._name,
+                rounds=self._rounds,
+                state=self._state,
+                reason=self._reason,
+            )
+            return status._replace(
+                faults={**status.faults, **self._faults},
+                devices=tuple(self._with_connection(device) for device in status.devices),
+                rounds_per_second=self._speed(),
+                checkpoint_round=self._checkpoint_round,
+                certificates=self._certificates,
+                setup_bytes=self._setup_bytes,
+                server_warnings=tuple(self._warnings),
+            )
+
+    def _update_run(self, event: Event) -> None:
+        match event["event"]:
+            case "started" | "round":
+                if "record" in event:
+                    self._totals.add(event["record"])
+                # A round is recorded after it has closed, so its devices may have left since.
+                if self._connected or not self._waits_for_all:
+                    self._state = RunState.TRAINING
+                    self._reason = ""
+                    self._waits_for_all = False
+                now = self._clock()
+                if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
+                    self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
+            case "unfinished":  # rounds without a record
+                self._totals.add_bytes(event["traffic"])
+            case "repeated":
+                self._reason = f"{event['reason']}; the round stays open"
+            case "certificates":
+                self._certificates = event["expires"]
+            case "checkpoint" | "resumed" if event["round"] > 0:
+                self._checkpoint_round = event["round"]
+            case "waiting" | "paused":
+                self._state = RunState.WAITING
+                self._reason = f"waiting for {format_devices(event['devices'])}"
+                self._waits_for_all = len(event["devices"]) >= self._devices.member_count
+            case "stopped":
+                self._state = RunState.STOPPED if event["resumable"] else RunState.FAILED
+                self._reason = event["reason"]
+                self._ended_s = self._clock()
+            case "finished":
+                self._state = RunState.FINISHED
+                self._reason = ""
+                self._ended_s = self._clock()
+
+    def _update_devices(self, event: Event) -> None:
+        devices = event.get("devices", ())
+        match event["event"]:
+            case "round":
+                record = event["record"]
+                self._late = self._connected & record.participation.missing
+                self._late.difference_update(record.failures)  # such as a script that has skipped
+            case "late":
+                self._late = self._connected.intersection(devices)
+            case "ready":
+                self._connected.update(devices)
+                self._peer_addresses |= dict.fromkeys(devices, printable(unquote(event["peer"])))
+            case "gone":
+                self._connected.difference_update(devices)
+                self._late.difference_update(devices)
+            case "rejected" | "stray":
+                self._reasons[event["device"]] = printable(event["reason"])
+            case "cut_off" | "revoked":
+                self._reasons |= dict.fromkeys(devices, printable(event["reason"]))
+
+    def _update_sites(self, event: Event) -> None:
+        """Show the sites' reports at once. The record of their round will repeat them."""
+        totals = self._totals
+        match event["event"]:
+            case "version" | "version_changed":
+                for device in event["devices"]:
+                    totals.site_totals.set_version(device, event["version"], totals.rounds)
+            case "site_failed":
+                failure = Failure(FailureReason(event["reason"]), event["text"])
+                round = None if event["is_final"] else totals.rounds
+                for device in event["devices"]:
+                    totals.site_totals.add_failure(device, failure, round)
+            case "summary":
+                totals.add_final_results(event["summary"])
+
+    def _update_setup_and_warnings(self, event: Event) -> None:
+        match event["event"]:
+            case "round":
+                self._setup_bytes = event.get("setup_bytes", self._setup_bytes)
+            case "summary":
+                self._setup_bytes = total_setup_bytes(event["summary"])
+            case "warning":
+                warning = printable(event["reason"], _MAX_WARNING_LENGTH)
+                if warning not in self._warnings:
+                    self._warnings.append(warning)
+
+    def _with_connection(self, status: DeviceStatus) -> DeviceStatus:
+        return status._replace(
+            connected=status.device in self._connected,
+            late=status.device in self._late,
+            peer=self._peer_addresses.get(status.device, ""),
+            reason=self._reasons.get(status.device, status.reason),
+        )
+
+    def _speed(self) -> float | None:
+        """Rounds per second since the oldest sample; None if no time has passed."""
+        now = self._clock() if self._ended_s is None else self._ended_s
+        if not self._speed_samples or now <= self._speed_samples[0].time_s:
+            return None
+        oldest = self._speed_samples[0]
+        return (self._totals.rounds - oldest.closed_rounds) / (now - oldest.time_s)

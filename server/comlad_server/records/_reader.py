@@ -1,0 +1,252 @@
+"""Read the directory of a finished or running experiment; see docs/reference/result-files.md."""
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO
+
+from comlad.config import error_context, read_fields, read_toml, unreadable_file_error
+from comlad.errors import ConfigError, RoundError
+from comlad.rounds import Devices
+from comlad.system.locks import is_locked
+from comlad_server.records._metrics import metrics_from_json, site_metrics
+from comlad_server.records._records import RoundRecord
+from comlad_server.records._sites import SiteTable
+from comlad_server.records._status import RunState, RunStatus
+from comlad_server.records._totals import Totals
+
+
+class RunReader:
+    """Reads a run directory incrementally. Each call of `read` updates the attributes."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
+        self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it is final
+        self.totals = Totals(0)
+        self._position = 0  # in rounds.jsonl, after the last line that was read
+        self._last_line = b""
+        self._assigned_line = b""  # the last line with an assignment
+        # Whether a running process holds the lock on rounds.jsonl; None if that is unknown.
+        self._has_writer: bool | None = False
+
+    def read(self) -> Iterator[RoundRecord]:
+        """Add each new, completely written round to `totals`, and yield it.
+
+        Reading restarts at round 0 if the run was resumed or replaced since the last call. The
+        records of a run that has ended omit `device_bytes`, which are slow to parse. Their totals
+        are taken from the summary instead.
+
+        Raises:
+            ConfigError: A file is missing or invalid, or the summary has more rounds than the log.
+        """
+        file = self.directory / "rounds.jsonl"
+        with translate_read_errors(file), file.open("rb") as lines:
+            # The order matters: a run writes its last round, then its summary, and then unlocks.
+            self._has_writer = is_locked(file)
+            previous_summary = self.summary
+            self.summary = read_summary(self.directory)
+            self.experiment = read_toml(self.directory / "experiment.toml")
+
+            summary_changed = previous_summary is not None and previous_summary != self.summary
+            can_continue = self._seek_to_new_lines(lines)
+            has_grown = self.experiment["devices"]["count"] != self.totals.devices
+            if summary_changed or has_grown or not can_continue:
+                lines.seek(0)
+                self._position = 0
+                self._last_line = b""
+                self._assigned_line = b""
+                self.totals = Totals(self.experiment["devices"]["count"])
+
+            for line in lines:
+                if not line.endswith(b"\n"):  # it is still being written
+                    break
+                text = line if self.summary is None else _without_device_bytes(line)
+                with error_context(f"{file}:"):
+                    record = RoundRecord.from_json(json.loads(text))
+                self.totals.add(record)
+                self._position += len(line)
+                self._last_line = line
+                if record.assignment is not None:
+                    self._assigned_line = line
+                yield record
+
+        if self.summary is not None:
+            self._add_summary(self.summary, file)
+
+    def last_assigned_round(self) -> RoundRecord | None:
+        """The last record with an `assignment` that has been read, including its `device_bytes`."""
+        if not self._assigned_line:
+            return None
+        return RoundRecord.from_json(json.loads(self._assigned_line))
+
+    def _seek_to_new_lines(self, lines: BinaryIO) -> bool:
+        """Seek past the last line that was read; return False if there is none or it changed."""
+        if self._position == 0:
+            return False
+        lines.seek(self._position - len(self._last_line))
+        return lines.readline() == self._last_line
+
+    def _add_summary(self, summary: Mapping[str, Any], rounds_file: Path) -> None:
+        """Complete the totals from summary.json, and check that no round is missing."""
+        totals = self.totals
+        with translate_read_errors(self.directory / "summary.json"):
+            totals.device_bytes = summary["devices"]
+            rounds = summary["rounds"]
+            if rounds == 0:  # no line has the server's evaluation
+                totals.metrics = metrics_from_json(summary.get("initial", {}))
+            totals.add_final_results(summary)
+            if "unfinished" in summary:  # these rounds have no lines
+                totals.bytes = summary["bytes"]
+
+        # A stopped run may have been unable to write its last line.
+        if totals.rounds < rounds and "stopped" not in summary:
+            message = (
+                f"{rounds_file} has only {totals.rounds} of the {rounds} rounds in summary.json"
+            )
+            raise ConfigError(message, code="mismatch")
+
+    def rows(self) -> list[dict[str, float]]:
+        """Return one `Totals.row` per round, including the site metrics of the resulting model."""
+        rows: dict[int, dict[str, float]] = {}  # by the number of closed rounds
+        for record in self.read():
+            # The site metrics of a round describe the model that the previous round produced.
+            if record.round in rows:
+                rows[record.round].update(site_metrics(record.sites))
+            rows[record.round + 1] = self.totals.row(record)
+
+        latest = self.totals.sites
+        if latest and latest["rounds"] in rows:
+            rows[latest["rounds"]].update(site_metrics(latest["metrics"]))
+        return list(rows.values())
+
+    def final_summary(self) -> dict[str, Any]:
+        """The contents of summary.json; raises ConfigError if the run has not ended."""
+        if self.summary is None:
+            message = f"{self.directory} has no final summary.json; wait until the run has ended"
+            raise ConfigError(message, code="missing")
+        return self.summary
+
+    def status(self) -> RunStatus:
+        """The status of the run, without the fields that only a live server knows."""
+        if self.summary is None:
+            state = RunState.TRAINING
+            reason = "" if self._has_writer else "the run was killed"
+        else:
+            state = RunState.FINISHED
+            reason = self.summary.get("stopped", "")
+        name = str(self.experiment["name"])
+        rounds = self.experiment["rounds"]
+        if self.summary is None and self._has_writer is None:
+            state = RunState.UNKNOWN
+            reason = "this system cannot tell whether the run is still training"
+        elif reason:
+            metrics = self.totals.metrics
+            has_diverged = "loss" in metrics and metrics["loss"] is None  # NaN or infinite
+            state = RunState.FAILED if has_diverged else RunState.STOPPED
+
+        # Parse only [devices]: other components may require PyTorch.
+        devices = read_fields(Devices, self.experiment["devices"])
+        sites = SiteTable(self.totals, devices, self.experiment["seed"], self.experiment)
+        return RunStatus.from_totals(
+            self.totals, sites, name=name, rounds=rounds, state=state, reason=reason
+        )
+
+
+def read_summary(directory: Path) -> dict[str, Any] | None:
+    """The contents of a run's summary.json; None if the run has not ended.
+
+    A server writes a provisional summary before it delivers the final model. A running server is
+    about to replace that summary, so it is returned only if the server is known to be killed.
+
+    Raises:
+        ConfigError: The file is invalid.
+    """
+    file = directory / "summary.json"
+    summary = _parse_summary(file)
+    if summary is None or not summary.get("provisional"):
+        return summary
+
+    rounds_file = directory / "rounds.jsonl"
+    with translate_read_errors(rounds_file):
+        may_be_running = rounds_file.exists() and is_locked(rounds_file) is not False
+    if may_be_running:
+        return None
+    return _parse_summary(file)  # the server may have replaced it just before it unlocked
+
+
+def _parse_summary(file: Path) -> dict[str, Any] | None:
+    with translate_read_errors(file):
+        try:
+            return dict(json.loads(file.read_text("utf-8")))
+        except FileNotFoundError:
+            return None
+
+
+def skipped_too_many(summary: Mapping[str, Any]) -> bool:
+    """Return True if a complete run skipped all rounds, or more than [devices] max_skipped."""
+    skipped = summary.get("skipped", {}).get("rounds")
+    if not skipped or "stopped" in summary:
+        return False
+    rounds = summary["rounds"]
+    if skipped == rounds:
+        return True
+    allowed_count: float = _max_skipped_fraction(summary) * rounds
+    return _skipped_after_warm_up(summary) > allowed_count
+
+
+def check_skipped_rounds(summary: Mapping[str, Any]) -> None:
+    """Raise RoundError if a run skipped too many rounds."""
+    if not skipped_too_many(summary):
+        return
+    cause = summary["skipped"]["last"]
+    if summary["skipped"]["rounds"] == summary["rounds"]:
+        message = f"every round was skipped, so the model is untrained: {cause}"
+        raise RoundError(message, code="too-few-replies")
+
+    skipped = _skipped_after_warm_up(summary)
+    limit = _max_skipped_fraction(summary)
+    fix = "fix the cause and start a new run"
+    if limit > 0:
+        fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
+    message = (
+        f"{skipped} of {summary['rounds']} rounds were skipped, more than [devices] max_skipped = "
+        f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
+    )
+    raise RoundError(message, code="too-few-replies")
+
+
+def _skipped_after_warm_up(summary: Mapping[str, Any]) -> int:
+    """The number of skipped rounds, without those that first filled the cache."""
+    skipped = summary["skipped"]
+    return int(skipped["rounds"] - skipped.get("warm_up", 0))
+
+
+def _max_skipped_fraction(summary: Mapping[str, Any]) -> float:
+    """[devices] max_skipped; 1 for the results of versions without that key."""
+    return float(summary["experiment"]["devices"].get("max_skipped", 1))
+
+
+@contextmanager
+def translate_read_errors(path: Path) -> Iterator[None]:
+    """Turn errors from reading or interpreting a result file into ConfigError."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except (OSError, UnicodeDecodeError) as error:
+        raise unreadable_file_error(path, error) from error
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
+        message = f"{path} is not a valid comlad result file ({reason})"
+        raise ConfigError(message, code="unreadable") from error
+
+
+def _without_device_bytes(line: bytes) -> bytes:
+    """Cut the key "devices" out of a line of rounds.jsonl without parsing the line."""
+    # The key cannot be inside a string, where quotes are escaped.
+    before, _, rest = line.partition(b', "devices": {')
+    _, _, after = rest.partition(b"}}")
+    return before + after

@@ -1,0 +1,240 @@
+"""Checks that point at a site that may be broken, or that the aggregator has ignored.
+
+They look for accidents. A careful attacker passes them all, and an honest site with unusual data
+can fail one, so a result never excludes a site. `python -m bench.broken_sites` measures how often
+they are right; see docs/results/broken-sites.md.
+"""
+
+import math
+from collections.abc import Collection, Iterator, Mapping
+from statistics import median
+from typing import Any, Literal, NamedTuple
+
+from comlad_server.records._update_totals import SiteUpdates, UpdateTotals
+
+Kind = Literal["large", "small", "loss", "opposed", "worse", "ignored"]
+
+# The limits of the relative norm of a site with the median number of samples.
+_MAX_NORM = 4.0
+_MIN_NORM = 0.02
+# Scripts that report no sample counts may differ in size, so their upper limit is higher.
+_UNKNOWN_SIZE_ALLOWANCE = 1.5
+# Near convergence, most updates shrink, and a site with harder data stands out. The upper limit is
+# therefore higher for a site whose norm is below a fraction of the initial median.
+_SHRUNK_FRACTION = 0.75
+_MAX_SHRUNK_NORM = 20.0
+# The latest norms are judged only once a site has this many.
+_MIN_NORM_COUNT = 3
+# The highest initial loss, as a multiple of the median. Its logarithm must also exceed a multiple
+# of the sites' typical deviation, because a pretrained model may suit the sites unequally.
+_MAX_INITIAL_LOSS = 2.0
+_MAX_LOSS_DEVIATIONS = 4.0
+# Directions are judged only for sites with this many measurements in the early rounds.
+_MIN_EARLY_COUNT = 10
+# The least amount by which an opposed site's agreement is below that of every other site.
+_MIN_AGREEMENT_GAP = 0.05
+# The model is learning a site's data if its loss has fallen below this fraction of the initial one.
+_LEARNED_LOSS_RATIO = 0.5
+# An honest site's loss can rise too, so a risen loss needs a second sign. These are the highest
+# multiples of the initial loss with a large relative norm, and with nearly the lowest agreement.
+_MAX_LOSS_RATIO = 2.5
+_LARGE_NORM = 2.0
+_MAX_DISAGREEING_LOSS_RATIO = 1.5
+_AGREEMENT_MARGIN = 0.1
+# An ignored site has less than this fraction of its expected influence.
+_MIN_INFLUENCE = 0.2
+# An aggregator such as Krum can miss a site by chance, but hardly after this many chances.
+_MIN_CHANCES = 5.0
+
+
+class Concern(NamedTuple):
+    """The result of a failed check. `evidence` states its numbers, for use in a warning."""
+
+    kind: Kind
+    evidence: str
+
+
+def find_concerns(
+    updates: UpdateTotals,
+    samples: Mapping[int, int | None],
+    experiment: Mapping[str, Any],
+    attackers: Collection[int] = (),
+) -> dict[int, Concern]:
+    """Return one failed check of each site that has one, by device id.
+
+    Args:
+        updates: The measurements of the run.
+        samples: The sample count, or None, of each site that still takes part.
+        experiment: The tables of the run's experiment.
+        attackers: The simulated attackers, which the aggregator is meant to ignore.
+    """
+    # A trusted device supplies a reference, so neither its size nor its influence is comparable.
+    aggregator = experiment.get("aggregator", {})
+    trusted = aggregator.get("trusted")
+    sites = {
+        device: site
+        for device, site in sorted(updates.sites.items())
+        if device in samples and device != trusted
+    }
+
+    concerns: dict[int, Concern] = {}
+    if not experiment.get("privacy"):  # otherwise the updates are mostly noise
+        concerns.update(_high_initial_losses(updates.initial_losses, sites))
+        uses_scripts = experiment.get("problem", {}).get("kind") == "external"
+        initial_norm = updates.initial_norm or 0
+        concerns.update(_unusual_norms(sites, samples, initial_norm, uses_scripts=uses_scripts))
+        # If a broken site dominates the aggregate, a healthy one can seem opposed. The same
+        # holds for Krum, whose aggregate is a single update.
+        if not concerns and aggregator.get("kind") != "krum":
+            concerns.update(_opposed_site(sites, updates))
+        # With a gradient code, a site's losses may belong to different subsets.
+        if not concerns and _keeps_data_apart(experiment):
+            concerns.update(_site_with_risen_loss(sites, updates))
+
+    if _keeps_data_apart(experiment):
+        unusual = {*concerns, *attackers}
+        ordinary = {device: site for device, site in sites.items() if device not in unusual}
+        concerns.update(_ignored_sites(ordinary, updates.steps))
+    return dict(sorted(concerns.items()))
+
+
+def _unusual_norms(
+    sites: Mapping[int, SiteUpdates],
+    samples: Mapping[int, int | None],
+    initial_norm: float,
+    *,
+    uses_scripts: bool,
+) -> Iterator[tuple[int, Concern]]:
+    counts = [count for count in samples.values() if count]
+    median_count = median(counts) if counts else 1
+    for device, site in sites.items():
+        if site.norm is None:
+            continue
+        # A larger site may take proportionally more steps. A smaller one has noisier gradients.
+        size = (samples[device] or median_count) / median_count
+        allowance = max(size, size**-0.5)
+        if uses_scripts and not counts:
+            allowance = _UNKNOWN_SIZE_ALLOWANCE
+        has_shrunk = site.last_norm < _SHRUNK_FRACTION * initial_norm
+        upper_limit = allowance * (_MAX_SHRUNK_NORM if has_shrunk else _MAX_NORM)
+        lower_limit = _MIN_NORM * min(size, size**-0.5)
+
+        is_established = len(site.norms) >= _MIN_NORM_COUNT
+        if is_established and site.norm > upper_limit:
+            yield device, Concern("large", f"its updates are {_compared(site.norm)}")
+        elif is_established and site.norm == 0:
+            yield device, Concern("small", "its updates are zero")
+        elif is_established and site.norm < lower_limit:
+            yield device, Concern("small", f"its updates are only {_compared(site.norm)}")
+        elif site.first_norm is not None and site.first_norm > allowance * _MAX_NORM:
+            # A huge update can change the model so much that the later ones look ordinary.
+            yield device, Concern("large", f"its first update was {_compared(site.first_norm)}")
+
+
+def _high_initial_losses(
+    losses: Mapping[int, float], sites: Collection[int]
+) -> Iterator[tuple[int, Concern]]:
+    """Find wrongly scaled inputs, which an optimizer such as Adam hides from the norms."""
+    logarithms = {device: math.log(loss) for device, loss in losses.items() if loss > 0}
+    if len(logarithms) < max(len(losses), 3):  # ratios require positive losses
+        return
+    center = median(logarithms.values())
+    deviation = median(abs(logarithm - center) for logarithm in logarithms.values())
+    limit = center + max(math.log(_MAX_INITIAL_LOSS), _MAX_LOSS_DEVIATIONS * deviation)
+
+    for device, logarithm in logarithms.items():
+        if device in sites and logarithm > limit:
+            evidence = (
+                f"it reported a loss of {losses[device]:.3g} for the initial model, but the "
+                f"median is {math.exp(center):.3g}"
+            )
+            yield device, Concern("loss", evidence)
+
+
+def _opposed_site(
+    sites: Mapping[int, SiteUpdates], updates: UpdateTotals
+) -> Iterator[tuple[int, Concern]]:
+    """Find the site that agrees least with the others, if the aggregate did not follow it either.
+
+    With non-IID data, all sites disagree somewhat. The gap to the next site must therefore exceed
+    the site's alignment with the aggregate, which is positive for a site that the model learns.
+    """
+    agreements = _early_agreements(sites)
+    if len(agreements) < 3:
+        return
+    lowest, next_lowest, *_ = sorted(agreements, key=agreements.__getitem__)
+    gap = agreements[next_lowest] - agreements[lowest]
+    alignment = sites[lowest].early_alignment / sites[lowest].early_count
+    loss_ratio = updates.loss_ratio(lowest)
+    is_learned = loss_ratio is not None and loss_ratio < _LEARNED_LOSS_RATIO
+
+    if gap > max(alignment, _MIN_AGREEMENT_GAP) and not is_learned:
+        evidence = (
+            "its early updates disagreed with those of the other sites (cosine similarity "
+            f"{agreements[lowest]:.2f}; the median is {median(agreements.values()):.2f})"
+        )
+        yield lowest, Concern("opposed", evidence)
+
+
+def _site_with_risen_loss(
+    sites: Mapping[int, SiteUpdates], updates: UpdateTotals
+) -> Iterator[tuple[int, Concern]]:
+    """Find the site on whose data the model got worse, while it improved elsewhere."""
+    agreements = _early_agreements(sites)
+    ratios = {device: ratio for device in agreements if (ratio := updates.loss_ratio(device))}
+    if len(ratios) < 3 or median(ratios.values()) >= 1:
+        return
+    worst = max(ratios, key=ratios.__getitem__)
+    disagrees = agreements[worst] < min(agreements.values()) + _AGREEMENT_MARGIN
+    is_large = (sites[worst].norm or 0) > _LARGE_NORM
+    limit = _MAX_DISAGREEING_LOSS_RATIO if disagrees else _MAX_LOSS_RATIO
+
+    if (disagrees or is_large) and ratios[worst] > limit:
+        evidence = (
+            f"its loss rose from {updates.initial_losses[worst]:.3g} to "
+            f"{updates.early_losses[worst]:.3g} in the early rounds, while that of most sites fell"
+        )
+        yield worst, Concern("worse", evidence)
+
+
+def _early_agreements(sites: Mapping[int, SiteUpdates]) -> dict[int, float]:
+    """The mean agreement in the early rounds, for the sites with enough measurements."""
+    return {
+        device: site.early_agreement / site.early_count
+        for device, site in sites.items()
+        if site.early_count >= _MIN_EARLY_COUNT
+    }
+
+
+def _ignored_sites(sites: Mapping[int, SiteUpdates], steps: int) -> Iterator[tuple[int, Concern]]:
+    """Compare only ordinary sites, because a huge update would dominate the mean."""
+    total = sum(site.influence for site in sites.values())
+    mean_total = sum(site.mean_influence for site in sites.values())
+    total_weight = sum(site.weight for site in sites.values())
+    if mean_total == 0:
+        return
+    for device, site in sites.items():
+        # Even the mean gives small updates less than their weight. Large ones deserve no more.
+        expected = total * min(site.mean_influence / mean_total, site.weight / total_weight)
+        if site.chances >= _MIN_CHANCES and site.influence < _MIN_INFLUENCE * expected:
+            evidence = f"{site.influence / steps:.1%} instead of {expected / steps:.1%}"
+            yield device, Concern("ignored", evidence)
+
+
+def _keeps_data_apart(experiment: Mapping[str, Any]) -> bool:
+    """Return False if a gradient code lets several devices train on the same data."""
+    coding = experiment.get("coding", {})
+    return bool(coding.get("load", 1) == 1 and coding.get("tasks", "fixed") == "fixed")
+
+
+def _compared(relative_norm: float) -> str:
+    return f"{format_ratio(relative_norm)} times as large as the median"
+
+
+def format_ratio(ratio: float) -> str:
+    """A relative norm or distance in few characters: 0.03, 1.2, 14, 1,200 or 3e+07."""
+    if ratio >= 1e5 or 0 < ratio < 0.005:
+        return f"{ratio:.0e}"
+    if ratio >= 9.95:
+        return f"{ratio:,.0f}"
+    return f"{ratio:.2f}" if ratio < 0.095 else f"{ratio:.1f}"

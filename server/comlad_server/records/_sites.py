@@ -1,0 +1,340 @@
+"""The table of sites, the coverage of the site metrics, and the warnings about both.
+
+The summary, `comlad report`, `comlad watch` and the dashboard all show the results of `SiteTable`.
+To add a column, add a field to `SiteRow`, and fill it in `SiteTable._row`. Then give it a heading
+in `_device_table.py` and in the dashboard's devices.js.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from comlad.config import format_ids
+from comlad.errors import join_names
+from comlad.rounds import Devices, byzantine_devices
+from comlad.rounds.stages import FailureReason
+from comlad.system.printable import printable
+from comlad_server.records._coverage import Coverage
+from comlad_server.records._site_checks import find_concerns
+from comlad_server.records._site_totals import LatestFailure
+from comlad_server.records._totals import Totals
+from comlad_server.records._update_totals import SiteUpdates
+
+# A connected site gets a warning if it has missed this many of the last steps, or this share of
+# a whole run. A straggler that misses the last of a thousand rounds is not worth one.
+_MANY_MISSED_STEPS = 3
+_LARGE_MISSED_SHARE = 0.1
+# The number of sites, or of groups of sites, that a warning describes one by one.
+_MAX_DESCRIBED = 4
+# The usual causes of each kind of concern about a site that may be broken.
+_CAUSES = {
+    "large": "a wrong learning rate, unnormalized inputs or wrong labels can cause this",
+    "small": "it may not be training",
+    "loss": "unnormalized inputs can cause this",
+    "opposed": "wrong labels or unusual data can cause this",
+    "worse": "wrong labels or unusual data can cause this",
+}
+
+
+class SiteRow(NamedTuple):
+    """One row of the table of sites.
+
+    Attributes:
+        device: The device id.
+        name: Its entry in [devices] names; empty if it has none.
+        is_retired: Whether it is in [devices] retired.
+        has_left: Whether its script has ended or it has disconnected, and a later step has lacked
+            its update. It is false again once the site is back.
+        counted: The number of rounds whose step has used its update. Skipped rounds, and rounds
+            that a rollback has discarded, do not count.
+        last_counted: The last of these rounds.
+        samples: The number of training samples that it claims.
+        weight: Its share of the total weight of the active sites, after any cap.
+        version: The version that its script has reported; empty if there is none.
+        failure: Its latest failure.
+        norm: The norm of its latest updates, as a multiple of the median of all sites.
+        distance: The distance of these updates from the aggregate, as a multiple of the median.
+        influence: Its share of the aggregates of the run; None if the aggregator does not tell.
+        concern: The kind of check that it has failed, such as "large"; empty if there is none.
+    """
+
+    device: int
+    name: str = ""
+    is_retired: bool = False
+    has_left: bool = False
+    counted: int = 0
+    last_counted: int | None = None
+    samples: int | None = None
+    weight: float | None = None
+    version: str = ""
+    failure: LatestFailure | None = None
+    norm: float | None = None
+    distance: float | None = None
+    influence: float | None = None
+    concern: str = ""
+
+    def to_json(self) -> dict[str, Any]:
+        failure = None if self.failure is None else self.failure._asdict()
+        return self._asdict() | {"failure": failure}
+
+    @classmethod
+    def from_json(cls, table: Mapping[str, Any]) -> "SiteRow":
+        failure = None if table["failure"] is None else LatestFailure(**table["failure"])
+        return cls(**table)._replace(failure=failure)
+
+
+class SiteTable:
+    """Describes the sites of a run after the rounds in `totals`.
+
+    Args:
+        totals: The totals of the run.
+        devices: The run's [devices] table.
+        seed: The run's seed, which selects the simulated attackers.
+        experiment: The tables of the run's experiment, which determine the checks that apply.
+    """
+
+    def __init__(
+        self,
+        totals: Totals,
+        devices: Devices,
+        seed: int,
+        experiment: Mapping[str, Any] = MappingProxyType({}),
+    ) -> None:
+        self._totals = totals
+        self._devices = devices
+        self._retired = frozenset(devices.retired)
+        self._active = frozenset(range(totals.devices)) - self._retired
+
+        weights = totals.site_totals.weights
+        has_stepped = totals.rounds > totals.skipped
+        if has_stepped and not weights:  # the updates are unweighted
+            weights = dict.fromkeys(self._active, 1)
+        participating = self._active.difference(totals.excluded)
+        self._weights = {device: weights[device] for device in participating & weights.keys()}
+        self._total_weight = sum(self._weights.values())
+
+        # The absence of a banned device or a simulated attacker is no surprise.
+        attackers = frozenset() if devices.redraw else byzantine_devices(devices, seed)
+        self._expected = participating - attackers
+        self._has_final_metrics = totals.sites.get("rounds") == totals.rounds
+
+        samples = {device: totals.claimed[device].get("samples") for device in participating}
+        self._concerns = find_concerns(totals.site_totals.updates, samples, experiment, attackers)
+        self.rows = [self._row(device) for device in range(totals.devices)]
+
+    def coverage(self) -> dict[str, Coverage]:
+        """The coverage of each of the latest combined site metrics, by the metric's name."""
+        samples = {device: self.rows[device].samples for device in self._active}
+        reporters = self._totals.sites.get("reporters", {})
+        return {name: Coverage.of_sites(devices, samples) for name, devices in reporters.items()}
+
+    def uncovered(self) -> frozenset[int]:
+        """The sites that were asked for the latest site metrics, but have reported none of them."""
+        totals = self._totals
+        reporters = totals.sites.get("reporters")
+        asks_everybody = self._devices.per_round is None and not self._devices.max_staleness
+        if not reporters or not (self._has_final_metrics or asks_everybody):
+            return frozenset()
+        return self._expected.difference(reporters[self._widest_metric()])
+
+    def add_to(self, summary: dict[str, Any]) -> None:
+        """Add the table, the coverage and the warnings to the contents of summary.json."""
+        summary["site_table"] = [row.to_json() for row in self.rows]
+        if "sites" in summary:
+            coverage = {name: covered._asdict() for name, covered in self.coverage().items()}
+            summary["sites"] = summary["sites"] | {"coverage": coverage}
+        if warnings := self.warnings():
+            summary["warnings"] = [*summary.get("warnings", ()), *warnings]
+
+    def warnings(self, *, is_over: bool = True) -> list[str]:
+        """The caveats of the run's result. They contain no error text from any site."""
+        versions = {device: self.rows[device].version for device in self._active}
+        warnings = [
+            describe_versions(versions, self._devices),
+            self._version_change_warning(),
+            self._absence_warning(is_over),
+            self._final_failure_warning(),
+            self._coverage_warning(),
+            self._retirement_warning(),
+            *self._broken_site_warnings(),
+            self._ignored_site_warning(),
+        ]
+        return [warning for warning in warnings if warning]
+
+    def _row(self, device: int) -> SiteRow:
+        totals = self._totals
+        sites = totals.site_totals
+        failure = sites.failures.get(device)
+        if failure is not None:
+            failure = failure._replace(text=printable(failure.text))
+        weight = self._weights.get(device)
+        updates = sites.updates.sites.get(device, SiteUpdates())
+        concern = self._concerns.get(device)
+        return SiteRow(
+            device=device,
+            name=self._devices.name_of(device),
+            is_retired=device in self._retired,
+            has_left=device in sites.disconnected and device in sites.missed,
+            counted=totals.counted[device] - sites.discarded.get(device, 0),
+            last_counted=sites.last_counted.get(device),
+            samples=totals.claimed[device].get("samples"),
+            weight=None if weight is None else weight / self._total_weight,
+            version=printable(sites.versions.get(device, "")),
+            failure=failure,
+            norm=updates.norm,
+            distance=updates.distance,
+            influence=sites.updates.influence(device),
+            concern="" if concern is None else concern.kind,
+        )
+
+    def _broken_site_warnings(self) -> Iterator[str]:
+        """Ask the user to check each site whose updates or loss stand out."""
+        devices = [device for device, concern in self._concerns.items() if concern.kind in _CAUSES]
+        for device in devices[:_MAX_DESCRIBED]:
+            kind, evidence = self._concerns[device]
+            yield f"check {name_sites([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
+        if others := devices[_MAX_DESCRIBED:]:
+            yield f"also check {name_sites(others, self._devices)}; see the table of sites"
+
+    def _ignored_site_warning(self) -> str:
+        ignored = {
+            device: concern.evidence
+            for device, concern in self._concerns.items()
+            if concern.kind == "ignored"
+        }
+        if not ignored:
+            return ""
+        shares = join_names(list(ignored.values()), _MAX_DESCRIBED)
+        pronoun = "its" if len(ignored) == 1 else "their"
+        return (
+            f"the aggregator has almost ignored {name_sites(ignored, self._devices)}, so the model "
+            f"may be worse on {pronoun} data: influence {shares}"
+        )
+
+    def _version_change_warning(self) -> str:
+        devices_by_change = defaultdict(list)
+        for device, change in sorted(self._totals.site_totals.version_changes.items()):
+            versions = f"from {printable(change.previous)} to {self.rows[device].version}"
+            devices_by_change[f"{versions} in round {change.round}"].append(device)
+        if not devices_by_change:
+            return ""
+
+        changes = [
+            f"{name_sites(devices, self._devices)} {change}"
+            for change, devices in devices_by_change.items()
+        ]
+        return f"the script's version changed during the run: {join_names(changes, _MAX_DESCRIBED)}"
+
+    def _absence_warning(self, is_over: bool) -> str:
+        """Name the sites whose updates are missing from the last rounds."""
+        absent = sorted(self._absent_sites(is_over))
+        if not absent:
+            return ""
+
+        texts = []
+        for device in absent:
+            row = self.rows[device]
+            text = f"last counted in round {row.last_counted}"
+            if row.last_counted is None:
+                text = "never counted"
+            if row.failure is not None:
+                text += f" ({row.failure.description})"
+            texts.append(f"{name_sites([device], self._devices)} {text}")
+
+        samples = {device: self.rows[device].samples for device in self._active}
+        coverage = Coverage.of_sites(absent, samples)
+        return (
+            f"the last rounds lack the updates of {coverage}, so the model may be worse on their "
+            f"data: {join_names(texts, _MAX_DESCRIBED)}"
+        )
+
+    def _absent_sites(self, is_over: bool) -> Iterator[int]:
+        totals = self._totals
+        steps = totals.rounds - totals.skipped
+        threshold: float = _MANY_MISSED_STEPS
+        if is_over:
+            threshold = min(threshold, _LARGE_MISSED_SHARE * steps)
+        for device, missed in totals.site_totals.missed.items():
+            if device in self._expected and (self.rows[device].has_left or missed >= threshold):
+                yield device
+
+    def _final_failure_warning(self) -> str:
+        """Name the scripts that failed with the final model, unless the coverage names them."""
+        already_named = self.uncovered() if self._has_final_metrics else ()
+        texts = []
+        for row in self.rows:
+            failure = row.failure
+            has_evaluated = self._totals.claimed[row.device].get("round") == self._totals.rounds
+            if has_evaluated or row.device in already_named:
+                continue
+            if failure and failure.round is None and FailureReason(failure.reason).ends_script:
+                texts.append(f"{name_sites([row.device], self._devices)}: {failure.reason}")
+        if not texts:
+            return ""
+        return f"the final evaluation has failed on {join_names(texts, _MAX_DESCRIBED)}"
+
+    def _coverage_warning(self) -> str:
+        """Name the sites that the latest site metrics do not cover."""
+        missing = self.uncovered()
+        if not missing:
+            return ""
+        evaluation = "final" if self._has_final_metrics else "latest"
+        coverage = self.coverage()[self._widest_metric()]
+        warning = (
+            f"the {evaluation} site metrics cover only {coverage}, "
+            f"without {name_sites(missing, self._devices)}"
+        )
+
+        if any("metrics" in self._totals.claimed[device] for device in missing):
+            return f"{warning}; an improvement may only reflect the change of sites"
+        return warning
+
+    def _widest_metric(self) -> str:
+        """The site metric with the most reporters. A single site can invent further metrics."""
+        reporters: Mapping[str, list[int]] = self._totals.sites["reporters"]
+        return max(reporters, key=lambda name: len(reporters[name]))
+
+    def _retirement_warning(self) -> str:
+        """Name the retired sites that earlier site metrics have covered."""
+        totals = self._totals
+        former = [device for device in self._retired if "metrics" in totals.claimed[device]]
+        if not former or not totals.sites:
+            return ""
+        return (
+            "site metrics from before and after the retirement of "
+            f"{name_sites(former, self._devices)} cover different data, and are not comparable"
+        )
+
+
+def describe_versions(versions: Mapping[int, str], devices: Devices) -> str:
+    """Warn if the script versions, by device id, differ; otherwise return "".
+
+    The rarest version comes first. It need not be the wrong one, and a site can claim any.
+    """
+    devices_by_version = defaultdict(list)
+    for device, version in sorted(versions.items()):
+        if version:
+            devices_by_version[version].append(device)
+    if len(devices_by_version) < 2:
+        return ""
+
+    rarest_first = sorted(devices_by_version, key=lambda version: len(devices_by_version[version]))
+    groups = [
+        f"{version} on {name_sites(devices_by_version[version], devices)}"
+        for version in rarest_first
+    ]
+    return (
+        f"the sites report different versions of the script: {join_names(groups, _MAX_DESCRIBED)}; "
+        "compare the scripts before you trust the model or the site metrics"
+    )
+
+
+def name_sites(ids: Collection[int], devices: Devices) -> str:
+    """Name some devices in a sentence: "device 2", "device 2 (Lyon)" or "devices 0,4-6"."""
+    noun = "device" if len(ids) == 1 else "devices"
+    text = f"{noun} {printable(format_ids(ids), max_length=60)}"
+    names = [devices.name_of(device) for device in sorted(ids)]
+    if all(names) and len(names) <= _MAX_DESCRIBED:
+        text += f" ({', '.join(names)})"
+    return text

@@ -1,0 +1,36 @@
+"""The server's half of one round as pure functions: no I/O, no clock and no global randomness.
+
+    cohort = coordinator.open(state.round)
+    plan = plan_round(method, state, cohort.participants)
+    replies = Replies(method, plan, coordinator)
+    replies.accept(device, payload.value_bytes, payload.index_bytes)    # for each device
+    state, outcome = close_round(state, replies, coordinator.close())
+
+A round knows the stages of a `Method`, the `Coordinator` and hooks, but not the experiment. Results
+are bit-identical regardless of the order in which replies arrive.
+
+Read `_planning.py`, `_replies.py` and `_step.py`, in this order. `_updates.py` contains the
+difference between synchronous and asynchronous rounds. `comlad.rounds` is the devices' half.
+"""
+
+from comlad_server.rounds._hooks import Announce, Compute, FetchStates, HookState, RoundHook, Work
+from comlad_server.rounds._planning import Plans, plan_round
+from comlad_server.rounds._replies import Replies
+from comlad_server.rounds._saved_plans import plan_from_arrays, plan_to_arrays
+from comlad_server.rounds._step import Outcome, close_round
+
+__all__ = [
+    "Announce",
+    "Compute",
+    "FetchStates",
+    "HookState",
+    "Outcome",
+    "Plans",
+    "Replies",
+    "RoundHook",
+    "Work",
+    "close_round",
+    "plan_from_arrays",
+    "plan_round",
+    "plan_to_arrays",
+]

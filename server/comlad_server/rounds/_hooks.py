@@ -1,0 +1,126 @@
+"""Hooks: features that observe rounds, such as audits, without being a stage of the method.
+
+A run has one list of hooks, `Session.hooks`. A hook does no I/O and never blocks. Instead, it
+yields `Work`, which each engine performs in its own way: the in-process engine does it at once, and
+the server uses its streams and a thread. No engine knows which hooks a run has.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression import Attachments, Buffer
+from comlad.algorithms.estimators import StateVectors, Vector
+from comlad.rounds import RoundPlan, ServerState, StateRequest
+from comlad_server.coordinator import Cohort
+from comlad_server.rounds._planning import Plans
+
+
+@dataclass(eq=False)
+class FetchStates:
+    """Fetch private states from devices. The engine fills in the results.
+
+    Attributes:
+        requests: At most one for each device.
+        waits: Wait for as long as the uploads make progress. Otherwise, only take the finished
+            uploads. Unfinished ones continue while they are among the hook's `wanted_states`.
+        states: The states that have arrived, by device id.
+        failures: Maps a device id to the reason why its state has not arrived. A device is in
+            neither mapping if the engine did not wait, or if the run was stopped.
+    """
+
+    requests: Sequence[StateRequest]
+    waits: bool = True
+    states: dict[int, StateVectors] = field(default_factory=dict)
+    failures: dict[int, str] = field(default_factory=dict)
+
+
+class Compute(NamedTuple):
+    """Call a function, in a thread if necessary. Replies may be received in the meantime."""
+
+    function: Callable[[], object]
+    is_long: bool = False  # otherwise the engine expects it to take as long as the previous one
+
+
+class Announce(NamedTuple):
+    """Log an event of the run."""
+
+    event: str
+    fields: Mapping[str, Any]
+
+
+Work = FetchStates | Compute | Announce
+
+
+class HookState(NamedTuple):
+    """A hook's state in a snapshot: JSON-serializable values, and arrays by name."""
+
+    values: Mapping[str, Any]
+    arrays: Mapping[str, NDArray[Any]]
+
+
+class RoundHook:
+    """Observes the rounds on the server. Each round calls the methods in the order listed here.
+
+    `work_after_close`, `record` and `state` may be called after the next round has opened, but
+    before it closes. The engine finishes each item of `Work` before it takes the next one.
+    """
+
+    name = ""  # in snapshots; a hook without a name saves no state
+    rounds = 0  # the run is extended to at least this number of rounds
+
+    def opened(
+        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
+    ) -> RoundPlan:
+        """Start observing a round, and return the plan to broadcast.
+
+        `earlier_plans` are those of the rounds in `cohort.earlier_rounds`.
+        """
+        return plan
+
+    def replay(self, recorded: Any) -> None:
+        """See the recorded `Participation` of the open round, if a run is being replayed."""
+
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
+        """See a reply before it is decoded. Raise MessageError to reject it."""
+
+    def work_while_waiting(self) -> Iterable[Work]:
+        """The work to do whenever a server wakes up while it waits for devices."""
+        return ()
+
+    def work_before_close(self) -> Iterable[Work]:
+        """The work that must be finished after the replies have arrived, but before the step."""
+        return ()
+
+    def closing(self) -> bool:
+        """Prepare for the round to close.
+
+        Returns:
+            True if `closed` needs the distance of each update from the aggregate.
+        """
+        return False
+
+    def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
+        """Return the state from which the run continues, which is normally the given one."""
+        return state
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        """See the server's state after the round's step, before any revision."""
+
+    def wanted_states(self) -> Iterable[StateRequest]:
+        """The states that the hook is going to fetch. A server requests them in advance."""
+        return ()
+
+    def work_after_close(self) -> Iterable[Work]:
+        """The work that must be finished before the closed round is recorded."""
+        return ()
+
+    def record(self) -> Mapping[str, Any]:
+        """The fields that the hook adds to the `Participation` of the last closed round."""
+        return {}
+
+    def state(self) -> HookState:
+        """The state from which the hook can resume after the last closed round."""
+        return HookState({}, {})

@@ -1,0 +1,233 @@
+"""Validate the replies of a round, and pass their vectors to the `Updates` stage.
+
+Both engines, networked and in-process, deliver every reply here as bytes.
+"""
+
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.compression import (
+    NO_ATTACHMENTS,
+    Attachments,
+    Buffer,
+    Payload,
+    mask_for,
+    read_all,
+    read_encoded,
+)
+from comlad.arrays.blocks import blocks
+from comlad.arrays.memory import release
+from comlad.errors import MessageError, Status
+from comlad.rounds import RoundPlan, read_buffers
+from comlad_server.coordinator import Coordinator, ReplyStatus, events
+from comlad_server.rounds._hooks import RoundHook
+from comlad_server.rounds._planning import Plans
+from comlad_server.rounds._updates import open_updates
+from comlad_server.stages import Method, is_finite
+
+# A device id, and the bytes of its values and of its indices.
+Reply = tuple[int, Buffer, bytes]
+
+# The number of values that are decoded or checked at a time, which bounds temporary memory.
+_BLOCK_VALUES = 2**20
+
+
+class Replies:
+    """The replies that arrive during the coordinator's open round. Each device has one attempt.
+
+    Args:
+        earlier_plans: The plans that busy devices were sent in earlier rounds.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        plan: RoundPlan,
+        coordinator: Coordinator,
+        hooks: Sequence[RoundHook] = (),
+        earlier_plans: Plans | None = None,
+    ) -> None:
+        cohort = coordinator.cohort
+        assert cohort is not None
+        self.method = method
+        self.plan = plan
+        self.cohort = cohort
+        self.coordinator = coordinator
+        self._hooks = hooks
+        self.plans = {**(earlier_plans or {}), plan.round: plan}
+        self.updates = open_updates(method, cohort, self.plans)
+        self.collector = self.updates.collector
+        self.compressors = method.compressors(plan.full_round, plan.starts_fresh())  # by device id
+        self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
+        self._ignored: set[int] = set()  # the devices whose reply was dropped without an error
+
+    def plan_of(self, *devices: int) -> RoundPlan:
+        """The plan that a device was sent. The devices of a process share it."""
+        if not self.cohort.earlier_rounds:
+            return self.plan
+        earliest = min(self.cohort.round_of(device) for device in devices)
+        return self.plans[earliest]
+
+    def accept(
+        self, device: int, values: Buffer, indices: bytes, attached: Attachments = NO_ATTACHMENTS
+    ) -> None:
+        """Accept a single reply, or raise the error that `accept_all` finds."""
+        errors = self.accept_all([(device, values, indices)], [attached])
+        if errors:
+            raise errors[0]
+
+    def accept_all(
+        self, replies: Sequence[Reply], attachments: Sequence[Attachments] = ()
+    ) -> dict[int, Exception]:
+        """Validate replies and accept the valid ones.
+
+        Args:
+            replies: The device id, value bytes and index bytes of each reply.
+            attachments: The other fields of each reply; empty if no reply has any.
+
+        Returns:
+            The error of each failed reply, keyed by its position in `replies`, in ascending order.
+            The caller must `reject` these devices. An error is a MessageError, unless a custom
+            compressor or a hook has a bug. Even then, the other replies are accepted.
+        """
+        errors: dict[int, Exception] = {}
+        seen: set[int] = set()
+        expected = self.cohort.expected
+        # The replies to decode, by the identity of their compressor and then by position.
+        by_compressor: dict[int, list[tuple[int, Reply]]] = defaultdict(list)
+        for position, reply in enumerate(replies):
+            device = reply[0]
+            try:
+                if device in expected and device not in seen:
+                    seen.add(device)
+                    attached = attachments[position] if attachments else NO_ATTACHMENTS
+                    self._read_attachments(reply, attached)
+                    compressor = self.compressors[device]
+                    by_compressor[id(compressor)].append((position, reply))
+                elif self._is_ignored(device):
+                    self._ignored.add(device)
+                else:
+                    raise self.unexpected_reply_error(device)
+            except Exception as error:
+                errors[position] = error
+
+        batch_size = max(_BLOCK_VALUES // self.method.width, 1)
+        for group in by_compressor.values():
+            for start in range(0, len(group), batch_size):
+                batch = dict(group[start : start + batch_size])
+                errors.update(self._decode(batch))
+        return dict(sorted(errors.items()))
+
+    def reject(self, device: int, error: MessageError) -> None:
+        """Reject a device's reply, or record a stray message if the error proves no fault.
+
+        An honest device can get the status ABORTED after a crash. It therefore stays missing, which
+        does not lower f.
+        """
+        if device not in self.cohort.expected:
+            self.stray.append((device, str(error)))
+        elif error.status == Status.ABORTED:
+            self.stray.append((device, str(error)))
+            self.coordinator.handle(events.Discarded(device))
+        else:
+            self.coordinator.handle(events.Rejected(device, str(error), error.code))
+
+    def unexpected_reply_error(self, device: int) -> MessageError:
+        """The error for a device that has already replied, or does not participate."""
+        if device in self.cohort.devices:
+            reason = f"device {device} has already replied in this round; its first reply counts"
+            return MessageError(reason, Status.ALREADY_EXISTS, code="unexpected")
+        reason = f"device {device} does not participate in round {self.plan.round}"
+        return MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")
+
+    def _is_ignored(self, device: int) -> bool:
+        """Return True for the first reply of a device that may not know that it does not count."""
+        if device in self._ignored or device not in self.cohort.devices:
+            return False
+        return self.cohort.status(device) in (ReplyStatus.EXCLUDED, ReplyStatus.SUSPENDED)
+
+    def _read_attachments(self, reply: Reply, attached: Attachments) -> None:
+        """Check and record a reply's attachments, and show the reply to the hooks."""
+        device, values, indices = reply
+        if attached.steps:
+            self._claim_steps(device, attached.steps)
+        self._read_buffers(device, attached.buffers)
+        for hook in self._hooks:
+            hook.received(device, values, indices, attached)
+
+    def _claim_steps(self, device: int, steps: int) -> None:
+        """Record a device's claimed step count. It is used by audits and replays only."""
+        local = self.method.local.settings
+        if local.budget_s is None or steps >= local.steps:
+            allowed = f"below {local.steps}" if local.budget_s else "0 without a time budget"
+            raise MessageError(f"steps must be {allowed}, but is {steps}", key="steps")
+        self.coordinator.handle(events.Shortened(device, steps))
+
+    def _read_buffers(self, device: int, data: bytes) -> None:
+        """Store a reply's buffers. Empty data means that they are unchanged from the plan."""
+        if data:
+            self.updates.buffers[device] = read_buffers(data, self.method.initial_buffers)
+        elif len(self.plan.buffers):
+            self.updates.buffers[device] = self.plan_of(device).buffers
+
+    def _decode(self, replies: dict[int, Reply]) -> dict[int, Exception]:
+        """Accept replies that use one compressor. If any is invalid, retry them one at a time."""
+        devices, values, indices = zip(*replies.values(), strict=True)
+        try:
+            payloads = self._read(devices, list(zip(values, indices, strict=True)))
+        except Exception as error:
+            if len(replies) == 1:
+                return dict.fromkeys(replies, error)
+            errors: dict[int, Exception] = {}
+            for position, reply in replies.items():
+                errors.update(self._decode({position: reply}))
+            return errors
+
+        self.collector.add(devices, payloads)
+        self.coordinator.handle(events.Accepted(devices))
+        if self.method.state.is_identified_by_reply:
+            for device, value_bytes in zip(devices, values, strict=True):
+                self.updates.checksums[device] = zlib.crc32(value_bytes)
+        return {}
+
+    def _read(self, devices: Sequence[int], sent: list[tuple[Buffer, bytes]]) -> Sequence[Payload]:
+        """Decode each device's values and indices; raises MessageError if any are invalid."""
+        compressor = self.compressors[devices[0]]
+        width = self.method.width
+        masks: list[Any] = [None] * len(devices)
+        has_mask_keys = bool(self.plan.mask_key(0))  # either all devices have a key, or none has
+        if has_mask_keys:  # the indices follow from the key, so replies omit them
+            keys = [self.plan_of(device).mask_key(device) for device in devices]
+            masks = [mask_for(compressor, width, key) for key in keys]
+        if self.updates.accepts_encoded_values and len(sent) == 1:  # large replies are not batched
+            payloads = [read_encoded(compressor, sent[0], width, masks[0])]
+        else:
+            payloads = read_all(compressor, sent, width, masks)
+
+        if len(payloads) == 1:  # a single vector may be too long to copy
+            values = payloads[0].values
+        else:
+            values = np.concatenate([payload.values for payload in payloads])
+        _require_finite(values, self.method.dtype)
+        return payloads
+
+
+@np.errstate(over="ignore", invalid="ignore")
+def _require_finite(values: NDArray[Any], dtype: np.dtype[Any]) -> None:
+    """Raise MessageError unless all values are finite in the type that the aggregator uses."""
+    for block in blocks(len(values), _BLOCK_VALUES):
+        received = values[block]
+        rounded = received.astype(dtype) if received.itemsize > dtype.itemsize else received
+        if not is_finite(rounded):
+            offset = int(np.isfinite(rounded).argmin())  # the first non-finite value
+            position = block.start + offset
+            value = received[offset]
+            problem = f"overflows {dtype}" if np.isfinite(value) else "is not finite"
+            reason = f"value {position} of the reply {problem} ({value})"
+            raise MessageError(reason, key="values", code="not-finite")
+        release(values)  # keeps resident memory low if the values are mapped from a file

@@ -1,0 +1,195 @@
+"""The server's transport: mutual TLS, and limits on the resources that a peer can consume.
+
+Tested with gRPC 1.80 to 1.85 against tests/hostile.py; gRPC ignores unknown options.
+"""
+
+import logging
+import os
+import stat
+from contextlib import suppress
+from pathlib import Path
+
+import grpc
+import grpc.aio
+
+from comlad.config import is_loopback
+from comlad.errors import ConfigError
+from comlad.problems.datasets import columns_without_scales, is_on_devices
+from comlad.system.addresses import loopback_problem
+from comlad.system.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
+from comlad.system.tls import SERVER_IDENTITY, TlsCredentials, read_keys
+from comlad_server._options import ServerOptions, cannot_listen, warn_if_unreachable
+from comlad_server.messages import transport_bound
+from comlad_server.security.certificates import check_keys, check_validity_period, file_times
+from comlad_server.security.slots import SPARE_CONNECTIONS
+from comlad_server.setup import PreparedRun
+
+logger = logging.getLogger(__name__)
+
+# A device process needs two calls: its stream, and one to fetch data.
+# 2000 idle calls used 45 MB without this limit, and 5 MB with it.
+_CALLS_PER_CONNECTION = 4
+# Each connection uses its socket and a duplicate descriptor for counting bytes.
+_FILES_PER_CONNECTION = 2
+# These descriptors are reserved, so that the server can always write results and serve metrics.
+_RESERVED_FILES = 128
+_KEY_FILES = ("ca.pem", "cert.pem", "key.pem")
+
+
+def listen(
+    prepared: PreparedRun,
+    options: ServerOptions,
+    credentials: grpc.ServerCredentials | None,
+    max_connections: int,
+) -> tuple[grpc.aio.Server, str]:
+    """Create a server that is bound to --listen, and return it with its actual address."""
+    limits = transport_options(prepared, max_connections, options.keepalive_s, options.max_outage_s)
+    server = grpc.aio.server(options=limits)
+    address = options.listen
+
+    try:
+        if credentials is None:
+            port = server.add_insecure_port(address)
+        else:
+            port = server.add_secure_port(address, credentials)
+    except RuntimeError as error:
+        raise cannot_listen("--listen", address) from error
+
+    warn_if_unreachable("--listen", address)
+    host = address.rpartition(":")[0]
+    return server, f"{host}:{port}"
+
+
+def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
+    """Return the transport name for summary.json, refusing unintended plaintext connections."""
+    if keys is not None:
+        if insecure:
+            message = "--insecure cannot be combined with --keys"
+            raise ConfigError(message, key="--insecure", code="conflict")
+        return "mtls"
+    if is_loopback(listen):
+        return "plaintext on loopback"
+    if not insecure:
+        if problem := loopback_problem("--listen", listen):
+            message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
+            raise ConfigError(message, key="--keys", code="missing")
+        message = (
+            f"other hosts can reach {listen}; pass --keys DIR to enable TLS, or --insecure if "
+            "every host on the network is trusted"
+        )
+        raise ConfigError(message, key="--keys", code="missing")
+    text = "--insecure: traffic is unencrypted, and anyone who reaches %s can impersonate a device"
+    logger.warning(text, listen)
+    return "insecure"
+
+
+def server_credentials(directory: Path) -> grpc.ServerCredentials:
+    """Load the credentials from a directory; they are reloaded when the files change."""
+    keys = read_keys(directory, SERVER_IDENTITY)
+    configuration = _checked_configuration(keys)
+
+    path = keys.directory / "key.pem"
+    mode = path.stat().st_mode & 0o777
+    if mode & stat.S_IROTH and os.name == "posix":
+        text = "every user of this host can read %s (mode %o); run chmod 600 on it"
+        logger.warning(text, path, mode)
+
+    return grpc.dynamic_ssl_server_credentials(
+        configuration,
+        CertificateReloader(keys).fetch,  # type: ignore[arg-type]  # None means nothing new
+        require_client_authentication=True,
+    )
+
+
+class CertificateReloader:
+    """Picks up renewed certificates; gRPC calls `fetch` in a thread at every handshake."""
+
+    def __init__(self, keys: TlsCredentials) -> None:
+        self._directory = keys.directory
+        self._loaded_file_times = file_times(self._directory, *_KEY_FILES)
+
+    def fetch(self) -> grpc.ServerCertificateConfiguration | None:
+        """Return the new configuration, or None to keep the current one."""
+        times = file_times(self._directory, *_KEY_FILES)
+        if times == self._loaded_file_times:
+            return None
+        self._loaded_file_times = times
+
+        try:
+            configuration = _checked_configuration(read_keys(self._directory))
+        except ConfigError as error:  # the files may be only partly replaced
+            logger.warning("keeping the old certificate, because the new one is invalid: %s", error)
+            return None
+        logger.info("using the renewed certificate in %s", self._directory)
+        return configuration
+
+
+def _checked_configuration(keys: TlsCredentials) -> grpc.ServerCertificateConfiguration:
+    check_keys(keys, SERVER_IDENTITY)
+    check_validity_period(keys)
+    return grpc.ssl_server_certificate_configuration([(keys.key, keys.certificate)], keys.ca)
+
+
+def transport_options(
+    prepared: PreparedRun, max_connections: int, keepalive_s: float, max_outage_s: float
+) -> list[tuple[str, int]]:
+    """The channel options of the gRPC server, which bound the resources of each peer."""
+    problem = prepared.experiment.problem
+    columns = len(columns_without_scales(problem))
+    has_reports = is_on_devices(problem)
+    max_message_bytes = transport_bound(prepared.method, columns, has_reports=has_reports)
+    return [
+        # A second server must fail to listen on the port, not share it.
+        ("grpc.so_reuseport", 0),
+        # gRPC reads a whole message before the server can check it.
+        ("grpc.max_receive_message_length", max_message_bytes),
+        ("grpc.max_send_message_length", -1),  # no limit
+        # Fix the flow-control window at one message; a peer could manipulate gRPC's own estimate.
+        # With 8 MB messages and 50 ms latency, a 1 MB window was almost twice as slow.
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", max_message_bytes),
+        ("grpc.max_concurrent_streams", _CALLS_PER_CONNECTION),
+        # Honest calls have about 200 bytes of metadata.
+        ("grpc.max_metadata_size", 2**12),
+        ("grpc.absolute_max_metadata_size", 2**13),
+        # Drop a connection that does not complete its TLS or HTTP/2 handshake (default: 2 minutes).
+        ("grpc.server_handshake_timeout_ms", 10_000),
+        ("grpc.max_allowed_incoming_connections", max_connections),
+        # All devices may connect at once. By default, gRPC cancels calls that wait for the event
+        # loop if there are more than 1,000, or after 30 seconds.
+        ("grpc.server.max_pending_requests", _CALLS_PER_CONNECTION * max_connections),
+        ("grpc.server.max_pending_requests_hard_limit", _CALLS_PER_CONNECTION * max_connections),
+        ("grpc.server_max_unrequested_time_in_server", 30 + max_connections // 50),
+        # Close idle connections, because they also count towards `max_connections`.
+        ("grpc.max_connection_idle_ms", 60_000),
+        *keepalive_options(keepalive_s, max_outage_s),
+        # Devices ping as well; a peer that does so more often is disconnected.
+        ("grpc.http2.min_ping_interval_without_data_ms", round(1000 * MIN_KEEPALIVE_S / 2)),
+        ("grpc.http2.max_ping_strikes", 2),
+    ]
+
+
+def connection_limit(prepared: PreparedRun) -> int:
+    """Return the maximum number of connections, raising the open-file limit if necessary."""
+    wanted_connections = prepared.experiment.devices.count + SPARE_CONNECTIONS
+    try:
+        import resource
+    except ImportError:  # Windows has no such limit
+        return wanted_connections
+
+    needed_files = _FILES_PER_CONNECTION * wanted_connections + _RESERVED_FILES
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft != resource.RLIM_INFINITY and soft < needed_files:
+        raised = needed_files if hard == resource.RLIM_INFINITY else min(needed_files, hard)
+        with suppress(OSError, ValueError):  # a sandbox may forbid it, which raises ValueError
+            resource.setrlimit(resource.RLIMIT_NOFILE, (raised, hard))
+            soft = raised
+    if soft == resource.RLIM_INFINITY or soft >= needed_files:
+        return wanted_connections
+
+    limit = (soft - _RESERVED_FILES) // _FILES_PER_CONNECTION
+    problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {needed_files}"
+    if limit < 1:
+        raise ConfigError(problem, code="unavailable")
+    logger.warning("accepting at most %d connections, because %s", limit, problem)
+    return limit

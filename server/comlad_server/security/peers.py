@@ -1,0 +1,279 @@
+"""Admit calls by their certificates, which may be revoked or expire during a run.
+
+gRPC does not support revocation lists, so every call is checked here, and open calls end when their
+certificate is revoked. Expiry does not end a call; TLS refuses the next connection instead.
+
+The server cannot sign crl.pem. It revokes the certificate of a device that fails an audit by
+writing the reason to caught/SERIAL.txt in its own certificate directory.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+from cryptography import x509
+
+from comlad.errors import ConfigError, MessageError, Status
+from comlad.system.tcp import Address, parse_peer
+from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
+from comlad_server.events import Observer
+from comlad_server.records import Finding
+from comlad_server.security.certificates import (
+    SERIAL_RANDOM_BITS,
+    FileTimes,
+    RevocationList,
+    expiry_dates,
+    file_times,
+    read_audit_revocations,
+    read_revocation_list,
+)
+
+logger = logging.getLogger(__name__)
+
+# The interval at which the certificate files are checked for changes.
+_POLL_S = 1.0
+# Expiry dates are reported at least this often, even if nothing has changed.
+_REPORT_INTERVAL_S = 3600.0
+# A device may have four calls at once: its stream, an earlier stream that has not closed yet, a
+# download of its dataset, and a download of its estimator state.
+_MAX_CALLS = 4
+_Context = grpc.aio.ServicerContext[Any, Any]
+_STATUS_CODES_BY_NUMBER = {code.value[0]: code for code in grpc.StatusCode}
+
+
+@dataclass(eq=False, slots=True)
+class Call:
+    """An admitted gRPC call and its certificate; `end` terminates the call with an error."""
+
+    identity: PeerIdentity | None  # None without TLS
+    serial_number: int = 0
+    expires: float = 0.0  # Unix time
+    end: Callable[[MessageError], object] = lambda _: None
+    peer: Address | None = None  # the remote end of its connection
+
+
+class Peers:
+    """Admits calls by their certificates; without `keys` (no TLS), all calls are admitted."""
+
+    def __init__(self, keys: Path | None = None) -> None:
+        self._directory = None if keys is None else read_keys(keys, SERVER_IDENTITY).directory
+        self._revocation_list = RevocationList()
+        # The reasons for revocations by audits, keyed by certificate serial number.
+        self._revoked_by_audit: dict[int, str] = {}
+        self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open calls
+        self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
+        self.watching: set[Call] = set()  # the calls of the current watchers
+        # Called with the device id and the reason when a device's certificate is revoked.
+        self.on_revoked: Callable[[int, str], object] = lambda *_: None
+        self._should_report = False  # set when the expiry dates may have changed
+
+        if self._directory is not None:
+            file = self._directory / "crl.pem"
+            if not file.exists():
+                text = "%s is missing, so revoked certificates are accepted; copy it from the CA"
+                logger.warning(text, file)
+            self._read_revocations(self._directory)
+            self._revoked_by_audit = read_audit_revocations(self._directory)
+            for reason in self._revoked_by_audit.values():
+                logger.info("refusing a revoked certificate: %s", reason)
+
+    @contextmanager
+    def admitted(self, context: _Context, role: str) -> Iterator[Call]:
+        """Admit a call of a "device" or "watcher" while the block runs, or raise MessageError.
+
+        A revocation during the block calls `Call.end`, which by default cancels the block.
+        """
+        identity = peer_identity(context, role)
+        peer = parse_peer(context.peer())
+        if identity is None:
+            yield Call(None, peer=peer)
+            return
+
+        (pem,) = context.auth_context()["x509_pem_cert"]  # a list with one entry
+        certificate = x509.load_pem_x509_certificate(pem)
+        expires = certificate.not_valid_after_utc.timestamp()
+        call = Call(identity, certificate.serial_number, expires, peer=peer)
+        if refusal := self._revocation_error(call):
+            raise refusal
+
+        calls = self._calls[identity]
+        max_calls = _MAX_CALLS * identity.count
+        if role == "device" and len(calls) >= max_calls:
+            reason = f"the certificate of {identity} is limited to {max_calls} concurrent calls"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unavailable")
+
+        task = asyncio.current_task()
+        assert task is not None  # gRPC runs each call in one
+        reasons: list[MessageError] = []
+
+        def cancel(reason: MessageError) -> None:
+            reasons.append(reason)
+            task.cancel()
+
+        call.end = cancel
+        calls.add(call)
+        self._should_report = True
+        try:
+            yield call
+        except asyncio.CancelledError:
+            if not reasons:
+                raise
+            task.uncancel()
+            raise reasons[0] from None
+        finally:
+            calls.discard(call)
+            self._should_report = True
+
+    def protected(self) -> set[Address | None]:
+        """Return the addresses of the connections that must not be dropped to make room.
+
+        These are the connections of each device's latest stream and of the current watchers.
+        """
+        return {call.peer for call in (*self.joined.values(), *self.watching)}
+
+    def revoke_caught(self, serial_number: int, finding: Finding) -> None:
+        """Refuse the certificate of a device that an audit excluded, in this and all later runs."""
+        if self._directory is None or serial_number in self._revoked_by_audit:
+            return
+        self._revoked_by_audit[serial_number] = finding.sentence
+
+        file = self._directory / "caught" / f"{serial_number:x}.txt"
+        try:
+            file.parent.mkdir(exist_ok=True)
+            file.write_text(f"{finding.sentence}\n", "utf-8")
+        except OSError as error:
+            text = "could not save the revocation (%s); run comlad keys DIR --revoke %d"
+            logger.warning(text, error, finding.device)
+        else:
+            logger.warning("revoked the certificate of device %d; see %s", finding.device, file)
+
+    async def monitor(self, observe: Observer) -> None:
+        """Until cancelled, end the calls of revoked certificates, and report expiry dates."""
+        directory = self._directory
+        if directory is None:
+            return
+
+        last_times: FileTimes = ()
+        reported_at = -math.inf
+        while True:
+            times = file_times(directory, "ca.pem", "cert.pem", "crl.pem")
+            if times != last_times:
+                last_times = times
+                self._should_report = True
+                self._update_revocations(directory)
+
+            now = time.monotonic()
+            if self._should_report or now - reported_at >= _REPORT_INTERVAL_S:
+                self._should_report = False
+                reported_at = now
+                observe({"event": "certificates", "expires": self._expiry_dates(directory)})
+            await asyncio.sleep(_POLL_S)
+
+    def _read_revocations(self, directory: Path) -> None:
+        """Load crl.pem; raise ConfigError if it is invalid or older than the list in use."""
+        file = directory / "crl.pem"
+        number = self._revocation_list.number
+        (modified_at,) = file_times(directory, file.name)
+        is_missing = modified_at is None
+        if is_missing and not self._revocation_list.dates_by_serial:
+            return  # the constructor has warned
+
+        newer = read_revocation_list(file, read_keys(directory).ca)
+        if newer.number < number:
+            message = f"{file} (number {newer.number}) is older than the list in use ({number})"
+            raise ConfigError(message, key="--keys", code="mismatch")
+        self._revocation_list = newer
+
+    def _update_revocations(self, directory: Path) -> None:
+        """Reload the revocation list, and end the calls of newly revoked certificates."""
+        before = self._revocation_list
+        try:
+            self._read_revocations(directory)
+        except ConfigError as error:
+            logger.warning("keeping the old revocation list: %s", error)
+        if self._revocation_list.dates_by_serial == before.dates_by_serial:
+            return
+
+        logger.info(
+            "the revocation list now has %d entries", len(self._revocation_list.dates_by_serial)
+        )
+        for device, call in self.joined.items():
+            if date := self._revocation_list.dates_by_serial.get(call.serial_number):
+                self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
+        for calls in self._calls.values():
+            for call in list(calls):
+                if refusal := self._revocation_error(call):
+                    calls.discard(call)  # so that it is ended once
+                    call.end(refusal)
+
+    def _revocation_error(self, call: Call) -> MessageError | None:
+        """Return the error for a call whose certificate is revoked, or None if it is not."""
+        # The leading bits of a serial number identify the key. Audits ban the key rather than the
+        # certificate, so that a renewal does not lift the ban.
+        key_id = call.serial_number >> SERIAL_RANDOM_BITS
+        for serial_number, sentence in self._revoked_by_audit.items():
+            if serial_number >> SERIAL_RANDOM_BITS == key_id:
+                reason = f"the certificate of {call.identity} was revoked by an audit: {sentence}"
+                return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+
+        if date := self._revocation_list.dates_by_serial.get(call.serial_number):
+            reason = f"the certificate of {call.identity} was revoked on {date:%Y-%m-%d}"
+            return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+        return None
+
+    def _expiry_dates(self, directory: Path) -> dict[str, float]:
+        """The expiry times of the server, CA and peer certificates, by directory name."""
+        dates = {}
+        with suppress(ConfigError):  # the files are being replaced
+            dates = expiry_dates(read_keys(directory))
+        for identity, calls in self._calls.items():
+            for call in calls:  # a watcher may have a certificate for "server" too
+                name = identity.directory
+                dates[name] = min(call.expires, dates.get(name, math.inf))
+        return dates
+
+
+def peer_identity(context: _Context, role: str) -> PeerIdentity | None:
+    """Return the identity in the peer's certificate, or None for a call without TLS.
+
+    Raises:
+        MessageError: The certificate does not have exactly one valid name, or it does not fit the
+            `role` ("device" or "watcher") that the call requires.
+    """
+    properties = context.auth_context()
+    # Fail closed: any other transport type requires a certificate.
+    if properties.get("transport_security_type") == [b"insecure"]:
+        return None
+
+    names = [name.decode("ascii", "replace") for name in properties.get("peer_uri", ())]
+    try:
+        (identity,) = [parse_identity(name) for name in names]
+    except (ConfigError, ValueError):
+        raise MessageError(
+            f"the certificate is issued to {', '.join(names)[:200] or 'no name'}, but needs "
+            "exactly one name such as urn:comlad:devices:0; create it with comlad keys",
+            Status.UNAUTHENTICATED,
+        ) from None
+
+    # Devices cannot watch: they must not see each other's addresses.
+    is_device = identity.role == "devices"
+    needs_device = role == "device"
+    if is_device != needs_device:
+        reason = f"this call requires a {role} certificate, but the certificate is for {identity}"
+        raise MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
+    return identity
+
+
+async def abort(context: _Context, error: MessageError) -> None:
+    """End a call with the status and reason of an error, unless the peer is gone."""
+    with suppress(grpc.aio.InternalError):
+        await context.abort(_STATUS_CODES_BY_NUMBER[error.status], str(error))

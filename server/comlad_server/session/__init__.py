@@ -1,0 +1,12 @@
+"""The server's side of a whole run: its sequence of rounds, model selection and snapshots.
+
+A session has no clock, file or connection. Read `_session.py` first: both engines drive a
+`Session`.
+"""
+
+from comlad_server.session._rounds import ClosedRound, OpenRound, RoundStep
+from comlad_server.session._session import Job, Session
+from comlad_server.session._site_notes import SiteNotes
+from comlad_server.session._snapshot import Snapshot
+
+__all__ = ["ClosedRound", "Job", "OpenRound", "RoundStep", "Session", "SiteNotes", "Snapshot"]

@@ -1,0 +1,64 @@
+"""Judge a run with `rounds = 0`, whose only result is the devices' evaluation of one model."""
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from comlad.errors import RoundError
+from comlad.rounds import Devices
+from comlad_server.records import SiteEvaluation, name_sites
+
+_HOW_TO_REPORT = (
+    "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
+    "--report; "
+    "if the devices need more time, raise [devices] final_wait_s"
+)
+
+
+class EvaluationVerdict(NamedTuple):
+    """Whether the evaluation took place, and the caveats of its result."""
+
+    failure: RoundError | None
+    warnings: list[str]
+
+
+def judge_evaluation(
+    sites: SiteEvaluation, devices: Devices, with_local_tensors: Collection[int]
+) -> EvaluationVerdict:
+    """Decide whether the devices' reports suffice. [devices] quorum and always_await apply.
+
+    Args:
+        sites: The reports on the model.
+        devices: The [devices] table.
+        with_local_tensors: The devices whose scripts keep tensors local.
+    """
+    silent = set(devices.members).difference(sites.reports)
+    shortfall = _shortfall(sites, devices, silent)
+    if shortfall:
+        reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
+        return EvaluationVerdict(RoundError(reason, code="too-few-replies"), warnings=[])
+
+    warnings = []  # `SiteTable` names the sites without metrics, as in any run
+    personalized = sites.reports.keys() & set(with_local_tensors)
+    if personalized:
+        names = name_sites(personalized, devices)
+        warnings.append(
+            f"the evaluated model lacks the keep_local tensors of {names}; the "
+            "metrics are those of untrained tensors, unless each script loads its own"
+        )
+    return EvaluationVerdict(failure=None, warnings=warnings)
+
+
+def _shortfall(sites: SiteEvaluation, devices: Devices, silent: set[int]) -> str | None:
+    """The reason why the reports do not suffice; None if they do."""
+    if not sites.reports:
+        return "no device reported metrics"
+
+    coverage = f"only {len(sites.reports)} of {devices.member_count} devices reported metrics"
+    if devices.quorum is not None and len(sites.reports) < devices.quorum:
+        return f"{coverage}, but the quorum is {devices.quorum}"
+    required = silent.intersection(devices.always_await)
+    if required:
+        return f"{name_sites(required, devices)} of [devices] always_await reported no metrics"
+    if not sites.combined():
+        return f"no metric has the {2 * sites.f + 1} reports that f = {sites.f} requires"
+    return None

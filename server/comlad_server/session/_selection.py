@@ -1,0 +1,243 @@
+"""Model selection: keep the best model of a run, and decide when to stop early.
+
+The monitored metric comes from the server's evaluation, or from a *site evaluation*, in which each
+device evaluates the model on its own data.
+
+Site evaluations are comparable only if they cover the same sites. An evaluation is *complete* if it
+lacks at most f of the sites that have scored any model, so f attackers alone cannot make it
+incomplete. If every round waits for all devices, an incomplete evaluation is ignored, and a
+complete one replaces a best model whose own evaluation has become incomplete.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+from comlad.algorithms.estimators import Vector
+from comlad.rounds import SITE_PREFIX, Evaluation, RoundPlan, ServerState
+from comlad_server.records import Metrics, RollbackRecord, SiteEvaluation
+from comlad_server.rounds import HookState
+
+
+class Best(NamedTuple):
+    """The best model so far."""
+
+    rounds: int  # the number of rounds that produced the model
+    value: float  # the model's value of the monitored metric
+    model: Vector
+    buffers: Vector
+    by_device: Mapping[int, float]  # each device's value; empty if the server computed the metric
+    expected: frozenset[int] = frozenset()  # the devices that were expected to report
+
+
+class _SavedBest(NamedTuple):
+    """The fields of `Best` that a snapshot saves as a JSON list."""
+
+    rounds: int
+    value: float
+    by_device: list[tuple[int, float]]
+    expected: list[int]
+
+
+class Selection(NamedTuple):
+    """The state of model selection. Every change returns a new object.
+
+    Attributes:
+        scorers: The devices that have scored any model, and still take part in the run.
+        ignored: The number of incomplete evaluations that were ignored.
+        last_absent: The scorers that the last of these evaluations lacked.
+    """
+
+    settings: Evaluation
+    best: Best | None = None
+    evaluations_since_best: int = 0
+    scorers: frozenset[int] = frozenset()
+    ignored: int = 0
+    last_absent: frozenset[int] = frozenset()
+
+    @property
+    def site_metric(self) -> str | None:
+        """The name under which devices report the monitored metric; None if they do not."""
+        monitored = self.settings.monitored
+        if monitored is None or not monitored.startswith(SITE_PREFIX):
+            return None
+        return monitored.removeprefix(SITE_PREFIX)
+
+    @property
+    def should_stop(self) -> bool:
+        """True if `patience` evaluations in a row have not improved on the best model."""
+        patience = self.settings.patience
+        return patience is not None and self.evaluations_since_best >= patience
+
+    def after_rollback(self, rollback: RollbackRecord | None) -> "Selection":
+        """Forget the best model if it comes from a discarded round."""
+        if rollback is None or rollback.restored is None or self.best is None:
+            return self
+        restored_round = rollback.restored
+        if self.best.rounds > restored_round:
+            return self._replace(best=None, evaluations_since_best=0)
+        return self
+
+    def after_server_evaluation(self, state: ServerState, metrics: Metrics) -> "Selection":
+        """Consider a model that the server has evaluated."""
+        name = self.settings.monitored
+        if name is None or name not in metrics:
+            return self
+        value = metrics[name]
+        if value is None:  # not finite
+            return self._replace(evaluations_since_best=self.evaluations_since_best + 1)
+
+        candidate = Best(
+            rounds=state.round, value=value, model=state.model, buffers=state.buffers, by_device={}
+        )
+        return self._consider(candidate)
+
+    def after_site_evaluation(
+        self,
+        state: ServerState | RoundPlan,
+        sites: SiteEvaluation,
+        *,
+        departed: Collection[int] = (),
+        expects_all: bool = True,
+        is_final: bool = False,
+    ) -> "Selection":
+        """Consider a model that devices have evaluated.
+
+        Args:
+            state: The model.
+            sites: The devices' reports on it.
+            departed: The devices that no longer take part in the run.
+            expects_all: False if rounds leave out devices by design, so that few are complete.
+            is_final: True for the final model. It is saved anyway, so it has to be better to
+                replace the best model, even if more sites have scored it.
+        """
+        candidate = self._site_candidate(state, sites)
+        if candidate is None:
+            return self
+
+        scorers = self.scorers.union(candidate.by_device).difference(departed)
+        selection = self._replace(scorers=scorers)
+        if scorers.isdisjoint(self.last_absent):  # the missing sites are no longer expected
+            selection = selection._replace(ignored=0, last_absent=frozenset())
+        best = self.best
+        if best is None:
+            return selection._consider(candidate)
+
+        if expects_all:
+            absent = scorers.difference(candidate.by_device)
+            if len(absent) > sites.f:
+                return selection._replace(ignored=self.ignored + 1, last_absent=absent)
+            is_best_incomplete = len(scorers.difference(best.by_device)) > sites.f
+            if is_best_incomplete and not is_final:
+                return selection._replace(best=candidate, evaluations_since_best=0)
+
+        if best.rounds == state.round:  # a resumed run may evaluate a model again
+            return selection
+        return selection._consider(candidate, _paired_change(candidate, best, sites))
+
+    def _site_candidate(self, state: ServerState | RoundPlan, sites: SiteEvaluation) -> Best | None:
+        """The model with its score; None if too few devices have reported the monitored metric."""
+        name = self.site_metric
+        if name is None:
+            return None
+        values = {
+            device: metrics[name] for device, metrics in sites.reports.items() if name in metrics
+        }
+        trimmed_mean = sites.mean(values, expected=sites.expected)
+        if trimmed_mean is None:
+            return None
+        return Best(
+            rounds=state.round,
+            value=trimmed_mean,
+            model=state.model,
+            buffers=state.buffers,
+            by_device=values,
+            expected=sites.expected,
+        )
+
+    def _consider(self, candidate: Best, change: float | None = None) -> "Selection":
+        """Keep the better model. By default, `change` is `candidate.value - best.value`."""
+        if self.best is not None:
+            if change is None:
+                change = candidate.value - self.best.value
+            higher_is_better = bool(self.settings.maximize)
+            improvement = change if higher_is_better else -change
+            min_improvement = self.settings.min_delta or 0
+            if improvement <= min_improvement:
+                return self._replace(evaluations_since_best=self.evaluations_since_best + 1)
+        return self._replace(best=candidate, evaluations_since_best=0)
+
+    def summary(self) -> dict[str, Any]:
+        """The key `best` of summary.json; empty if there is no best model."""
+        best = self.best
+        if best is None:
+            return {}
+        metric = self.settings.monitored
+        return {"best": {"metric": metric, "value": best.value, "rounds": best.rounds}}
+
+    def state(self) -> HookState:
+        """The values and arrays that a snapshot saves; empty if there is no best model."""
+        best = self.best
+        if best is None:
+            return HookState({}, {})
+        saved_best = _SavedBest(
+            rounds=best.rounds,
+            value=best.value,
+            by_device=list(best.by_device.items()),
+            expected=sorted(best.expected),
+        )
+        values = {
+            "goal": self._criterion,
+            "stale": self.evaluations_since_best,
+            "best": saved_best,
+            "scorers": sorted(self.scorers),
+            "ignored": self.ignored,
+            "last_absent": sorted(self.last_absent),
+        }
+        return HookState(values, arrays={"model": best.model, "buffers": best.buffers})
+
+    def restored(self, saved: HookState | None) -> "Selection":
+        """Return the saved selection, unless the run now selects by a different criterion."""
+        if saved is None or saved.values.get("goal") != self._criterion:
+            return self
+        saved_best = _SavedBest(*saved.values["best"])
+        best = Best(
+            rounds=saved_best.rounds,
+            value=saved_best.value,
+            model=saved.arrays["model"],
+            buffers=saved.arrays["buffers"],
+            by_device=dict(saved_best.by_device),
+            expected=frozenset(saved_best.expected),
+        )
+        return self._replace(
+            best=best,
+            evaluations_since_best=saved.values["stale"],
+            scorers=frozenset(saved.values["scorers"]),
+            ignored=saved.values["ignored"],
+            last_absent=frozenset(saved.values["last_absent"]),
+        )
+
+    @property
+    def _criterion(self) -> list[object]:
+        """The settings that must be unchanged for a saved best model to stay comparable.
+
+        `minimize` and `maximize` each hold the name of a metric, or None.
+        """
+        return [self.settings.minimize, self.settings.maximize, self.settings.samples]
+
+
+def _paired_change(candidate: Best, best: Best, sites: SiteEvaluation) -> float | None:
+    """The trimmed mean of the change of each device's metric since the best model.
+
+    Attackers can shift the trimmed mean of the reports to anywhere between the lowest and the
+    highest honest report. That range is often much wider than one round's progress. With changes,
+    the new model wins if it is better on all honest devices, and loses if it is better on none.
+
+    The result is None if too few devices have evaluated both models. The two trimmed means must
+    then be compared, although attackers have more influence on them.
+    """
+    changes = {
+        device: value - best.by_device[device]
+        for device, value in candidate.by_device.items()
+        if device in best.by_device
+    }
+    return sites.mean(changes, expected=candidate.expected & best.expected)

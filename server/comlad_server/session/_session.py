@@ -1,0 +1,620 @@
+"""The server's side of a whole run, without clocks, files or connections.
+
+session = Session(job)
+opened = session.open_round()
+...                                     # pass the devices' messages to opened.inbox
+closed = session.close_round(opened)    # updates the model; the next round may now open
+...                                     # let hooks finish their work on the closed round
+record = session.record(closed)         # evaluates the model if that is due
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+
+from comlad.algorithms.estimators import Vector
+from comlad.arrays.memory import pooled
+from comlad.errors import RoundError
+from comlad.experiment.network import Fleet
+from comlad.rounds import (
+    CommittedStates,
+    DeviceGroup,
+    DeviceStates,
+    Estimates,
+    Evaluation,
+    RoundPlan,
+    ServerState,
+    SiteReport,
+)
+from comlad.rounds.stages import Failure, FailureReason, TrainedModel
+from comlad_server.coordinator import Coordinator, Membership
+from comlad_server.messages import Broadcast
+from comlad_server.records import (
+    AssignmentRecord,
+    Metrics,
+    RoundRecord,
+    SiteEvaluation,
+    SiteTable,
+    Totals,
+    describe_membership_change,
+    describe_skipped,
+    finite,
+    measure_replies,
+)
+from comlad_server.rounds import (
+    HookState,
+    Outcome,
+    Plans,
+    Replies,
+    RoundHook,
+    close_round,
+    plan_round,
+)
+from comlad_server.session._evaluation_only import judge_evaluation
+from comlad_server.session._rounds import ClosedRound, OpenRound, RoundStep
+from comlad_server.session._selection import Selection
+from comlad_server.session._selection_warnings import SelectionWarnings
+from comlad_server.session._site_notes import SiteNotes
+from comlad_server.session._snapshot import Snapshot
+from comlad_server.stages import Method, ValidationLoss
+
+_Ids = Collection[int]
+
+
+class Job(Protocol):
+    """The interface through which a session sees a run; `comlad_server.setup.prepare` makes one."""
+
+    @property
+    def method(self) -> Method:
+        """The stages of each round."""
+
+    @property
+    def rounds(self) -> int:
+        """T, the configured number of rounds."""
+
+    @property
+    def needs_site_reports(self) -> bool:
+        """True if the run has no rounds, and its result is the devices' evaluation of the model."""
+
+    @property
+    def evaluation(self) -> Evaluation:
+        """The [evaluation] table."""
+
+    @property
+    def evaluates_on_server(self) -> bool:
+        """False if `evaluate` never returns a metric."""
+
+    @property
+    def samples(self) -> Mapping[int, int]:
+        """The sample count that each simulated device claims; empty if replies are unweighted."""
+
+    @property
+    def shares_initial_model(self) -> bool:
+        """True if devices can compute the initial model themselves."""
+
+    @property
+    def fleet(self) -> Fleet | None:
+        """The links and speeds of the devices; None if time is not simulated."""
+
+    @property
+    def validation_loss(self) -> ValidationLoss | None:
+        """The loss on the server's validation samples; None unless the aggregator uses it."""
+
+    def device_group(self) -> DeviceGroup:
+        """Create all N devices; raises ConfigError if they cannot run in this process."""
+
+    def committed_states(self) -> CommittedStates | None:
+        """Create the devices' store of the states that hooks may fetch; None if none may."""
+
+    def initial_model(self) -> Vector:
+        """Return the initial model x_0, shape (Q,), where Q is the number of parameters."""
+
+    def initial_buffers(self) -> Vector:
+        """Return the initial model's B untrained values, such as batch norm statistics."""
+
+    def coordinator(
+        self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
+    ) -> Coordinator:
+        """Create the coordinator. A resumed run passes the values of its checkpoint."""
+
+    def hooks(
+        self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
+    ) -> Sequence[RoundHook]:
+        """Create the hooks, from their saved states if the run is resumed."""
+
+    def evaluate(
+        self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
+    ) -> Metrics:
+        """Evaluate a model with its buffers. This may run in a different thread."""
+
+    def summarize(
+        self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
+    ) -> dict[str, Any]:
+        """The keys of summary.json that do not depend on the engine."""
+
+
+class _ResumableState(NamedTuple):
+    """The resumable state of a run after one round."""
+
+    state: ServerState
+    samples: Mapping[int, int]
+    absent: Collection[int]
+    hooks: Mapping[str, HookState]
+    selection: Selection
+
+
+class Session:
+    """Runs the rounds of a job in sequence, starting from a snapshot if one is given.
+
+    Raises:
+        ConfigError: The snapshot does not fit the job, or a hook cannot work with it.
+    """
+
+    def __init__(self, job: Job, snapshot: Snapshot | None = None) -> None:
+        self.failure: RoundError | None = None  # the reason why the run ended early
+        self._job = job
+        self.method = job.method
+
+        if snapshot is None:
+            self.coordinator = job.coordinator()
+            model = pooled(job.initial_model())
+            self.totals = Totals(self.method.device_count)
+            sent = self.method.downlink.start(model, saved={})
+            self.state = ServerState(round=0, model=model, sent=sent, buffers=job.initial_buffers())
+            self.hooks = job.hooks(self.coordinator, self.state, {})
+            self.replace_job(job)
+        else:
+            self.state = snapshot.server_state(self.method)
+            self.totals = snapshot.totals()
+            added = range(self.totals.devices, self.method.device_count)
+            self.coordinator = job.coordinator(snapshot.samples(), snapshot.absent().union(added))
+            if self.totals.id_count is not None or added:
+                self.totals.set_membership(Membership.of(self.coordinator.devices))
+            saved = snapshot.hook_states()
+            self.hooks = job.hooks(self.coordinator, self.state, saved)
+            self._initial_metrics: Metrics = snapshot.summary["initial"]
+            self._selection = Selection(job.evaluation).restored(saved.get("selection"))
+
+        self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
+        self._evaluation_warnings: Sequence[str] = ()
+        self._selection_warnings = SelectionWarnings()
+        absent = () if snapshot is None else snapshot.absent().union(added)
+        samples = self.coordinator.roster.samples
+        # The states after the last calls of `new_record` and of `add`. They differ while a record
+        # waits for its evaluation.
+        self._latest = self._capture(self.state, samples, absent)
+        self._recorded = self._latest
+        self._state_in_evaluation: ServerState | None = None  # the model whose metrics are pending
+        # The previous plan. The next broadcast may send only the difference from its model.
+        self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
+        self.plans: Plans = {}  # the plans that busy devices were sent
+        self.last_excluded: Collection[int] = self.totals.excluded  # in the last closed round
+        self.site_notes = SiteNotes(self.totals.site_totals)
+
+    @property
+    def rounds(self) -> int:
+        """T, plus any rounds that hooks have added."""
+        hook_rounds = [hook.rounds for hook in self.hooks]
+        return max([self._job.rounds, *hook_rounds])
+
+    @property
+    def is_over(self) -> bool:
+        """True if the run has failed, has stopped early, or has closed all its rounds."""
+        return self.failure is not None or self.state.round >= self.rounds or self._stops_early
+
+    @property
+    def step_may_block(self) -> bool:
+        """True if the step of a round evaluates models, which may call the user's code."""
+        return self._job.validation_loss is not None
+
+    @property
+    def _stops_early(self) -> bool:
+        return self._selection.should_stop and self.state.round < self.rounds
+
+    @property
+    def best(self) -> TrainedModel | None:
+        """The best model of the recorded rounds; None unless [evaluation] selects one."""
+        best = self._recorded.selection.best
+        return None if best is None else TrainedModel(best.rounds, best.model, best.buffers)
+
+    @property
+    def recorded_state(self) -> ServerState:
+        """The state after the last recorded round, which the summary describes."""
+        return self._recorded.state
+
+    def membership_notices(self) -> list[str]:
+        """Describe a change of membership that takes effect in the next round, for the log."""
+        changes = self.totals.membership_changes
+        if not changes or changes[-1]["round"] != self.state.round:
+            return []
+        devices = self.coordinator.devices
+        remaining = f"the run has {devices.member_count} devices, and f = {devices.tolerated}"
+        notices = [f"{describe_membership_change(changes[-1])}; {remaining}"]
+
+        earlier_count = devices.member_count - len(changes[-1]["added"])
+        earlier_count += len(changes[-1]["retired"])
+        if devices.quorum == earlier_count < devices.participants:
+            notices.append(
+                f"[devices] quorum = {devices.quorum} no longer requires every device; to require "
+                f"all, set it to {devices.participants}"
+            )
+        return notices
+
+    def replace_job(self, job: Job) -> None:
+        """Evaluate the initial model with this job, and use the job from now on.
+
+        Call this before the first round. The job may differ only in how it evaluates.
+        """
+        self._initial_metrics = job.evaluate(self.state.model, buffers=self.state.buffers)
+        self._job = job
+        self._selection = Selection(job.evaluation).after_server_evaluation(
+            self.state, self._initial_metrics
+        )
+        self._latest = self._capture(self.state, self.coordinator.roster.samples)
+        self._recorded = self._latest
+
+    def open_round(self, candidates: _Ids | None = None) -> OpenRound:
+        """Open and plan the next round. A replay passes the recorded participants."""
+        cohort = self.coordinator.open(self.state.round, self.state.cache.view(), candidates)
+        plan = plan_round(
+            self.method,
+            self.state,
+            participants=cohort.participants,
+            max_staleness=self.coordinator.devices.max_staleness,
+        )
+        for hook in self.hooks:
+            plan = hook.opened(plan, self.state, cohort, self.plans)
+
+        downlink = self.method.downlink
+        broadcast = Broadcast(plan, downlink.settings, self.delta_base, downlink.mask_compressor)
+        self.delta_base = broadcast.as_base
+        is_measured = self._job.evaluation.measures_replies(
+            plan.round + 1,
+            self._job.rounds,
+            dimension=len(self.state.model),
+            devices=self.method.device_count,
+        )
+        replies = Replies(self.method, plan, self.coordinator, self.hooks, earlier_plans=self.plans)
+        return OpenRound(replies, broadcast, self.state, is_measured=is_measured)
+
+    def close_round(self, opened: OpenRound) -> ClosedRound:
+        """Aggregate the round's replies, update the model, and let the hooks revise it."""
+        step = self.begin_closing(opened)
+        stepped, outcome = step()
+        return self.finish_closing(opened, stepped, outcome)
+
+    def begin_closing(self, opened: OpenRound) -> RoundStep:
+        """Fix the replies that count, and return their step, which may run in any thread."""
+        # Every hook must be called, so this is a list rather than a short-circuiting generator.
+        needs_distances = [hook.closing() for hook in self.hooks]
+        tally = self.coordinator.close()
+        self.last_excluded = opened.cohort.excluded
+        return partial(
+            close_round,
+            self.state,
+            opened.replies,
+            tally,
+            measure=any(needs_distances),
+            measure_influence=opened.is_measured,
+            validation_loss=self._job.validation_loss,
+        )
+
+    def finish_closing(
+        self, opened: OpenRound, stepped: ServerState, outcome: Outcome
+    ) -> ClosedRound:
+        """Continue from the result of the step that `begin_closing` has returned."""
+        before = self.state
+        self.state = stepped
+        for hook in self.hooks:
+            self.state = hook.revised(self.state, self._job.initial_model)
+        if self.state is not stepped:  # a hook has replaced the model, as in a rollback
+            norm = float(np.linalg.norm(self.state.model - before.model))
+            outcome = replace(outcome, update_norm=norm)
+        for hook in self.hooks:
+            hook.closed(stepped, outcome.distances)
+
+        pending = self.coordinator.pending
+        self.plans = {round: opened.replies.plans[round] for round in pending.values()}
+        sites = None
+        if opened.reports:
+            sites = self._round_evaluation(opened)
+            self._selection = self._select(opened.plan, sites)
+        self._check_selection(opened.plan.round, sites)
+        lost_state = () if self.method.state.is_recoverable else opened.cohort.recovered
+        return ClosedRound(
+            opened,
+            self.state,
+            outcome,
+            samples=self.coordinator.roster.samples,
+            absent=self.coordinator.absent(),
+            pending=frozenset(pending),
+            sites=sites,
+            notes=self.site_notes.take(opened.cohort, self.coordinator, lost_state),
+        )
+
+    def add_final_reports(
+        self, reports: Mapping[int, SiteReport], missing: _Ids = (), with_local_tensors: _Ids = ()
+    ) -> None:
+        """Add the reports on the final model to the summary.
+
+        If the job needs these reports and they do not suffice, this sets `failure`.
+
+        Args:
+            reports: The reports by device id.
+            missing: The devices whose reports may be absent because they are late.
+            with_local_tensors: The devices whose scripts keep tensors local.
+        """
+        devices = self.coordinator.devices
+        state = self.recorded_state
+        sites = self._site_evaluation(
+            state.round, reports, asked=devices.members, missing=missing, f=devices.tolerated
+        )
+        self.totals.add_reports(state.round, reports, sites.combined())
+        selection = self._select(state, sites, is_final=True)
+        self._recorded = self._recorded._replace(selection=selection)
+
+        if self._job.needs_site_reports:
+            verdict = judge_evaluation(sites, devices, with_local_tensors)
+            self._evaluation_warnings = verdict.warnings
+            self.failure = verdict.failure
+            self.is_resumable = verdict.failure is None  # devices would send the same reports again
+
+    def _select(
+        self, state: ServerState | RoundPlan, sites: SiteEvaluation, *, is_final: bool = False
+    ) -> Selection:
+        devices = self.coordinator.devices
+        return self._selection.after_site_evaluation(
+            state,
+            sites,
+            departed={*self.last_excluded, *devices.retired},
+            expects_all=devices.per_round is None and devices.grace_factor is None,
+            is_final=is_final,
+        )
+
+    def _check_selection(self, round: int, sites: SiteEvaluation | None) -> None:
+        if self._selection.site_metric is not None:
+            names = sites.combined() if sites else ()
+            is_due = self._job.evaluation.is_due(round, self._job.rounds)
+            self._selection_warnings.after_round(self._selection, names, is_due=is_due)
+
+    def add_final_lost_states(self, devices: _Ids) -> None:
+        """Record that these devices have evaluated the final model without their state."""
+        self.totals.add_lost_states(devices)
+        self.site_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
+
+    def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
+        """The devices' evaluation of the model that a round started from."""
+        cohort = opened.cohort
+        participants = set(opened.plan.participants or cohort.devices)
+        return self._site_evaluation(
+            opened.plan.round,
+            opened.reports,
+            asked=participants.difference(cohort.earlier_rounds),
+            missing=cohort.missing,
+            f=self.coordinator.devices.tolerated_per_round,
+        )
+
+    def _site_evaluation(
+        self, round: int, reports: Mapping[int, SiteReport], *, asked: _Ids, missing: _Ids, f: int
+    ) -> SiteEvaluation:
+        """Collect the reports on a round's model from the asked devices that are not excluded."""
+        eligible = set(asked).difference(self.last_excluded)
+        metrics = {
+            device: report.metrics
+            for device, report in reports.items()
+            if report.round == round and device in eligible
+        }
+        stragglers = missing if self.coordinator.devices.missing == "slow" else ()
+        expected = frozenset(asked).difference(stragglers)
+        return SiteEvaluation(metrics, expected, f)
+
+    def record(
+        self, closed: ClosedRound, seconds: float = 0.0, simulated_seconds: float | None = None
+    ) -> RoundRecord:
+        """Create a round's record, evaluate the model if that is due, and update the totals.
+
+        Call this once for each round, in order. A server calls `new_record`, `evaluation` and `add`
+        separately instead, so that further rounds can close during an evaluation.
+        """
+        record = self.new_record(closed, seconds, simulated_seconds)
+        if self.is_evaluation_due(closed):
+            evaluate = self.evaluation(closed)
+            record = replace(record, metrics=evaluate())
+        return self.add(record)
+
+    def is_evaluation_due(self, closed: ClosedRound) -> bool:
+        """Return True if the model after this round is due for evaluation."""
+        if not self._job.evaluates_on_server:
+            return False
+        rounds = closed.state.round
+        is_last = rounds == self.rounds or self._stops_early
+        is_rolled_back = closed.state.discarded > closed.opened.discarded
+        return is_last or is_rolled_back or self._job.evaluation.is_due(rounds, self._job.rounds)
+
+    def may_stop_after(self, closed: ClosedRound) -> bool:
+        """Return True if the evaluation of this round may stop the run early.
+
+        Such a round must be recorded before the next one opens.
+        """
+        evaluation = self._job.evaluation
+        stops_by_server = (
+            evaluation.patience is not None and evaluation.monitored in self._initial_metrics
+        )
+        return stops_by_server and self.is_evaluation_due(closed)
+
+    def new_record(
+        self, closed: ClosedRound, seconds: float, now: float | None = None
+    ) -> RoundRecord:
+        """Create a round's record without metrics or models; `now` is the simulated time."""
+        opened = closed.opened
+        state = closed.state
+        outcome = closed.outcome
+        cohort = opened.cohort
+        byte_totals = opened.byte_count.totals()
+
+        participation = closed.participation()
+        for hook in self.hooks:
+            participation = replace(participation, **hook.record())
+        # A rollback may have discarded the best model. `add` checks again, because a pending
+        # evaluation on the server may yet select a discarded model.
+        self._selection = self._selection.after_rollback(participation.rollback)
+        self._latest = self._capture(state, closed.samples, closed.absent)
+
+        aggregated = {} if outcome.skipped else state.cache.updates
+        staleness = {device: cohort.round - update.round for device, update in aggregated.items()}
+        measurements: Mapping[str, list[float | None]] = {}
+        assignment = None
+        if opened.is_measured:
+            assignment = AssignmentRecord.of_plan(opened.plan, self.method)
+            measurements = measure_replies(
+                self.totals.devices, cohort.accepted, outcome, opened.reply_seconds
+            )
+
+        return RoundRecord(
+            round=state.round - 1,
+            update_norm=finite(outcome.update_norm),
+            participation=participation,
+            bytes=byte_totals,
+            device_bytes=opened.byte_count.by_device(),
+            stream_bytes=opened.byte_count.by_stream(),
+            framing=opened.byte_count.framing() if "tcp" in byte_totals["up"] else {},
+            replies=measurements,
+            assignment=assignment,
+            skipped=outcome.skipped,
+            decode_failed=outcome.decode_failed,
+            suspects=outcome.suspects,
+            stray=tuple(opened.replies.stray),
+            seconds=seconds,
+            simulated_seconds=now,
+            sites=closed.sites.combined() if closed.sites else {},
+            staleness=staleness,
+            failures=closed.notes.failures,
+            versions=closed.notes.versions,
+            weights=closed.notes.weights,
+            utilization=closed.notes.utilization,
+        )
+
+    def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
+        """Return a function that evaluates the model after a round. It may run in any thread.
+
+        The session remembers this model until `add` receives the record with its metrics. That must
+        happen before the next call of this method.
+        """
+        state = closed.state
+        self._state_in_evaluation = ServerState(state.round, state.model, buffers=state.buffers)
+        estimates = self._job.evaluation.estimates(closed.opened.plan, state)
+        return partial(self._job.evaluate, state.model, estimates, state.buffers)
+
+    def add(self, record: RoundRecord) -> RoundRecord:
+        """Add the next round's complete record to the totals, and return it for writing.
+
+        If the model has diverged, the run ends with this round even if later rounds have closed.
+        """
+        self.totals.add(record)
+        evaluated = self._state_in_evaluation
+        self._state_in_evaluation = None
+
+        if evaluated is not None and self._job.evaluation.monitored in record.metrics:
+            selection = self._selection.after_rollback(record.participation.rollback)
+            self._selection = selection.after_server_evaluation(evaluated, record.metrics)
+            self._latest = self._latest._replace(selection=self._selection)
+        if self._latest.state.round == record.round + 1:
+            self._recorded = self._latest
+
+        has_diverged = "loss" in record.metrics and record.metrics["loss"] is None  # not finite
+        if has_diverged:
+            assert evaluated is not None
+            self.state = evaluated
+            self.is_resumable = False
+            self._recorded = self._capture(self.state, self._latest.samples)
+            reason = f"diverged: the loss is not finite after round {record.round}"
+            self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
+        is_last_closed_round = self.state.round == record.round + 1
+        if self.failure is None and self._stops_early and is_last_closed_round:
+            return replace(record, stops_early=True)
+        return record
+
+    def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
+        """The run's state after the last recorded round, including in-process devices' states."""
+        summary: dict[str, Any] = {
+            "initial": self._initial_metrics,
+            "totals": self.totals.to_json(),
+        }
+        recorded = self._recorded
+        if recorded.absent:
+            summary["absent"] = list(recorded.absent)
+        hooks = dict(recorded.hooks)
+        if recorded.selection.best is not None:
+            hooks["selection"] = recorded.selection.state()
+        return Snapshot.from_states(
+            state=recorded.state,
+            samples=recorded.samples,
+            hooks=hooks,
+            summary=summary,
+            device_states=device_states or {},
+        )
+
+    def summary(
+        self,
+        engine: str,
+        wall_seconds: float,
+        versions: Mapping[str, str],
+        strangers: int = 0,
+        unfinished: Mapping[str, Any] | None = None,
+    ) -> dict[str, Any]:
+        """The contents of summary.json; `engine` is "processes" or "inprocess".
+
+        `strangers` counts the connections that were rejected before a device joined. `unfinished`
+        has the bytes of rounds without a record, from `Totals.bytes_to_json`.
+        """
+        recorded = self._recorded
+        totals = deepcopy(self.totals)
+        if unfinished:
+            totals.add_bytes(unfinished)
+        is_complete = totals.rounds >= self.rounds or self._stops_early
+        self.site_notes.add_unrecorded(totals.site_totals, None if is_complete else totals.rounds)
+
+        summary = self._job.summarize(
+            recorded.state, recorded.samples, self._initial_metrics, totals
+        )
+        summary["faults"]["strangers"] = strangers
+        summary["engine"] = engine
+        summary["wall_seconds"] = wall_seconds
+        summary["versions"] = {**versions, "numpy": np.__version__}
+        summary.update(recorded.selection.summary())
+
+        if self._evaluation_warnings:
+            summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
+        if totals.skipped:
+            summary["warnings"] = [*summary.get("warnings", ()), describe_skipped(totals)]
+        sites = SiteTable(totals, self.coordinator.devices, self.method.seed, summary["experiment"])
+        sites.add_to(summary)
+        if self.failure is not None:
+            summary["stopped"] = str(self.failure)
+            return summary
+
+        if self._stops_early:
+            summary["stopped_early"] = True
+        best = recorded.selection.best
+        is_best_latest = best is not None and best.rounds == totals.sites.get("rounds")
+        warnings = self._selection_warnings.at_end(
+            recorded.selection,
+            names=totals.sites.get("metrics", ()),
+            has_unscored_rounds=totals.rounds > 0 and self._selection.best is None,
+            already_named=sites.uncovered() if is_best_latest else (),
+        )
+        if warnings:
+            summary["warnings"] = [*summary.get("warnings", ()), *warnings]
+        return summary
+
+    def _capture(
+        self, state: ServerState, samples: Mapping[int, int], absent: _Ids = ()
+    ) -> _ResumableState:
+        hooks = {hook.name: hook.state() for hook in self.hooks if hook.name}
+        return _ResumableState(
+            state=state, samples=samples, absent=absent, hooks=hooks, selection=self._selection
+        )

@@ -1,0 +1,36 @@
+"""Optional features that take part in several steps of setting up a run, one module each.
+
+To add a feature, subclass `Feature` and list it here. Its work during the rounds belongs in a stage
+(`comlad.rounds.stages`) or a hook (`comlad_server.rounds.RoundHook`), which the feature installs.
+"""
+
+from comlad.experiment import Experiment
+from comlad.problems.datasets import is_on_devices, weights_by_samples
+from comlad_server.setup._features.audits import Audits
+from comlad_server.setup._features.backdoors import Backdoors
+from comlad_server.setup._features.device_data import DeviceData
+from comlad_server.setup._features.evaluation_only import EvaluationOnly
+from comlad_server.setup._features.local_training import LocalSteps, sends_model_changes
+from comlad_server.setup._features.membership import ChangingMembership
+from comlad_server.setup._features.privacy import DifferentialPrivacy
+from comlad_server.setup._features.scripts import TrainingScripts
+from comlad_server.setup._features.validation import Validation
+from comlad_server.setup._features.weights import SampleWeights
+from comlad_server.setup._loaded import Feature
+
+
+def features_of(experiment: Experiment) -> list[type[Feature]]:
+    """The features that an experiment uses."""
+    is_used = {
+        LocalSteps: experiment.local.steps > 1 or sends_model_changes(experiment),
+        Audits: experiment.audit is not None,
+        DifferentialPrivacy: experiment.privacy is not None,
+        DeviceData: is_on_devices(experiment.problem),
+        SampleWeights: weights_by_samples(experiment.problem),
+        TrainingScripts: experiment.uses_scripts,
+        ChangingMembership: experiment.has_site_data,
+        Validation: experiment.has_validation,
+        Backdoors: experiment.trigger is not None,
+        EvaluationOnly: experiment.rounds == 0,
+    }
+    return [feature for feature in is_used if is_used[feature]]

@@ -1,0 +1,150 @@
+"""Set up [audit]: resolve its defaults, warn about risks, and install its round hooks."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, cast
+
+from comlad.algorithms.aggregation import AdaptiveRobustClipping, Clipping, Mean, MeanOfSenders
+from comlad.algorithms.coding import Cyclic, DecodableCoding
+from comlad.config import error_context, require
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment
+from comlad.problems import rounding_bound
+from comlad.problems.datasets import weights_by_samples
+from comlad.rounds import COMMITMENT_BYTES, Audit, ServerState, needs_commitments
+from comlad_server.audit import (
+    Auditor,
+    Lookback,
+    Reassignment,
+    Rollback,
+    has_negligible_tolerance,
+    why_tolerance_is_unsafe,
+)
+from comlad_server.coordinator import Coordinator
+from comlad_server.records import Totals
+from comlad_server.setup._loaded import Feature, Hooks, HookStates
+from comlad_server.stages import Method
+
+
+class Audits(Feature):
+    """The server recomputes sampled updates, and excludes the devices whose updates differ."""
+
+    @property
+    def settings(self) -> Audit:
+        return cast("Audit", self.experiment.audit)
+
+    def resolved(self) -> dict[str, Any]:
+        experiment = self.experiment
+        devices = experiment.devices
+        with error_context("[audit]"):
+            self.settings.check(devices.participants)
+            ids = list(self.settings.heterogeneous or ())
+            are_valid = all(0 <= device < devices.count for device in ids)
+            requirement = f"must be device ids from 0 to {devices.count - 1}"
+            require(are_valid, "heterogeneous", ids, requirement)
+
+        rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
+        audit = self.settings.resolved(experiment.device_state, rounding, devices.participants)
+        return {"audit": audit}
+
+    def method_warnings(self, method: Method) -> Iterator[str]:
+        experiment = self.experiment
+        aggregator = self.experiment.aggregator
+        has_clipping = any(
+            isinstance(step, AdaptiveRobustClipping | Clipping) for step in aggregator.before
+        )
+        has_decoder = isinstance(experiment.coding, DecodableCoding)
+        if (
+            isinstance(aggregator.rule, Mean | MeanOfSenders)
+            and not has_clipping
+            and not has_decoder
+        ):
+            yield (
+                "[audit] with an unclipped mean: one update with a large norm can ruin the model "
+                'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
+            )
+
+        keeps_all_data = reassigns_subsets(experiment) or self.run.data.copies
+        if experiment.keeps_subsets and not keeps_all_data:
+            yield (
+                "[audit] with fixed tasks: the data of an excluded device is lost for training; to "
+                'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
+                'downlink.permutation = "own"'
+            )
+
+        if method.state.has_optimizer:
+            yield from self._upload_warnings(method)
+        elif self.settings.heterogeneous and not has_negligible_tolerance(method):
+            yield (
+                "[audit] heterogeneous: these devices can shift every coordinate by at least "
+                f"{2 * method.local.rounding:.1e} of the largest gradient in each round without "
+                "failing an audit; list only devices whose hardware differs from the server's"
+            )
+
+    def _upload_warnings(self, method: Method) -> Iterator[str]:
+        """Warn if the device states that audits need are larger than all updates together."""
+        rounds = self.experiment.rounds
+        participants = self.experiment.devices.participants
+        vector_count = method.state.vector_count - len(self.experiment.estimator.replicated)
+        state_bytes = vector_count * method.width * method.dtype.itemsize
+        audit_count = self.settings.expected_count(rounds, participants)
+        audit_bytes = audit_count * state_bytes
+        update_bytes = rounds * participants * method.max_payload_bytes
+        if audit_bytes > update_bytes:
+            yield (
+                f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
+                f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
+                "as all updates; on slow links, reduce per_round, alert and closing, or use a "
+                "robust aggregator instead"
+            )
+
+    def adapt(self, method: Method) -> Method:
+        risk = why_tolerance_is_unsafe(method) if self.settings.heterogeneous else None
+        if risk:
+            message = (
+                f"[audit] heterogeneous cannot be used, because {risk}; remove it, and give all "
+                "hosts the server's CPU type and library builds"
+            )
+            raise ConfigError(message, key="audit.heterogeneous", code="conflict")
+        claim_bytes = COMMITMENT_BYTES if needs_commitments(method.state) else 0
+        return replace(method, claim_bytes=claim_bytes)
+
+    def hooks(
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
+    ) -> Hooks:
+        if reassigns_subsets(self.experiment):  # first, so that the auditor sees the final plan
+            yield Reassignment(
+                method.device_count, self.run.data.copies, saved.get(Reassignment.name)
+            )
+
+        auditor = Auditor(
+            self.settings,
+            method,
+            coordinator,
+            rounds=self.experiment.rounds,
+            start=start,
+            saved=saved.get(Auditor.name),
+        )
+        yield auditor
+
+        if self.settings.rollback:
+            rollback = Rollback(auditor, saved.get(Rollback.name))
+            yield rollback
+            if auditor.has_commitments:
+                yield Lookback(auditor, rollback, saved.get(Lookback.name))
+
+    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        return {"audit": totals.audit_summary(self.experiment.subsets_per_device)}
+
+
+def reassigns_subsets(experiment: Experiment) -> bool:
+    """Return True if the subsets of silent and excluded devices go to the other devices."""
+    coding = experiment.coding
+    audit = experiment.audit
+    if audit is None or not audit.reassign:
+        return False
+    if type(coding) is not Cyclic or coding.load > 1:
+        return False
+    # Reassignment is impossible in two cases. Sample weights belong to devices, not to subsets. And
+    # with `permutation = "own"`, omniscient attackers could not tell which subsets were moved.
+    return not weights_by_samples(experiment.problem) and experiment.downlink.permutation != "own"

@@ -1,0 +1,88 @@
+"""Set up [local]: its default learning rate, and warnings about poor combinations."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from comlad.algorithms.aggregation import MeanOfSenders
+from comlad.algorithms.compression import TopK, chain_stages, mask_scope
+from comlad.algorithms.estimators import Ef14
+from comlad.algorithms.optimizers import Sgd, StreamingSgd
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment
+from comlad_server.setup._loaded import Feature
+from comlad_server.stages import Method
+
+USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
+
+
+class LocalSteps(Feature):
+    def resolved(self) -> dict[str, Any]:
+        local = self.experiment.local
+        step = self.experiment.step
+        local.import_optimizer()
+        if sends_model_changes(self.experiment) or local.learning_rate:
+            return {}
+        if not isinstance(step, Sgd):
+            message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
+            raise ConfigError(message, key="local.learning_rate", code="missing")
+        return {"local": replace(local, learning_rate=step.learning_rate)}
+
+    def method_warnings(self, method: Method) -> Iterator[str]:
+        yield from _learning_rate_warnings(self.experiment)
+        yield from _compression_warnings(self.experiment)
+
+
+def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
+    """Warn if the server's step is much longer or shorter than averaging the local models."""
+    local = experiment.local
+    step = experiment.step
+    if not isinstance(step, Sgd):
+        return
+
+    # The server learning rate that averages the local models. Plain local steps send the model
+    # difference divided by their learning rate, whereas an optimizer sends the difference itself.
+    averaging_rate = local.learning_rate or 1.0
+    factor = step.learning_rate / averaging_rate
+    averages_senders = isinstance(experiment.aggregator.rule, MeanOfSenders)
+    max_factor = 1.5 if averages_senders and _sends_top_k(experiment) else 5.0
+    min_factor = 0.05 * (1 - step.momentum)
+    if not min_factor <= factor <= max_factor:
+        effect = "may diverge" if factor > max_factor else "will barely progress"
+        yield (
+            f"[step] learning_rate = {step.learning_rate:g} moves the model {factor:.3g} times as "
+            f"far as the local steps, so training {effect}; a rate of {averaging_rate:g} averages "
+            "the models"
+        )
+
+
+def _compression_warnings(experiment: Experiment) -> Iterator[str]:
+    step = experiment.step
+    estimator = experiment.estimator
+    has_mask = mask_scope(experiment.compressor) == "round"
+    is_top_k = _sends_top_k(experiment)
+    if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
+        yield (
+            "[estimator] ef14 with local steps and a common mask accumulates the same change in "
+            f"every round until a coordinate is sent; {USE_ROUND_ROBIN}"
+        )
+    if not sends_model_changes(experiment):
+        return
+    is_streaming = isinstance(step, StreamingSgd)
+    if isinstance(step, Sgd) and step.momentum and not is_streaming and (has_mask or is_top_k):
+        yield (
+            f"[step] momentum = {step.momentum} multiplies the learning rate by "
+            f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
+            "because error feedback already acts as momentum"
+        )
+
+
+def sends_model_changes(experiment: Experiment) -> bool:
+    """Return True if an update is a model difference instead of a gradient."""
+    return experiment.local.optimizer is not None or experiment.uses_scripts
+
+
+def _sends_top_k(experiment: Experiment) -> bool:
+    """Return True if the aggregator receives top-k vectors instead of dense estimates."""
+    is_top_k = isinstance(chain_stages(experiment.compressor)[0], TopK)
+    return is_top_k and not experiment.estimator.state_size.server

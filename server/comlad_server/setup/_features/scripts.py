@@ -1,0 +1,85 @@
+"""Set up [problem] kind = "external": the devices' own training scripts compute the updates."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, cast
+
+from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
+from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer, Identity
+from comlad.errors import ConfigError, MessageError
+from comlad.problems import ExternalObjective
+from comlad.problems.datasets import weights_by_samples
+from comlad.rounds import ServerState
+from comlad_server.coordinator import Coordinator, events
+from comlad_server.records import Participation
+from comlad_server.rounds import RoundHook
+from comlad_server.setup._loaded import Feature, Hooks, HookStates
+from comlad_server.stages import Method
+
+
+class TrainingScripts(Feature):
+    def check_local_devices(self) -> None:
+        if self.experiment.devices.command is None:
+            message = (
+                '[problem] kind = "external" needs a script for each device; set devices.command = '
+                '["python", "train.py"], or start comlad-server and the scripts yourself'
+            )
+            raise ConfigError(message, key="devices.command", code="missing")
+
+    def describe(self) -> Iterator[str]:
+        """Mention the 16-bit settings if a half-precision model travels in 32 bits."""
+        if not cast("ExternalObjective", self.run.objective).layout.half_precision:
+            return
+
+        compressor = self.experiment.compressor
+        downlink = self.experiment.downlink
+        savings = []
+        if isinstance(compressor, Identity) and compressor.dtype in (None, "float32"):
+            savings.append('compressor.dtype = "bfloat16" halves the uploads')
+        if downlink.bits == 32:
+            savings.append("downlink.bits = 16 halves the downloads")
+        elif downlink.bits is None and downlink.dtype != "float16":
+            savings.append('downlink.dtype = "float16" halves the downloads')
+        if savings:
+            advice = ", and ".join(savings)
+            yield f"traffic: the model has 16-bit weights, but travels as float32; {advice}"
+
+    def adapt(self, method: Method) -> Method:
+        is_weighted = weights_by_samples(self.experiment.problem)
+        return replace(method, claim_bytes=SAMPLES_BYTES) if is_weighted else method
+
+    def hooks(
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
+    ) -> Hooks:
+        return [_SampleCounts(coordinator)] if weights_by_samples(self.experiment.problem) else []
+
+
+class _SampleCounts(RoundHook):
+    """Reads the sample count of each reply. A device's latest count sets its weight.
+
+    Other devices report their count when they join, but a script knows its count only once it has
+    trained.
+    """
+
+    name = "samples"
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._recorded = coordinator.roster.samples  # the counts when the last round closed
+        self._replayed: Mapping[int, int] = {}  # in a replay, the counts of the open round
+
+    def replay(self, recorded: Participation) -> None:
+        self._replayed = recorded.samples
+
+    def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
+        if not is_sample_count(attached.samples):
+            reason = f"the reply must state its number of samples, {SAMPLE_COUNT_REQUIREMENT}"
+            raise MessageError(reason, key="samples")
+        count = self._replayed.get(device, attached.samples)
+        self._coordinator.handle(events.Claimed({device: count}))
+
+    def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
+        self._recorded = self._coordinator.roster.samples
+
+    def record(self) -> Mapping[str, Any]:
+        return {"samples": self._recorded}

@@ -1,0 +1,117 @@
+"""An experiment together with its data, and the interface of the features that set it up."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from comlad.algorithms.estimators import Vector
+from comlad.experiment import Experiment
+from comlad.problems import Arrays, Data, Objective
+from comlad.rounds import ServerState
+from comlad_server.coordinator import Coordinator
+from comlad_server.records import Totals
+from comlad_server.rounds import HookState, RoundHook
+from comlad_server.stages import Method
+
+HookStates = Mapping[str, HookState]  # the saved state of each hook, by the hook's name
+Hooks = Iterable[RoundHook]
+
+
+@dataclass(frozen=True)
+class LoadedRun:
+    """An experiment and its data, validated against each other.
+
+    Attributes:
+        experiment: The settings, including all defaults that depend on the data.
+        data: The data of all devices. It has no training samples if devices hold their own.
+        objective: The objective over all training data, or over the test data if the server has
+            no training data.
+        evaluation_objective: The objective over the samples that evaluate the model.
+        device_data: The devices' own samples, if `with_device_data` has loaded them.
+        device_source: The path pattern from which `device_data` was read.
+        held_out_by_device: The held-out samples of each device that reports metrics, by device ID.
+    """
+
+    experiment: Experiment
+    data: Data
+    objective: Objective
+    evaluation_objective: Objective
+    device_data: Arrays = field(default_factory=dict)
+    device_source: str = ""
+    held_out_by_device: Mapping[int, Arrays] = field(default_factory=dict)
+
+    def with_buffers(self, buffers: Vector | None) -> "LoadedRun":
+        """The same run, with objectives that use these buffers; None keeps the initial ones."""
+        if buffers is None or not len(buffers):
+            return self
+        return replace(
+            self,
+            objective=self.objective.with_buffers(buffers),
+            evaluation_objective=self.evaluation_objective.with_buffers(buffers),
+        )
+
+    @property
+    def all_data(self) -> Data:
+        """The data, including the devices' own samples if they are on this machine."""
+        return replace(self.data, train=self.device_data or self.data.train)
+
+    @property
+    def sizes(self) -> list[int]:
+        """The sample count of each data subset; empty if there are no samples on this machine."""
+        if not self.all_data.train:
+            return []
+        sizes = getattr(self.objective, "sizes", ())  # not every objective is a sum over samples
+        return [int(size) for size in sizes]
+
+
+class Feature:
+    """The base class of optional features. Each method is a point at which a feature can act.
+
+    The methods are listed in the order in which a run calls them, and do nothing by default.
+    """
+
+    def __init__(self, run: LoadedRun) -> None:
+        self.run = run
+        self.experiment = run.experiment
+
+    @staticmethod
+    def warnings(experiment: Experiment) -> Iterable[str]:
+        """The warnings that do not depend on the data."""
+        return ()
+
+    def resolved(self) -> dict[str, Any]:
+        """Return new values for the experiment's fields whose defaults depend on the data."""
+        return {}
+
+    def check(self) -> None:
+        """Raise ConfigError if the feature does not work with this data."""
+
+    def check_local_devices(self) -> None:
+        """Raise ConfigError if the devices cannot run on this machine."""
+
+    def describe(self) -> Iterable[str]:
+        """The lines to print before a run."""
+        return ()
+
+    def adapt(self, method: Method) -> Method:
+        """Return the stages of a round with the changes that the feature needs."""
+        return method
+
+    def method_warnings(self, method: Method) -> Iterable[str]:
+        """The warnings that depend on the data or on the stages of a round."""
+        return ()
+
+    def hooks(
+        self, method: Method, coordinator: Coordinator, start: ServerState, saved: HookStates
+    ) -> Hooks:
+        """Create the feature's round hooks, from their `saved` states if the run is resumed."""
+        return ()
+
+    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
+        """Return the keys that the feature adds to summary.json.
+
+        Args:
+            samples: The number of samples that each device claims to have, by device ID.
+            totals: The statistics of all rounds.
+        """
+        return {}

@@ -1,0 +1,358 @@
+"""`PreparedRun`: the stages, initial model, evaluation and data of a run."""
+
+from collections.abc import Mapping, Sequence, Set
+from functools import cached_property
+from typing import Any, cast
+
+import numpy as np
+
+from comlad.algorithms.aggregation import Aggregation, Mean
+from comlad.algorithms.coding import DecodableCoding, possible_subsets, task_mode
+from comlad.algorithms.estimators import ESTIMATE, Vector, aggregates_messages
+from comlad.algorithms.optimizers import StreamingSgd
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    can_evaluate,
+    describe_filled_in,
+    naming_default_defense,
+    secrets_of,
+)
+from comlad.experiment.network import Fleet
+from comlad.problems import Arrays, External, Objective, ScaledObjective
+from comlad.problems.datasets import select_subsets, weights_by_samples
+from comlad.rng import RandomStream, server_generator
+from comlad.rounds import (
+    CommittedStates,
+    DeviceGroup,
+    Estimates,
+    Evaluation,
+    ServerState,
+    device_group,
+    needs_commitments,
+)
+from comlad.rounds.stages import ScriptUpdate, device_method
+from comlad_server.coordinator import Coordinator, TallyPolicy
+from comlad_server.records import Metrics, Totals, finite
+from comlad_server.rounds import RoundHook
+from comlad_server.setup._features import features_of
+from comlad_server.setup._features.audits import reassigns_subsets
+from comlad_server.setup._features.validation import validation_loss_of
+from comlad_server.setup._features.weights import sample_counts
+from comlad_server.setup._loaded import Feature, HookStates, LoadedRun
+from comlad_server.setup._membership_changes import check_remaining_weight
+from comlad_server.setup._start import read_start, read_start_buffers
+from comlad_server.setup._summary import summarize
+from comlad_server.stages import (
+    DownlinkStage,
+    Method,
+    RoundAggregator,
+    ServerOptimizer,
+    StreamingOptimizer,
+    ValidationLoss,
+    round_aggregator,
+)
+
+
+class PreparedRun(LoadedRun):
+    """A loaded experiment that is ready to run.
+
+    `comlad_server.session.Job` documents most methods.
+    """
+
+    @property  # not cached: a reference cycle would keep the data in memory
+    def features(self) -> list[Feature]:
+        return [feature(self) for feature in features_of(self.experiment)]
+
+    @cached_property
+    def method(self) -> Method:
+        """The stages of a round, including the changes of all features."""
+        batch_size = self.experiment.sampling.batch_size
+        # Drop a batch size that covers every subset, unless only the devices know their sizes.
+        if batch_size is not None and self.data.train:
+            sizes = self.sizes
+            if sizes and batch_size >= max(sizes):
+                batch_size = None
+
+        method = _build_method(self.experiment, self.objective, batch_size)
+        for feature in self.features:
+            method = feature.adapt(method)
+        return method
+
+    @property
+    def rounds(self) -> int:
+        return self.experiment.rounds
+
+    @property
+    def needs_site_reports(self) -> bool:
+        return self.rounds == 0 and self.experiment.has_site_data
+
+    @property
+    def evaluation(self) -> Evaluation:
+        return self.experiment.evaluation
+
+    @property
+    def samples(self) -> dict[int, int]:
+        return sample_counts(self)
+
+    @property
+    def shares_initial_model(self) -> bool:
+        stage = self.method.local
+        if not isinstance(stage, ScriptUpdate):
+            return self.experiment.start_from is None
+        if not stage.scripts:  # a real server cannot see the scripts' weights
+            return False
+        for script in stage.scripts.values():
+            if script.initial is None or (script.initial != self.initial_model()).any():
+                return False
+        return True
+
+    @cached_property
+    def fleet(self) -> Fleet | None:
+        experiment = self.experiment
+        network = self.experiment.network
+        if network is None:
+            return None
+        models_per_step = 2 if experiment.estimator.uses_last_model else 1
+        gradients_per_step = models_per_step * experiment.subsets_per_device
+        computers = network.computers(experiment.devices.count)
+        return Fleet(
+            network, computers, experiment.seed, gradients_per_step, experiment.local.steps
+        )
+
+    def initial_model(self) -> Vector:
+        experiment = self.experiment
+        objective = self.objective
+        if experiment.start_from is not None:
+            return read_start(experiment.start_from, objective.dimension, objective.dtype)
+        model = objective.initial(server_generator(experiment.seed, RandomStream.INITIAL))
+        return model.astype(objective.dtype, copy=False)
+
+    def initial_buffers(self) -> Vector:
+        start_from = self.experiment.start_from
+        defaults = self.method.initial_buffers
+        if start_from is None:
+            return defaults
+        return read_start_buffers(start_from, like=defaults)
+
+    def coordinator(
+        self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
+    ) -> Coordinator:
+        experiment = self.experiment
+        weighting_fn = experiment.weighting if weights_by_samples(experiment.problem) else None
+        if samples is None and self.data.train:  # otherwise the devices claim their counts
+            samples = self.samples
+        policy = TallyPolicy(experiment.devices, self.method.aggregator, weighting_fn)
+        return Coordinator(
+            policy, experiment.seed, samples, was_absent, accepts_claims=experiment.has_site_data
+        )
+
+    def hooks(
+        self, coordinator: Coordinator, start: ServerState, saved: HookStates
+    ) -> list[RoundHook]:
+        hooks: list[RoundHook] = []
+        for feature in self.features:
+            hooks.extend(feature.hooks(self.method, coordinator, start, saved))
+        return hooks
+
+    def committed_states(self) -> CommittedStates | None:
+        if self.experiment.audit is None or not needs_commitments(self.method.state):
+            return None
+        return CommittedStates(self.method.estimator)
+
+    def device_group(self) -> DeviceGroup:
+        experiment = self.experiment
+        secrets = secrets_of(self.experiment)
+        experiment.check_compatibility("inprocess")
+        experiment.check_attack_program()
+        self.check_device_data()
+        attack = experiment.attack
+        keys = dict(enumerate(secrets.keys))
+        assert not isinstance(attack, ExternalAttack)
+        return device_group(self.method, keys, attack, experiment.attack_options, secrets)
+
+    @cached_property
+    def evaluates_on_server(self) -> bool:
+        problem = self.experiment.problem
+        if isinstance(problem, External):
+            return problem.evaluate is not None
+        return can_evaluate(problem)
+
+    @np.errstate(over="ignore", invalid="ignore")
+    def evaluate(
+        self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
+    ) -> Metrics:
+        if not can_evaluate(self.experiment.problem):
+            return {}
+        run = self.with_buffers(buffers)
+        metrics = dict(run.evaluation_objective.evaluate(model))
+        trigger = run.experiment.trigger
+        if trigger is not None:
+            metrics["attack_success_rate"] = trigger.success_rate(run.evaluation_objective, model)
+        if self.evaluation.gradients:
+            metrics.update(_gradient_metrics(run, model, estimates))
+        return {name: finite(float(value)) for name, value in metrics.items()}
+
+    @cached_property
+    def validation_loss(self) -> ValidationLoss | None:
+        return validation_loss_of(self) if self.experiment.aggregator.uses_validation else None
+
+    def summarize(
+        self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
+    ) -> dict[str, Any]:
+        summary = summarize(self, method=self.method, state=state, initial=initial, totals=totals)
+        for feature in self.features:
+            summary |= feature.summary(samples, totals)
+        return summary
+
+    def subsets_for(self, devices: Sequence[int]) -> tuple[int, ...] | range:
+        """Return the indices of all data subsets that may be assigned to these devices."""
+        count = self.experiment.devices.count
+        needs_all = reassigns_subsets(self.experiment) or not self.data.train
+        # Only a `ScaledObjective` can be split. `hasattr` is faster than a Protocol check.
+        if needs_all or not hasattr(self.objective, "scales"):
+            return range(count)
+        subsets = possible_subsets(self.experiment.coding, devices, count)
+        return range(count) if len(subsets) == count else tuple(subsets.tolist())
+
+    def training_data(self, subsets: Sequence[int]) -> Arrays:
+        """The training data of the subsets that `subsets_for` returned."""
+        if len(subsets) == self.experiment.devices.count or not self.data.train:
+            return self.data.train
+        scales = cast("ScaledObjective", self.objective).scales
+        return select_subsets(self.data.train, np.array(subsets), scales)
+
+    def describe_data(self) -> str | None:
+        """Describe the samples and their assignment in one line; None if there are no samples."""
+        subset_count = self.experiment.subsets_per_device
+        tasks = task_mode(self.experiment.coding)
+        subsets = "one subset" if subset_count == 1 else f"{subset_count} subsets"
+        if self.data.copies:
+            assignment_text = (
+                "each honest device keeps one subset, and Byzantine devices get random copies"
+            )
+        elif tasks == "fixed":
+            assignment_text = f"each device keeps {subsets}"
+            if self.experiment.devices.byzantine_count:
+                assignment_text += ", including the attackers"
+        else:
+            assignment_text = f"each device gets {subsets} per round"
+            if tasks == "redrawn":
+                assignment_text += ", at random"
+            elif tasks == "rotating":
+                assignment_text += ", in rotation"
+        return self.all_data.describe(assignment_text)
+
+    def describe(self) -> list[str]:
+        """The lines to show before a run: its data, participants, presets and privacy."""
+        participants = self.experiment.devices.describe_participants()
+        texts = {"data": self.describe_data(), "devices": participants}
+        lines = [f"{label}: {text}" for label, text in texts.items() if text]
+        lines += describe_filled_in(self.experiment)
+        for feature in self.features:
+            lines.extend(feature.describe())
+        return lines
+
+    def check_weights(self) -> list[str]:
+        """Return the warnings about the sample weights.
+
+        Raises:
+            ConfigError: The attackers may hold half of the total weight.
+        """
+        weighting = self.experiment.weighting(self.samples)
+        aggregation = self.experiment.aggregator
+        check_remaining_weight(self.experiment, self.samples)
+        with naming_default_defense(self.experiment.filled_in):
+            weighting.check(aggregation, "[devices] tolerate")
+        return weighting.warnings(aggregation)
+
+    def check_features(self) -> None:
+        """Raise ConfigError if a feature does not work with the data."""
+        for feature in self.features:
+            feature.check()
+
+    def check_device_data(self) -> None:
+        """Raise ConfigError if the devices cannot run on this machine, for example without data."""
+        for feature in self.features:
+            feature.check_local_devices()
+
+
+def _build_method(experiment: Experiment, objective: Objective, batch_size: int | None) -> Method:
+    """The stages of a round, before the features adapt them."""
+    coding = experiment.coding
+    estimator = experiment.estimator
+    seed = experiment.seed
+    device_stages = device_method(
+        objective,
+        coding,
+        experiment.devices.count,
+        estimator=estimator,
+        local=experiment.local,
+        batch_size=batch_size,
+        compressor=experiment.compressor,
+        overlap=experiment.devices.overlap,
+    )
+
+    step = experiment.step
+    optimizer = (
+        StreamingOptimizer(step) if isinstance(step, StreamingSgd) else ServerOptimizer(step)
+    )
+    keeps_aggregate = experiment.aggregator.uses_previous or estimator.uses_previous
+    dense_aggregator = RoundAggregator(
+        experiment.aggregator,
+        device_stages.width,
+        device_stages.dtype,
+        model_dtype=np.dtype(objective.dtype),
+        keeps_aggregate=keeps_aggregate,
+        allows_columns=optimizer.is_plain and not keeps_aggregate,
+        may_overflow=not aggregates_messages(estimator),
+    )
+    compressors = device_stages.possible_compressors
+    # Only a decoder needs this bound, and computing it allocates a model.
+    rounding = device_stages.rounding if isinstance(coding, DecodableCoding) else 0.0
+    aggregator = round_aggregator(dense_aggregator, coding, estimator, compressors, rounding)
+    changes_only_mask = aggregator.is_zero_outside_mask and optimizer.preserves_zeros
+    mask_compressor = compressors[0] if changes_only_mask else None
+
+    is_robust = experiment.devices.tolerated > 0 or experiment.aggregator != Aggregation(Mean())
+    return Method(
+        local=device_stages.local,
+        estimator=estimator,
+        compressor=device_stages.compressor,
+        start=device_stages.start,
+        downlink=DownlinkStage(experiment.downlink, seed, mask_compressor),
+        aggregator=aggregator,
+        optimizer=optimizer,
+        seed=seed,
+        robust_buffers=is_robust,
+    )
+
+
+def _gradient_metrics(
+    run: LoadedRun, model: Vector, estimates: Estimates | None
+) -> dict[str, float]:
+    """The norm of the mean gradient, and the mean squared error of the server's estimates.
+
+    If each device keeps one subset and the attackers are fixed, only honest devices' data counts.
+    """
+    experiment = run.experiment
+    devices = experiment.devices
+    metrics = {}
+
+    subsets = np.arange(devices.count)
+    is_fixed = task_mode(experiment.coding) == "fixed" and not devices.redraw
+    if is_fixed and experiment.subsets_per_device == 1:
+        subsets = np.setdiff1d(subsets, list(experiment.byzantine))
+        # With local training, the server's estimates are not gradients, so they are not compared.
+        if estimates is not None and not experiment.local.trains:
+            states = [estimates.states.get(device, {}) for device in subsets.tolist()]
+            vectors = [state.get(ESTIMATE) for state in states]
+            if all(vector is not None for vector in vectors):
+                errors = np.array(vectors) - run.objective.gradients(estimates.model, subsets)
+                metrics["estimate_error"] = float((errors**2).sum(axis=1).mean())
+
+    gradients = run.objective.gradients(model, subsets).astype(np.float64, copy=False)
+    weights = np.array(run.sizes)[subsets] if weights_by_samples(experiment.problem) else None
+    mean = np.average(gradients, axis=0, weights=weights)
+    metrics["gradient_norm"] = float(np.sqrt((mean**2).sum()))
+    return metrics

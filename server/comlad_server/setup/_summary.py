@@ -1,0 +1,273 @@
+"""The contents of summary.json, including the diagnosis of a model that has not learned."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import numpy as np
+
+from comlad.algorithms.coding import DecodableCoding, task_mode
+from comlad.algorithms.estimators import Vector
+from comlad.config import format_ids
+from comlad.errors import join_names
+from comlad.experiment import write_experiment
+from comlad.problems import PredictingObjective, Pretrained, recalls
+from comlad.rounds import Devices, ServerState
+from comlad_server.records import Metrics, Totals, metrics_to_json, model_sha256, staleness_advice
+from comlad_server.setup._loaded import LoadedRun
+from comlad_server.stages import Method
+
+# The final model gets a warning if it crosses one of these thresholds.
+# The amount by which accuracy may exceed balanced accuracy.
+_MAX_ACCURACY_GAP = 0.1
+# The lowest balanced accuracy, as a multiple of chance level.
+_MIN_MULTIPLE_OF_CHANCE = 1.1
+# The highest loss during a run, as a multiple of the initial loss.
+_MAX_LOSS_PEAK = 3
+# How far the loss may rise again after its minimum, as a fraction of
+# max(minimum, initial loss − minimum).
+_MAX_LOSS_REBOUND = 0.25
+# The highest share of triggered samples that may get a backdoor's target class.
+_MAX_ATTACK_SUCCESS_RATE = 0.5
+
+
+def summarize(
+    run: LoadedRun, method: Method, state: ServerState, initial: Metrics, totals: Totals
+) -> dict[str, Any]:
+    """Return the contents of summary.json, to which the engine and the features add their keys.
+
+    `initial` holds the metrics of the initial model. It is empty if the server cannot evaluate.
+    """
+    experiment = run.experiment
+    result: dict[str, Any] = {"experiment": write_experiment(experiment), "rounds": state.round}
+    result.update(_model_summary(run, state, initial, totals))
+    if totals.simulated_seconds is not None:
+        result["simulated_seconds"] = totals.simulated_seconds
+    if method.state.is_stateful:
+        result["memory"] = _state_size(method)
+    # These are the configured Byzantine devices. The server cannot know which really attacked.
+    has_fixed_attackers = not experiment.devices.redraw
+    if has_fixed_attackers:
+        result["configured_byzantine"] = sorted(experiment.byzantine)
+    if totals.skipped:
+        result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
+        if totals.warm_up:  # warm-up rounds are among the skipped rounds
+            result["skipped"]["warm_up"] = totals.warm_up
+    result.update(_device_summary(method, totals))
+
+    # Some codings assign the data to the devices anew in every round. Other devices then also train
+    # on a straggler's data, so no warning is needed.
+    if task_mode(experiment.coding) not in ("redrawn", "rotating"):
+        warnings = _staleness_warnings(totals, experiment.devices)
+        if warnings:
+            result["warnings"] = warnings + result.get("warnings", [])
+
+    if isinstance(experiment.coding, DecodableCoding):
+        result["decode_failed"] = totals.decode_failed
+    result["model_sha256"] = model_sha256(state.model, state.buffers)
+    return result | totals.summary()
+
+
+def _model_summary(
+    run: LoadedRun, state: ServerState, initial: Metrics, totals: Totals
+) -> dict[str, Any]:
+    """The keys about the metrics of the first and the last model."""
+    result = metrics_to_json(totals.metrics if run.experiment.rounds else initial)
+    result["initial"] = metrics_to_json(initial)
+    if not initial:
+        return result
+
+    if "loss" in initial:  # a user's evaluation function need not return one
+        final = totals.metrics or initial
+        result["loss"] = {"initial": initial["loss"], "final": final.get("loss")}
+    last_evaluated_round = totals.evaluated
+    if last_evaluated_round < state.round:  # the run ended between two evaluations
+        result["evaluated"] = last_evaluated_round
+    elif state.round >= run.experiment.rounds or totals.stopped_early:
+        result.update(_diagnose(run.with_buffers(state.buffers), state.model, initial, totals))
+    return result
+
+
+def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
+    """Return the summary's keys about individual devices, leaving out the empty ones."""
+    # `totals.recovered` counts how often each device asked the server for its state. That state is
+    # lost for good if the method does not let the server restore it.
+    loss_counts = [] if method.state.is_recoverable else totals.recovered
+    optional = {
+        "lost_states": {str(device): count for device, count in enumerate(loss_counts) if count},
+        # The unverified statements of each device about itself.
+        "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
+        # The combined metrics that the devices computed on their own held-out samples.
+        "sites": totals.sites,
+        "mismatched_builds": dict(totals.mismatched_builds),
+    }
+    result: dict[str, Any] = {key: value for key, value in optional.items() if value}
+    if totals.is_asynchronous:
+        result["staleness"] = {str(i): totals.usage(i) for i in range(totals.devices)}
+    return result
+
+
+def _state_size(method: Method) -> dict[str, Any]:
+    """Return the size of the per-device states, on the server and on a device.
+
+    Both "vectors" entries are counts per device. The server's "bytes" is the total for all devices.
+    """
+    server_vector_count = method.estimator.state_size.server
+    device_vector_count = method.state.vector_count
+    vector_bytes = method.dtype.itemsize * method.width
+    server_bytes = method.device_count * server_vector_count * vector_bytes
+    return {
+        "server": {"vectors": server_vector_count, "bytes": server_bytes},
+        "device": {"vectors": device_vector_count, "bytes": device_vector_count * vector_bytes},
+    }
+
+
+def _diagnose(run: LoadedRun, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
+    """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
+    final = totals.metrics
+    initial_loss = initial.get("loss")
+    final_loss = final.get("loss")
+    if initial_loss is None or final_loss is None:
+        return {}
+
+    recall = _recall(run, model)
+    warnings = []
+    if final_loss > initial_loss:
+        rise = f"the loss rose from {initial_loss:.3g} to {final_loss:.3g}"
+        warnings.append(f"{rise}: {_describe_remedies(run)}")
+    elif final_loss == initial_loss:
+        warnings.append("the loss has not changed: the model has learned nothing")
+    else:
+        instability = _describe_instability(initial_loss, final_loss, totals)
+        if instability:
+            warnings.append(f"{instability}: {_describe_remedies(run)}")
+        r2 = final.get("r2")
+        if r2 is not None and r2 <= 0:
+            warnings.append("R² is not above 0: the model is no better than predicting the mean")
+        if recall:
+            warnings += _recall_warnings(run, recall, final)
+
+    rate = final.get("attack_success_rate")
+    if rate is not None and rate > _MAX_ATTACK_SUCCESS_RATE:
+        warnings.append(f"the backdoor's target is predicted for {rate:.0%} of triggered samples")
+
+    result: dict[str, Any] = {}
+    if recall:
+        result["recall"] = recall
+    if warnings:
+        result["warnings"] = warnings
+    return result
+
+
+def _describe_instability(initial_loss: float, final_loss: float, totals: Totals) -> str:
+    """Describe a loss that exploded or rebounded during the run; empty if it did neither."""
+    lowest, highest = totals.loss_range or (final_loss, final_loss)
+    if lowest < 0:  # the thresholds are multiples of the loss, so they require a positive loss
+        return ""
+    if highest > _MAX_LOSS_PEAK * initial_loss:
+        return (
+            f"the loss exploded from {initial_loss:.3g} to {highest:.3g} "
+            f"before it fell to {final_loss:.3g}"
+        )
+    if final_loss - lowest > _MAX_LOSS_REBOUND * max(lowest, initial_loss - lowest):
+        return f"the loss fell to {lowest:.3g}, but rose again to {final_loss:.3g}"
+    return ""
+
+
+def _recall(run: LoadedRun, model: Vector) -> dict[str, float]:
+    """The recall of each class on the held-out samples."""
+    encoding = run.data.encoding
+    objective = run.evaluation_objective
+    if encoding is None or not encoding.classes or not isinstance(objective, PredictingObjective):
+        return {}
+    with np.errstate(over="ignore", invalid="ignore"):
+        outputs = objective.outputs(model, objective.held_out["features"])
+    labels = objective.held_out["labels"]
+    return {} if outputs is None else recalls(outputs, labels, encoding.classes)
+
+
+def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
+    """Warn about classes that the model misses, or that the held-out samples do not cover."""
+    encoding = run.data.encoding
+    assert encoding is not None  # otherwise there is no recall
+    classes = encoding.classes or ()
+    accuracy = final.get("accuracy") or 0
+    balanced = sum(recall.values()) / len(recall)
+    missed_classes = [name for name, share in recall.items() if share == 0]
+
+    if accuracy - balanced > _MAX_ACCURACY_GAP:
+        worst = min(recall, key=lambda name: recall[name])
+        remedy = 'set [problem] class_weights = "balanced"'
+        if getattr(run.experiment.problem, "class_weights", None):
+            remedy = "add samples, or raise its weight in [problem] class_weights"
+        yield (
+            f"the accuracy mostly reflects the frequent classes; recall is {recall[worst]:.0%} "
+            f"for class {worst}: {remedy}"
+        )
+    elif missed_classes:
+        yield f"recall is 0 for class {join_names(missed_classes)}"
+    elif balanced < _MIN_MULTIPLE_OF_CHANCE / len(classes):
+        yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
+
+    untested_classes = [name for name in classes if name not in recall]
+    if untested_classes:
+        names = join_names(untested_classes)
+        yield f"class {names} has no held-out samples, so the metrics do not cover it"
+
+
+def _describe_remedies(run: LoadedRun) -> str:
+    """Suggest changes for a run whose loss has risen."""
+    experiment = run.experiment
+    data = run.data
+    remedies = ["try a smaller learning rate"]
+    encoding = data.encoding
+    can_scale = not isinstance(experiment.problem, Pretrained)
+    is_unscaled = encoding is not None and encoding.scales is None
+    if can_scale and is_unscaled and data.held_out:
+        features = data.held_out["features"]
+        if features.dtype != np.uint8 and np.abs(features).max() > 1:
+            remedies.append("[problem] standardize = true")
+    if experiment.devices.byzantine_count:
+        remedies.append("a more robust aggregator")
+    return ", or ".join(remedies)
+
+
+def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
+    """Warn about stragglers whose updates counted in fewer than half of the server's steps."""
+    rarely_counted = totals.rarely_counted()
+    # For each device, the `max_staleness` that would have kept its updates from expiring.
+    needed_staleness = totals.needed_staleness
+    warnings = []
+
+    stale = [
+        device for device in rarely_counted if needed_staleness[device] > devices.max_staleness
+    ]
+    if stale:
+        advice = staleness_advice(max(needed_staleness[i] for i in stale), devices.max_staleness)
+        warnings.append(f"{_describe_usage(stale, totals)}: {advice}")
+
+    silent = []
+    for device in rarely_counted:
+        is_awaited = totals.replies["missing"][device] > 0 or device in totals.pending
+        has_delayed_reply = needed_staleness[device] > 0
+        if is_awaited and not has_delayed_reply:
+            silent.append(device)
+    # This warning is only for simulated time. On a real network, the server logs missing replies.
+    if silent and totals.simulated_seconds is not None:
+        key = "deadline_s" if devices.grace_factor is None else "grace"
+        if devices.wait_budget is not None:
+            key = f"wait_budget or {key}"
+        warnings.append(
+            f"{_describe_usage(silent, totals)}: the replies were too slow or absent during "
+            f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} to "
+            "wait for them, or check the speeds and absences in [network]"
+        )
+    return warnings
+
+
+def _describe_usage(devices: list[int], totals: Totals) -> str:
+    """Describe in how many rounds the updates of these devices were used."""
+    highest_count = max(totals.counted[i] for i in devices)
+    steps = totals.rounds - totals.skipped
+    if len(devices) == 1:
+        return f"device {devices[0]} counted in {highest_count} of {steps} rounds"
+    return f"devices {format_ids(devices)} counted in at most {highest_count} of {steps} rounds"

@@ -1,0 +1,159 @@
+"""Measure a round's vectors v_i against their aggregate g, in the form in which they were stored.
+
+Distances are measured on request. If the context collects reports, everything else is measured
+too. Norms and distances are exact; the rest may be estimated from a sample of the columns.
+Measuring never changes the aggregate, and copies only blocks of the vectors.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    Context,
+    Rows,
+    influences,
+    norms,
+    norms_and_distances_to,
+    squared_distances_to,
+)
+from comlad.algorithms.estimators import Vector
+from comlad_server.stages import _sparse
+
+# Long vectors are examined in a sample of their columns: this many evenly spread runs.
+_SAMPLED_RUNS = 64
+_RUN_COLUMNS = 64
+# With many vectors, the runs are shorter, so that the sample has about this many values.
+_SAMPLED_VALUES = 2**18
+# The runs of sparse vectors are longer by up to this factor, and lose their empty columns.
+_MAX_RUN_FACTOR = 64
+# In fewer dimensions, even healthy updates often point in opposite directions.
+_MIN_DIRECTION_COLUMNS = 256
+# This replaces a norm that overflows, which would otherwise not be recorded and not be noticed.
+_MAX_NORM = np.finfo(np.float64).max / 2
+
+
+class Measures(NamedTuple):
+    """One number per vector for each measurement that was taken.
+
+    Attributes:
+        distances: ‖v_i − g‖.
+        norms: ‖v_i‖.
+        influences: The vectors' shares of g, which sum to 1. They are also missing if a custom
+            component does not report its coefficients, or if no vector has contributed.
+        alignments: The cosine similarity of v_i and g; missing for very short vectors.
+        agreements: The cosine similarity of v_i and the sum of the other vectors' directions;
+            missing for very short vectors.
+    """
+
+    distances: Sequence[float] = ()
+    norms: Sequence[float] = ()
+    influences: Sequence[float] = ()
+    alignments: Sequence[float] = ()
+    agreements: Sequence[float] = ()
+
+
+def measure_matrix(
+    aggregation: Aggregation, vectors: Any, aggregate: Vector, context: Context
+) -> Measures:
+    """Measure an array or a lazy matrix that `aggregation` has combined with this context."""
+    if context.reports is None:
+        return Measures(np.sqrt(squared_distances_to(vectors, aggregate)).tolist())
+
+    row_norms, distances = norms_and_distances_to(vectors, aggregate)
+    measures = _measure_sample(aggregation, vectors, aggregate.take, row_norms, context)
+    return measures._replace(distances=distances.tolist())
+
+
+def measure_sparse(
+    aggregation: Aggregation,
+    vectors: Sequence[_sparse.SparseVector],
+    aggregate: Vector,
+    context: Context,
+    *,
+    columns: NDArray[Any] | None,
+    width: int,
+) -> Measures:
+    """Measure sparse vectors of dimension `width`. `columns` are those of `aggregate`, if any."""
+    distances = _sparse.distances(vectors, aggregate, columns)
+    if context.reports is None:
+        return Measures(distances)
+
+    row_norms = np.concatenate([norms(vector.values[None]) for vector in vectors])
+    measures = _measure_sample(
+        aggregation,
+        Rows(vectors, width, np.dtype(np.float64)),
+        lambda indices: _sparse.values_at(indices, aggregate, columns),
+        row_norms,
+        context,
+    )
+    return measures._replace(distances=distances)
+
+
+def _measure_sample(
+    aggregation: Aggregation,
+    vectors: Any,
+    aggregate_at: Callable[[NDArray[np.intp]], Vector],
+    row_norms: Vector,
+    context: Context,
+) -> Measures:
+    """Measure everything except the distances. `aggregate_at` returns some columns of g."""
+    if not np.isfinite(row_norms).all():
+        return Measures(norms=np.minimum(row_norms, _MAX_NORM).tolist())
+    columns, block = _sample_columns(vectors, context)
+    aggregate = aggregate_at(columns).astype(np.float64, copy=False)
+
+    shares = None
+    reports = aggregation.reported_coefficients(len(vectors), context)
+    if reports is not None and len(columns):
+        previous = None if context.previous is None else context.previous[columns]
+        shares = influences(
+            reports, block, aggregate=aggregate, previous=previous, row_norms=row_norms
+        )
+
+    measures = Measures(
+        norms=row_norms.tolist(), influences=() if shares is None else shares.tolist()
+    )
+    if vectors.shape[1] < _MIN_DIRECTION_COLUMNS:
+        return measures
+
+    directions = _directions(block)
+    others = _directions(directions.sum(axis=0) - directions)
+    return measures._replace(
+        alignments=np.einsum("ij,ij->i", directions, _directions(aggregate[None])).tolist(),
+        agreements=np.einsum("ij,ij->i", directions, others).tolist(),
+    )
+
+
+def _directions(rows: Vector) -> Vector:
+    """Scale each row to norm 1. A zero row stays zero."""
+    row_norms = norms(rows)
+    return np.asarray(rows / np.where(row_norms > 0, row_norms, 1)[:, None])
+
+
+def _sample_columns(vectors: Any, context: Context) -> tuple[NDArray[np.intp], Vector]:
+    """Return some ascending columns, or all, and the vectors' values in them, in float64."""
+    dimension = vectors.shape[1]
+    width = min(max(_SAMPLED_VALUES // (_SAMPLED_RUNS * len(vectors)), 1), _RUN_COLUMNS)
+    if dimension <= _SAMPLED_RUNS * width:
+        return np.arange(dimension), vectors[:, :].astype(np.float64, copy=False)
+
+    if isinstance(vectors, Rows):
+        columns_per_value = dimension // max(vectors.value_count, 1)
+        width *= min(max(columns_per_value, 1), _MAX_RUN_FACTOR)
+    bounds = np.arange(_SAMPLED_RUNS + 1) * dimension // _SAMPLED_RUNS
+    width = min(width, dimension // _SAMPLED_RUNS)
+    # The aggregation is over, so drawing from its generator cannot change it.
+    starts = context.rng.integers(bounds[:-1], bounds[1:] - width, endpoint=True)
+
+    columns = []
+    blocks = []
+    for start in starts.tolist():
+        run = vectors[:, start : start + width]
+        nonzero = np.flatnonzero(run.any(axis=0))
+        columns.append(start + nonzero)
+        blocks.append(run[:, nonzero])
+    return np.concatenate(columns), np.hstack(blocks, dtype=np.float64)

@@ -1,0 +1,278 @@
+"""The files of an audited run, which `comlad verify` reads.
+
+    audits/ROUND-DEVICE/finding.json    a failed audit
+    audits/ROUND-DEVICE/case.npz        the inputs to repeat it, if the update was wrong
+    audits/debts/DEVICE.npz             an audit that waits for the state of a suspended device
+    audits/replies/ROUND.npz            all replies, with [audit] keep_replies
+
+Each line of rounds.jsonl ends with `chain`, a SHA-256 of the previous chain value and this line.
+"""
+
+import json
+import shutil
+import zipfile
+from collections import deque
+from collections.abc import Iterable, Mapping
+from hashlib import sha256
+from importlib.metadata import version
+from io import BytesIO
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment
+from comlad.rng import device_key
+from comlad.rounds import describe_build
+from comlad.system.files import replacing
+from comlad.system.portability import sync_directory
+from comlad_server.audit import Auditor, Case, Debt, SentReply, Verdict
+from comlad_server.records import Finding, RoundRecord, Totals, translate_read_errors
+from comlad_server.rounds import RoundHook
+from comlad_server.stages import Method
+
+AUDITS = "audits"
+
+_Arrays = dict[str, NDArray[Any]]
+_CHAIN_KEY = b', "chain": "'
+_CHAIN_END = b'"}\n'
+
+
+class DeviceKey(NamedTuple):
+    """A device certificate's serial number, and the ids that are excluded with it."""
+
+    serial_number: int
+    devices: frozenset[int]
+
+
+def write_audits(directory: Path, hooks: Iterable[RoundHook]) -> tuple[Finding, ...]:
+    """Call `write_audit` if one of a run's hooks is an auditor."""
+    for hook in hooks:
+        if isinstance(hook, Auditor):
+            return write_audit(directory, hook)
+    return ()
+
+
+def write_audit(
+    directory: Path, auditor: Auditor, keys: Mapping[int, DeviceKey] | None = None
+) -> tuple[Finding, ...]:
+    """Flush the files of a completed audit to disk, and return its findings.
+
+    Args:
+        directory: The run's directory.
+        auditor: The auditor, after it has concluded the audits of a round.
+        keys: The certificate of each device, by device id; None or empty without TLS.
+    """
+    audit = auditor.audit
+    assert audit.record is not None
+    if auditor.settings.keep_replies:
+        _write_replies(directory, audit.plan.round, audit.sent)
+    for finding in audit.record.findings:
+        key = keys.get(finding.device) if keys else None
+        _write_finding(directory, auditor, finding, key)
+    return audit.record.findings
+
+
+def _write_replies(directory: Path, round: int, replies: Mapping[int, SentReply]) -> None:
+    arrays: dict[str, Any] = {}
+    for device, reply in replies.items():
+        arrays |= reply.to_arrays(str(device))
+
+    folder = directory / AUDITS / "replies"
+    folder.mkdir(parents=True, exist_ok=True)
+    np.savez(folder / f"{round}.npz", **arrays)
+
+
+def _write_finding(
+    directory: Path, auditor: Auditor, finding: Finding, key: DeviceKey | None
+) -> None:
+    folder = _finding_folder(directory, finding)
+    file = folder / "finding.json"
+    if file.exists():  # this round is being repeated after a restart
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+
+    contents: dict[str, Any] = finding._asdict()
+    if key:
+        contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
+    audit = auditor.audit
+    is_wrong_in_this_round = finding.kind == "wrong" and finding.round == audit.plan.round
+    if is_wrong_in_this_round and finding.device in audit.verdicts:
+        case, verdict = audit.verdicts[finding.device]
+        contents |= _write_case(folder, auditor.method, case, verdict)
+
+    with replacing(file) as draft:
+        draft.write(json.dumps(contents, indent=2).encode() + b"\n")
+    sync_directory(directory / AUDITS)
+    sync_directory(directory)
+
+
+class DebtFiles:
+    """Keeps one file for each open debt of a run.
+
+    Debts are not part of checkpoints. A server that returns to a checkpoint would otherwise forget
+    a newer debt, or ask for a state that the device has delivered and then dropped.
+    """
+
+    def __init__(self, directory: Path, method: Method) -> None:
+        self._folder = directory / AUDITS / "debts"
+        self._method = method
+        self._written: dict[int, Debt] = {}  # by device id
+
+    def read(self) -> list[Debt]:
+        """Read the debts of an earlier server; raises ConfigError if a file is damaged."""
+        for file in sorted(self._folder.glob("[0-9]*.npz")):
+            with translate_read_errors(file):
+                arrays = _read_npz(file.read_bytes())
+                values = json.loads(arrays["values"].tobytes())
+                case = Case.join(values["device"], values, arrays)
+                self._written[case.device] = Debt(case, values["round"], values["scale"])
+        return list(self._written.values())
+
+    def update(self, debts: Mapping[int, Debt]) -> None:
+        """Write the new debts, and delete the files of those that are no longer open."""
+        for device in self._written.keys() - debts.keys():
+            self._file(device).unlink(missing_ok=True)
+            del self._written[device]
+            sync_directory(self._folder)
+
+        for device in debts.keys() - self._written.keys():
+            self._write(debts[device])
+            self._written[device] = debts[device]
+
+    def _write(self, debt: Debt) -> None:
+        device = debt.case.device
+        values, arrays = debt.case.split(self._method.coding)
+        values |= {"device": device, "round": debt.round, "scale": debt.scale}
+        arrays["values"] = np.frombuffer(json.dumps(values).encode(), np.uint8)
+
+        self._folder.mkdir(parents=True, exist_ok=True)
+        with replacing(self._file(device)) as draft:
+            np.savez(draft, allow_pickle=False, **arrays)
+        sync_directory(self._folder.parent)
+
+    def _file(self, device: int) -> Path:
+        return self._folder / f"{device}.npz"
+
+
+def read_findings(directory: Path) -> list[Finding]:
+    """Read the findings of a run, in round order."""
+    findings = []
+    for file in sorted((directory / AUDITS).glob("*/finding.json")):
+        with translate_read_errors(file):
+            contents = json.loads(file.read_bytes())
+            fields = {name: contents[name] for name in Finding._fields}
+            findings.append(Finding(**fields))
+    # Within a round, a ban for sharing a certificate comes after the finding that caused it.
+    return sorted(findings, key=lambda finding: (finding.round, finding.kind == "key"))
+
+
+def read_key(directory: Path, finding: Finding) -> DeviceKey | None:
+    """Read the certificate of a finding's device; None if the run had no TLS."""
+    file = _finding_folder(directory, finding) / "finding.json"
+    with translate_read_errors(file):
+        key = json.loads(file.read_bytes()).get("key")
+        if not key:
+            return None
+        return DeviceKey(int(key["serial"], 16), frozenset(key["devices"]))
+
+
+def read_case(directory: Path, finding: Finding) -> tuple[Case, float]:
+    """Read a finding's wrong reply, and the scale against which it was compared."""
+    folder = _finding_folder(directory, finding)
+    with translate_read_errors(folder):
+        contents = json.loads((folder / "finding.json").read_bytes())
+        data = (folder / "case.npz").read_bytes()
+        if sha256(data).hexdigest() != contents["sha256"]:
+            message = f"{folder / 'case.npz'} does not match the SHA-256 in finding.json"
+            raise ConfigError(message, code="mismatch")
+
+        values = {"model_round": finding.round, **contents}
+        case = Case.join(finding.device, values, _read_npz(data))
+        return case, contents["scale"]
+
+
+def read_replies(directory: Path, round: int) -> dict[int, SentReply]:
+    """Read the replies of a round by device id; they exist only with [audit] keep_replies."""
+    file = directory / AUDITS / "replies" / f"{round}.npz"
+    with translate_read_errors(file):
+        arrays = _read_npz(file.read_bytes())
+        devices = {name.partition("/")[0] for name in arrays}
+        return {int(device): SentReply.from_arrays(arrays, device) for device in devices}
+
+
+def remove_audits(directory: Path) -> None:
+    """Remove the audit files of an earlier run, but leave unrelated files in audits/."""
+    for file in (directory / AUDITS).glob("*/finding.json"):
+        shutil.rmtree(file.parent)
+    for pattern in ("replies/[0-9]*.npz", "debts/[0-9]*.npz"):
+        for file in (directory / AUDITS).glob(pattern):
+            file.unlink()
+
+
+def added_rounds(experiment: Experiment, totals: Totals) -> int:
+    """The maximum number of rounds by which failed audits and rollbacks have extended a run."""
+    per_finding = experiment.audit.added_rounds if experiment.audit else 0
+    return per_finding * len(totals.findings) + totals.discarded
+
+
+def encode_record(record: RoundRecord, previous: bytes) -> tuple[bytes, bytes]:
+    """Return a line for rounds.jsonl and the new chain value; only audited rounds are chained."""
+    line = json.dumps(record.to_json()).encode() + b"\n"
+    if record.participation.audit is None:
+        return line, previous
+    return chained(line, previous)
+
+
+def chained(line: bytes, previous: bytes) -> tuple[bytes, bytes]:
+    """Append `chain` to a JSON line; return the new line and the hexadecimal chain value."""
+    link = sha256(previous + line).hexdigest().encode()
+    open_object = line[: -len(b"}\n")]
+    return open_object + _CHAIN_KEY + link + _CHAIN_END, link
+
+
+def unchained(line: bytes) -> tuple[bytes, bytes]:
+    """Invert `chained`: return the original line and its chain value."""
+    text, _, link = line.rpartition(_CHAIN_KEY)
+    return text + b"}\n", link[: -len(_CHAIN_END)]
+
+
+def last_link(directory: Path) -> bytes:
+    """The chain value of the last line of rounds.jsonl; empty if the file is empty."""
+    with (directory / "rounds.jsonl").open("rb") as lines:
+        last_line = b"".join(deque(lines, maxlen=1))
+    _, link = unchained(last_line)
+    return link
+
+
+def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> dict[str, Any]:
+    """Write case.npz, and return the related keys of finding.json."""
+    values, arrays = case.split(method.coding)
+    if verdict.expected is not None:
+        arrays["expected"] = verdict.expected
+    with replacing(folder / "case.npz") as draft:
+        np.savez(draft, allow_pickle=False, **arrays)
+    return {
+        **values,
+        "random_key": device_key(method.seed, case.device).hex(),
+        "scale": verdict.scale,
+        "tolerance": verdict.tolerance,
+        "sha256": sha256((folder / "case.npz").read_bytes()).hexdigest(),
+        "versions": {"comlad": version("comlad"), "build": describe_build()},
+    }
+
+
+def _finding_folder(directory: Path, finding: Finding) -> Path:
+    # A device can have several findings in a round, but only one for a wrong reply.
+    is_suspension = finding.kind in ("unanswered", "overdue") and not finding.is_ban
+    suffix = f"-{finding.kind}" if is_suspension or finding.kind == "key" else ""
+    return directory / AUDITS / f"{finding.round}-{finding.device}{suffix}"
+
+
+def _read_npz(data: bytes) -> _Arrays:
+    try:
+        return dict(np.load(BytesIO(data), allow_pickle=False))
+    except (zipfile.BadZipFile, EOFError, RuntimeError) as error:
+        raise ValueError(error) from error

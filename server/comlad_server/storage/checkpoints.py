@@ -1,0 +1,403 @@
+"""Write checkpoints, and find the one from which a run can resume."""
+
+import json
+import math
+import re
+import time
+import zlib
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from comlad.algorithms.optimizers import ENDED_SCHEDULE
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
+from comlad.problems import Data
+from comlad.problems.datasets import columns_without_scales
+from comlad.system.portability import sync_directory
+from comlad.system.signals import POSTPONE_EXIT
+from comlad.wire import ByteCount
+from comlad_server.records import Totals
+from comlad_server.records.restarts import Restart
+from comlad_server.session import Snapshot
+from comlad_server.setup import PreparedRun, check_membership_change, with_earlier_scales
+from comlad_server.storage.audit_files import added_rounds
+from comlad_server.storage.checkpoint_files import (
+    checkpoint_path,
+    list_checkpoints,
+    read_checkpoint,
+    remove_checkpoint,
+    write_checkpoint,
+)
+from comlad_server.storage.checkpoint_schedule import CheckpointSchedule
+from comlad_server.storage.run_file import RunInfo
+
+_KEPT_CHECKPOINTS = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The state from which a run resumes after `snapshot.round` rounds."""
+
+    snapshot: Snapshot
+    rounds_bytes: int  # the size of rounds.jsonl up to this round
+    # The server's totals (see `ServerTotals.to_table`). An in-process run has no "traffic".
+    totals: Mapping[str, Any] = field(default_factory=dict)
+    path: Path | None = None  # the file that it was read from
+    run: RunInfo | None = None
+
+
+class ServerTotals:
+    """The totals that are not part of any round record, accumulated over all restarts."""
+
+    def __init__(self, devices: int) -> None:
+        self.setup = ByteCount(devices)  # bytes outside of rounds, since the last restart
+        self.unfinished = Totals(devices)  # the bytes of rounds that have no record
+        self._earlier_setup: Mapping[str, Mapping[str, int | None]] = {}
+        self.strangers = 0  # peers that were rejected before they joined
+        self.restarts: list[Mapping[str, int]] = []
+        self._seconds_before = 0.0
+        self._started_at: float | None = None
+
+    def start_clock(self) -> None:
+        self._started_at = time.perf_counter()
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the run so far, including the time before restarts."""
+        since_start = 0.0 if self._started_at is None else time.perf_counter() - self._started_at
+        return self._seconds_before + since_start
+
+    def to_table(self) -> dict[str, Any]:
+        """The totals as they are stored in a checkpoint."""
+        return {
+            "seconds": self.seconds,
+            "traffic": self._traffic(),
+            "strangers": self.strangers,
+            "resumed": list(self.restarts),
+        }
+
+    def restore(self, resumed: Checkpoint | None, summary: Mapping[str, Any]) -> None:
+        """Continue counting after a restart.
+
+        Args:
+            resumed: The checkpoint that the run resumes from, if any.
+            summary: The summary.json from before the restart, or empty if there is none. Its byte
+                counts are preferred, because they are newer than those of the checkpoint.
+        """
+        table = {} if resumed is None else resumed.totals
+        self._seconds_before = table.get("seconds", 0.0)
+        self.strangers = table.get("strangers", 0)
+        self.restarts = list(table.get("resumed", ()))
+
+        traffic = summary or table.get("traffic", {})
+        self._earlier_setup = traffic.get("setup", {})
+        if "unfinished" in traffic:
+            self.unfinished.add_bytes(traffic["unfinished"])
+
+    def add_restart(self, restart: Restart) -> None:
+        self.restarts.append(restart.to_table())
+
+    def summary(self) -> dict[str, Any]:
+        """The keys `resumed`, `setup` and `unfinished` of summary.json."""
+        summary: dict[str, Any] = {}
+        if self.restarts:
+            summary["resumed"] = self.restarts
+        return summary | self._traffic()
+
+    def _traffic(self) -> dict[str, Any]:
+        setup = {}
+        for direction, layers in self.setup.totals().items():
+            setup[direction] = self._setup_bytes(direction, layers)
+
+        traffic: dict[str, Any] = {"setup": setup}
+        if unfinished := self.unfinished.bytes_to_json():
+            traffic["unfinished"] = unfinished
+        return traffic
+
+    def _setup_bytes(self, direction: str, layers: Mapping[str, Any]) -> dict[str, int | None]:
+        """The setup bytes in one direction by layer, including those before restarts."""
+        counts = {layer: size for layer, size in layers.items() if layer in ("tcp", "link")}
+        if direction == "up":
+            retransmitted = self.setup.framing()[direction]["retransmitted"]
+            if retransmitted:
+                counts["retransmitted"] = retransmitted
+
+        for layer, size in self._earlier_setup.get(direction, {}).items():
+            if size:
+                counts[layer] = counts.get(layer, 0) + size
+        return {"tcp": None, **counts}  # the key is always present; None if TCP was not counted
+
+
+class Checkpoints:
+    """Writes the checkpoints of a run.
+
+    Args:
+        directory: The run's directory. The files go into its subdirectory "checkpoints".
+        prepared: The experiment and its data, which a resumed run must match.
+        every: The value of --checkpoint-every; see `CheckpointSchedule`. 0 disables checkpoints.
+        start: The round at which this process begins.
+    """
+
+    def __init__(
+        self, directory: Path, prepared: PreparedRun, every: int | None, start: int = 0
+    ) -> None:
+        self._directory = directory / "checkpoints"
+        self._run_identity = {
+            "experiment": fixed_settings(prepared.experiment),
+            "files": _file_digests(prepared.experiment),
+            "data_crc32": None if every == 0 else _training_data_crc32(prepared.data),
+        }
+        self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
+        self._last_saved_round = 0  # the round of the last checkpoint that this process has written
+        self._reported_interval_s = 0
+
+    def set_scales(self, prepared: PreparedRun) -> None:
+        """Record the experiment with the feature scales that devices have reported."""
+        self._run_identity["experiment"] = fixed_settings(prepared.experiment)
+        # The scales also change the encoded validation samples.
+        self._run_identity["data_crc32"] = _training_data_crc32(prepared.data)
+
+    def due(self, rounds: int, at_the_end: bool = False) -> bool:
+        """Return True if a checkpoint should be written after this many rounds.
+
+        With `at_the_end`, a checkpoint is due if this process has not saved that round yet.
+        """
+        if self._schedule is None:
+            return False
+        if at_the_end:
+            return rounds > self._last_saved_round
+        return self._schedule.review(rounds, time.monotonic())
+
+    def take_warnings(self) -> list[str]:
+        """Report that checkpoints are too slow for one a minute, and again if that gets worse."""
+        interval_s = self._stretched_interval_s()
+        if interval_s <= 2 * self._reported_interval_s:
+            return []
+        self._reported_interval_s = interval_s
+        return [
+            f"checkpoints are slow, so they are written only every {interval_s:,} s, which limits "
+            "them to 5% of the run's time; a crash can cost that long. For more checkpoints, put "
+            "--out on a faster disk, or set --checkpoint-every"
+        ]
+
+    def summary(self) -> dict[str, int]:
+        """The key `checkpoint_interval_s` of summary.json, if slow checkpoints were postponed."""
+        interval_s = self._stretched_interval_s()
+        return {"checkpoint_interval_s": interval_s} if interval_s else {}
+
+    def _stretched_interval_s(self) -> int:
+        if self._schedule is None:
+            return 0
+        return math.ceil(self._schedule.stretched_interval_s or 0)
+
+    def rounds(self) -> set[int]:
+        """The rounds of the checkpoints on the disk."""
+        paths = list_checkpoints(self._directory)
+        return {int(path.stem.removeprefix("round-")) for path in paths}
+
+    def save(self, checkpoint: Checkpoint, sync_rounds: Callable[[], None] = lambda: None) -> Path:
+        """Write a checkpoint, delete all but the newest two, and return the new one's path.
+
+        Args:
+            sync_rounds: Flushes rounds.jsonl. A checkpoint refers to the rounds before it, which
+                must be on the disk first.
+        """
+        began_at = time.monotonic()
+        try:
+            sync_rounds()
+            return self._write(checkpoint)
+        finally:
+            if self._schedule is not None:
+                rounds = checkpoint.snapshot.round
+                self._schedule.attempted(rounds, began_at=began_at, now=time.monotonic())
+
+    def _write(self, checkpoint: Checkpoint) -> Path:
+        snapshot = checkpoint.snapshot
+        header = {
+            **self._run_identity,
+            "round": snapshot.round,
+            "rounds_bytes": checkpoint.rounds_bytes,
+            "summary": snapshot.summary,
+            "totals": checkpoint.totals,
+        }
+        if checkpoint.run is not None:
+            header |= checkpoint.run.to_table()
+
+        if not self._directory.exists():
+            self._directory.mkdir()
+            sync_directory(self._directory.parent)
+        path = checkpoint_path(self._directory.parent, snapshot.round)
+        with POSTPONE_EXIT:
+            write_checkpoint(path, header, snapshot.arrays)
+        self._last_saved_round = snapshot.round
+
+        for old in list_checkpoints(self._directory)[_KEPT_CHECKPOINTS:]:
+            remove_checkpoint(old)
+        return path
+
+
+def find_checkpoint(
+    directory: Path, prepared: PreparedRun, path: Path | None = None
+) -> Checkpoint | None:
+    """Read the checkpoint at `path`, or by default the run's newest; None if there is none.
+
+    Raises:
+        ConfigError: The checkpoint is corrupt, or belongs to a different experiment or data set.
+    """
+    if path is None:
+        paths = list_checkpoints(directory / "checkpoints")
+        if not paths:
+            return None
+        path = paths[0]
+
+    try:
+        checkpoint, data_crc32 = _read_matching_checkpoint(path, prepared.experiment)
+    except ConfigError as error:
+        message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
+        raise ConfigError(message, key=error.key, code=error.code) from error
+    if data_crc32 != _training_data_crc32(prepared.data):
+        message = f"checkpoint {path} was written with different training data"
+        if prepared.data.validation:
+            message += " or validation samples"
+        raise ConfigError(message, code="mismatch")
+    return checkpoint
+
+
+def with_checkpoint_scales(
+    directory: Path, prepared: PreparedRun, path: Path | None
+) -> PreparedRun:
+    """Restore the feature scales that devices reported to the run that is being resumed.
+
+    The model was trained with these scales, so they stay even if the devices' data has changed.
+    """
+    if not columns_without_scales(prepared.experiment.problem):
+        return prepared
+
+    candidates = [path] if path else list_checkpoints(directory / "checkpoints")
+    for file in candidates:
+        with suppress(ConfigError):
+            header, _ = read_checkpoint(file)
+            return with_earlier_scales(prepared, header["experiment"]["problem"])
+    return prepared
+
+
+def older_checkpoint_hint(path: Path, experiment: Experiment) -> str:
+    """Return a suffix for an error message that suggests a usable older checkpoint, or ""."""
+    for older in list_checkpoints(path.parent):
+        if older.name < path.name:
+            with suppress(ConfigError):
+                _read_matching_checkpoint(older, experiment)
+                return f"; use the previous checkpoint with --resume-from {older}"
+    return ""
+
+
+def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
+    """Remove partly written files, and the checkpoints from after `rounds` rounds."""
+    for path in sorted(directory.glob("checkpoints/round-*"), reverse=True):
+        match = re.fullmatch(r"round-(?P<round>\d{10})\.(npy|npz|draft)", path.name)
+        if match and (path.suffix == ".draft" or int(match["round"]) > rounds):
+            path.unlink()
+
+
+def _file_digests(experiment: Experiment) -> dict[str, str]:
+    return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
+
+
+def _training_data_crc32(data: Data) -> int:
+    checksum = 0
+    for arrays in (data.train, data.validation):  # both affect the model
+        for name in sorted(arrays):
+            checksum = zlib.crc32(np.ascontiguousarray(arrays[name]).data, checksum)
+    return checksum
+
+
+def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Checkpoint, int]:
+    """Read and validate a checkpoint; also return the checksum of its training data."""
+    header, arrays = read_checkpoint(path)
+    # The round trip through JSON gives the settings the same types as in the header.
+    settings = json.loads(json.dumps(fixed_settings(experiment)))
+    snapshot = Snapshot(header["round"], arrays, header["summary"])
+    earlier = header["experiment"]
+    devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
+    _check_settings({**earlier, "devices": devices}, settings, experiment)
+    for file, digest in _file_digests(experiment).items():
+        if header.get("files", {}).get(file) != digest:
+            raise ConfigError(f"was written with a different version of {file}", code="mismatch")
+
+    max_rounds = experiment.rounds + added_rounds(experiment, snapshot.totals())
+    if experiment.rounds == 0:
+        problem = "belongs to a training run; to evaluate its model, use --start-from, not --resume"
+        raise ConfigError(problem, key="rounds", code="mismatch")
+    if snapshot.round > max_rounds:
+        problem = (
+            f"contains {snapshot.round} rounds, but the experiment has only {experiment.rounds}; "
+            f"set rounds to at least {experiment.rounds + snapshot.round - max_rounds}"
+        )
+        raise ConfigError(problem, key="rounds", code="mismatch")
+
+    checkpoint = Checkpoint(
+        snapshot,
+        rounds_bytes=header["rounds_bytes"],
+        totals=header["totals"],
+        path=path,
+        run=RunInfo.from_table(header),
+    )
+    return checkpoint, header["data_crc32"]
+
+
+def _check_settings(
+    earlier: Mapping[str, Any], current: Mapping[str, Any], experiment: Experiment
+) -> None:
+    """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
+    # `rounds` is checked last: it is a fixed setting only with [privacy], so adding or removing
+    # that table should be reported instead.
+    all_settings = {**current, **earlier}
+    names = sorted(all_settings, key=lambda name: name == "rounds")
+    for name in names:
+        old = earlier.get(name)
+        new = current.get(name)
+        if old == new:
+            continue
+
+        label = name
+        key = name
+        if isinstance(old, dict) and isinstance(new, dict):
+            entries = ["kind", *new, *old]  # a different kind explains all other differences
+            changed = next(entry for entry in entries if old.get(entry) != new.get(entry))
+            old = old.get(changed)
+            new = new.get(changed)
+            label = f"[{name}] {changed}"
+            key = f"{name}.{changed}"
+
+        old_text = "unset" if old is None else repr(old)
+        new_text = "unset" if new is None else repr(new)
+        problem = f"was written with {label} = {old_text}, but it is now {new_text}"
+        hint = _changed_setting_hint(key, old, experiment)
+        raise ConfigError(f"{problem}; {hint}", key=key, code="mismatch")
+
+
+def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
+    if key == "aggregator.kind" and old == "mean" and describe_default_defense(experiment):
+        return (
+            'the mean is no longer the default for f > 0, so set aggregator.kind = "mean" to '
+            "continue without a defense, or choose a different --out"
+        )
+    if key == "rounds":
+        return (
+            "the privacy guarantee depends on the number of rounds, so start a new run with "
+            "start_from instead"
+        )
+    if key == "step.cosine" and old:
+        return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
+    return (
+        "a resumed run may change only name, rounds, [script], [evaluation], [network], "
+        "count, retired, deadline_s, final_model, final_wait_s, min_bytes_per_s, max_staleness, "
+        "grace, wait_budget, too_few, repeats, max_skipped, names, samples, cap and (unless rounds "
+        "can be skipped) quorum and always_await; restore the old value, or choose a different "
+        "--out"
+    )

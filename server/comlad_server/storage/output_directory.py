@@ -1,0 +1,191 @@
+"""Protect the results in an output directory: no run replaces them without --overwrite."""
+
+import json
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from comlad.arrays.memory import load_mapped
+from comlad.config import read_toml
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, write_experiment
+from comlad.problems import Pretrained
+from comlad.problems.model_files import BEST, EXPORTED
+from comlad_server.records import read_summary
+from comlad_server.setup import PreparedRun, model_file, read_start, with_earlier_scales
+from comlad_server.storage.checkpoint_files import ROUND_PATTERN, list_checkpoints
+from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
+
+# The files that a run writes when it ends.
+FINAL_FILES = (
+    "summary.json",
+    "model.npy",
+    "buffers.npy",
+    "model.json",
+    "model.safetensors",
+    "dashboard.html",
+)
+# The file with the number of rounds that count towards the privacy budget.
+SENT_ROUNDS = "sent-rounds.txt"
+
+
+def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
+    """Choose the directory of a run without --out.
+
+    A new run gets the first of out/NAME, out/NAME-2, ... that contains no results. --resume
+    continues the last of these runs, and --overwrite replaces out/NAME.
+    """
+    directory = Path("out", name)
+    if overwrite and not resume:
+        return directory
+
+    previous = directory
+    numbers = count(2)
+    while _existing_results(directory):
+        previous = directory
+        directory = Path("out", f"{name}-{next(numbers)}")
+    return previous if resume else directory
+
+
+def finished_summary(directory: Path, prepared: PreparedRun) -> dict[str, Any] | None:
+    """Return the summary if the directory contains a finished run of exactly this experiment.
+
+    Raises:
+        ConfigError: The run's checkpoint shows that the data or a plug-in has changed, or the
+            run has evaluated a model that has changed since.
+    """
+    summary = summary_in(directory)
+    if not summary or "stopped" in summary:
+        return None
+
+    earlier = read_toml(directory / "experiment.toml")
+    prepared = with_earlier_scales(prepared, earlier["problem"])
+    # The round trip through JSON turns tuples into lists, as in the file.
+    current = json.loads(json.dumps(write_experiment(prepared.experiment)))
+    if earlier != current:
+        return None
+
+    try:
+        find_checkpoint(directory, prepared)
+    except ConfigError as error:
+        if error.code != "unreadable":  # a finished run does not need its checkpoint
+            raise
+    _check_evaluated_model(directory, prepared.experiment)
+    return summary
+
+
+def _check_evaluated_model(directory: Path, experiment: Experiment) -> None:
+    """Raise ConfigError if a finished evaluation is not that of the model now in `start_from`."""
+    path = directory / "model.npy"
+    if experiment.rounds > 0 or not experiment.start_from or not path.exists():
+        return
+    evaluated = load_mapped(path)
+    if not np.array_equal(evaluated, read_start(experiment.start_from, dtype=evaluated.dtype)):
+        problem = f"{directory} contains the evaluation of an earlier model"
+        message = f"{problem} from {experiment.start_from}; choose a different --out"
+        raise ConfigError(message, key="--out", code="exists")
+
+
+def check_no_results(directory: Path, resumed: Checkpoint | None, *, resume: bool) -> None:
+    """Raise ConfigError if running in this directory would destroy results.
+
+    A resumed run may repeat the rounds after its checkpoint, unless they are part of a finished
+    run. Without a checkpoint it may start again only if no model was saved, as after a crash.
+    """
+    if resumed is not None:
+        if not _replaces_finished_run(directory, resumed):
+            return
+        problem = f"contains a finished run, which resuming from {resumed.path} would replace;"
+    else:
+        results = _existing_results(directory)
+        is_restart_after_crash = resume and results == ["rounds.jsonl"]
+        if not results or is_restart_after_crash:
+            return
+        if resume:
+            problem = "contains results, but no checkpoint from which this experiment can resume;"
+        elif list_checkpoints(directory / "checkpoints") and _finished_rounds(directory) is None:
+            problem = "contains an unfinished run; pass --resume to continue it,"
+        else:
+            problem = f"already contains results ({', '.join(results)});"
+
+    raise ConfigError(
+        f"{directory} {problem} choose a different --out or pass --overwrite "
+        "(in Python: overwrite=True) to start again",
+        key="--out",
+        code="exists",
+    )
+
+
+def check_initial_model(directory: Path, experiment: Experiment) -> None:
+    """Raise ConfigError if the run would delete the model that it starts from."""
+    deleted = [(directory / name).resolve() for name in (*FINAL_FILES, EXPORTED, BEST)]
+    deleted += [path.resolve() for path in directory.glob(f"checkpoints/{ROUND_PATTERN}.*")]
+
+    sources: dict[Path, str] = {}  # the setting that refers to each model file
+    if experiment.start_from:
+        sources[model_file(experiment.start_from)] = "start_from"
+    if isinstance(experiment.problem, Pretrained):
+        for path in experiment.problem.directories:
+            sources[path / "model.safetensors"] = "[problem] model"
+
+    for file, key in sources.items():
+        resolved = file.resolve()
+        if any(resolved.is_relative_to(path) for path in deleted):
+            message = (
+                f"the run would delete the model that {key} refers to, which is in {directory}"
+            )
+            raise ConfigError(f"{message}; choose a different --out", key="--out", code="conflict")
+
+
+def _replaces_finished_run(directory: Path, resumed: Checkpoint) -> bool:
+    finished = _finished_rounds(directory)
+    if finished is None:
+        return False
+    checkpoints = (directory / "checkpoints").resolve()
+    is_from_this_run = resumed.path is None or resumed.path.parent.resolve() == checkpoints
+    return not is_from_this_run or resumed.snapshot.round < finished
+
+
+def _existing_results(directory: Path) -> list[str]:
+    """List the files and subdirectories that a new run would replace."""
+    rounds = directory / "rounds.jsonl"
+    names = [name for name in (*FINAL_FILES, EXPORTED, rounds.name) if (directory / name).exists()]
+    if list_checkpoints(directory / "checkpoints"):
+        names.append("checkpoints")
+
+    if rounds.is_file() and rounds.stat().st_size == 0:
+        has_model = "model.npy" in names or "checkpoints" in names
+        summary = summary_in(directory)
+        if not has_model or (summary.get("rounds") == 0 and "stopped" in summary):
+            return []  # the run ended before its first round
+    return names
+
+
+def _finished_rounds(directory: Path) -> int | None:
+    """The number of rounds of the finished run in the directory; None if there is none."""
+    if summary := summary_in(directory):
+        return None if "stopped" in summary else int(summary["rounds"])
+
+    # The summary may have been lost. Without it, a model counts as finished unless the files show
+    # that rounds remain.
+    if not (directory / "model.npy").exists():
+        return None
+
+    recorded = 0
+    planned = 0
+    with suppress(OSError, ConfigError), (directory / "rounds.jsonl").open("rb") as lines:
+        recorded = sum(1 for _ in lines)
+        planned = read_toml(directory / "experiment.toml").get("rounds", 0)
+    if 0 < recorded < planned:
+        return None
+    return max(recorded, planned)
+
+
+def summary_in(directory: Path) -> dict[str, Any]:
+    """The contents of summary.json; empty if it is missing or corrupt."""
+    with suppress(ConfigError):
+        return read_summary(directory) or {}
+    return {}

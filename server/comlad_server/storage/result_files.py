@@ -1,0 +1,392 @@
+"""Write the result files of a run; see docs/reference/result-files.md."""
+
+import json
+import logging
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from importlib.metadata import version
+from itertools import count, islice
+from pathlib import Path
+from platform import python_version
+from typing import Any
+
+import numpy as np
+import tomli_w
+
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, write_experiment
+from comlad.problems.model_files import BEST, EXPORTED, write_model_directory, write_network
+from comlad.rounds import describe_build
+from comlad.system.files import replacing, writing
+from comlad.system.locks import lock_if_supported
+from comlad.system.portability import sync_file
+from comlad_server.records import RoundRecord
+from comlad_server.records.restarts import Restart
+from comlad_server.session import Session, Snapshot
+from comlad_server.setup import PreparedRun, run_warnings
+from comlad_server.storage.audit_files import encode_record, last_link, remove_audits
+from comlad_server.storage.checkpoint_files import remove_device_states, save_model
+from comlad_server.storage.checkpoints import (
+    Checkpoint,
+    ServerTotals,
+    older_checkpoint_hint,
+    remove_newer_checkpoints,
+)
+from comlad_server.storage.model_description import describe_model
+from comlad_server.storage.output_directory import (
+    FINAL_FILES,
+    SENT_ROUNDS,
+    check_initial_model,
+    check_no_results,
+    summary_in,
+)
+from comlad_server.storage.run_file import (
+    RunInfo,
+    StartFacts,
+    read_run_file,
+    recorded_restarts,
+    write_run_file,
+)
+
+logger = logging.getLogger(__name__)
+_EXPORT_LIST = ".comlad-files"  # lists the exported files, so that a later run deletes only those
+
+
+class Results(AbstractContextManager["Results"]):
+    """Writes experiment.toml immediately, rounds.jsonl as rounds close, and the rest at the end.
+
+    Args:
+        directory: The output directory, which is created and locked.
+        experiment: The experiment that is written to experiment.toml.
+        resumed: The checkpoint to continue from; later rounds are removed from rounds.jsonl.
+        resume: True with --resume. If the same experiment crashed before its first checkpoint,
+            excluded devices then stay excluded, and spent privacy budget stays spent.
+        overwrite: Replace existing results instead of raising an error.
+        run: The result of `identify_run`, if the caller needed it earlier.
+
+    Attributes:
+        restart: Where the run continues, and which rounds it repeats; None for a new run.
+
+    Raises:
+        ConfigError: The directory contains results, is in use, or is not writable.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        experiment: Experiment,
+        resumed: Checkpoint | None = None,
+        resume: bool = False,
+        *,
+        overwrite: bool = False,
+        run: RunInfo | None = None,
+    ) -> None:
+        check_initial_model(directory, experiment)
+        is_new = not (directory / "rounds.jsonl").exists()
+        if is_new and not overwrite:  # before the file is created, to leave no trace
+            check_no_results(directory, resumed, resume=resume)
+
+        self.directory = directory
+        self.resumed = resumed
+        self.rounds = 0 if resumed is None else resumed.snapshot.round  # lines in rounds.jsonl
+        self.restart: Restart | None = None
+        self.totals = ServerTotals(experiment.devices.count)
+        self._best_rounds: int | None = None  # the rounds that produced the model in best/
+
+        with writing(directory), ExitStack() as on_error:
+            directory.mkdir(parents=True, exist_ok=True)
+            path = directory / "rounds.jsonl"
+            self._rounds_file = on_error.enter_context(path.open("ab+", buffering=0))
+            _lock_directory(directory, on_error)
+            if not overwrite:
+                check_no_results(directory, resumed, resume=resume)
+
+            is_same_experiment = _has_experiment(directory, experiment)
+            if is_new and not is_same_experiment:  # any experiment.toml was written by the user
+                _back_up_experiment(directory)
+            is_restart = resume and is_same_experiment
+            if resumed is None:
+                _remove_earlier_state(directory, keep_bans_and_budget=is_restart)
+                if resume and not overwrite and (again := _count_rounds(path)):
+                    self.restart = Restart(round=0, again=again)
+            else:
+                self._check_rounds(resumed, experiment)
+                again = _count_rounds(path) - self.rounds
+                self.restart = Restart(self.rounds, again, file=str(resumed.path))
+                remove_newer_checkpoints(directory, self.rounds)
+
+            self.run = run or identify_run(
+                directory, experiment, resumed, resume=resume, overwrite=overwrite
+            )
+            kept_bytes = 0 if resumed is None else resumed.rounds_bytes
+            if resumed is not None or (is_restart and not overwrite):
+                self._restore_totals(kept_bytes)
+            self.totals.restarts = recorded_restarts(directory, self.run) or self.totals.restarts
+            if self.restart is not None:
+                self.totals.add_restart(self.restart)
+            self._rounds_file.truncate(kept_bytes)
+            self._rounds_file.seek(0, os.SEEK_END)
+            self._chain = last_link(directory)
+
+            _remove_final_files(directory)
+            write_experiment_file(directory, experiment)
+            write_run_file(directory, self.run, experiment, self.totals.restarts)
+            self._open_files = on_error.pop_all()
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close rounds.jsonl, so that another run can use the directory."""
+        self._open_files.close()
+
+    def write_start_facts(self, prepared: PreparedRun, engine_warnings: Sequence[str] = ()) -> None:
+        """Add the size of the model and the warnings about the experiment to run.json."""
+        warnings = [*run_warnings(prepared), *engine_warnings]
+        facts = StartFacts(int(prepared.objective.dimension), warnings)
+        restarts = self.totals.restarts
+        with writing(self.directory):
+            write_run_file(self.directory, self.run, prepared.experiment, restarts, facts)
+
+    def take_snapshot(self) -> Snapshot | None:
+        """Hand over the snapshot to resume from. Keeping it would keep its models in memory."""
+        resumed = self.resumed
+        self.resumed = None
+        return None if resumed is None else resumed.snapshot
+
+    @property
+    def repeated_rounds(self) -> int:
+        """The number of rounds that had finished after the checkpoint, and run again."""
+        return 0 if self.restart is None else self.restart.again
+
+    def add_round(self, record: RoundRecord) -> None:
+        """Append a line to rounds.jsonl, or raise OSError and leave the file unchanged."""
+        line, chain = encode_record(record, self._chain)
+        previous_size = self._rounds_file.tell()
+        try:
+            while line:
+                written = self._rounds_file.write(line)
+                line = line[written:]
+        except OSError:
+            with _add_path_to_errors(self.directory / "rounds.jsonl"):
+                self._rounds_file.truncate(previous_size)
+                raise
+        self.rounds += 1
+        self._chain = chain
+
+    def rounds_bytes(self) -> int:
+        """The size of rounds.jsonl."""
+        return self._rounds_file.tell()
+
+    def sync(self) -> None:
+        """Flush rounds.jsonl to the disk."""
+        sync_file(self._rounds_file.fileno())
+
+    def finish_run(
+        self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
+    ) -> None:
+        """Write the models, and summary.json last: its presence marks the models as complete."""
+        self._write_best(prepared, session)
+
+        objective = prepared.objective
+        model = session.recorded_state.model
+        buffers = session.recorded_state.buffers
+        description = describe_model(prepared, model)
+        if len(buffers):
+            path = self.directory / "buffers.npy"
+            with _add_path_to_errors(path), replacing(path) as file:
+                np.save(file, buffers)
+            objective = objective.with_buffers(buffers)
+        path = self.directory / "model.npy"
+        with _add_path_to_errors(path):
+            save_model(path, model, self.rounds, is_final="stopped" not in summary)
+        with _exporting(self.directory / EXPORTED) as draft:
+            write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
+
+        if description:
+            _write_json(self.directory / "model.json", description)
+        if summary:
+            _write_json(self.directory / "summary.json", summary)
+
+    def update_run(
+        self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
+    ) -> None:
+        """Rewrite best/ and summary.json, after the devices have evaluated the final model."""
+        self._write_best(prepared, session)
+        _write_json(self.directory / "summary.json", summary)
+
+    def _write_best(self, prepared: PreparedRun, session: Session) -> None:
+        """Write the best model, unless there is none or it has already been written."""
+        best = session.best
+        if best is None or best.rounds == self._best_rounds:
+            return
+        with _exporting(self.directory / BEST) as draft:
+            write_model_directory(
+                draft,
+                prepared.experiment.problem,
+                prepared.objective,
+                best.model,
+                best.buffers,
+                description=describe_model(prepared, best.model),
+            )
+        self._best_rounds = best.rounds
+
+    def _restore_totals(self, position: int) -> None:
+        """Read the summary and the rounds from `position` on, before they are removed."""
+        with (self.directory / "rounds.jsonl").open("rb") as file:
+            file.seek(position)
+            for line in file:
+                with suppress(ValueError, LookupError, TypeError):  # a crash may have damaged it
+                    self.totals.unfinished.add_bytes(json.loads(line))
+        self.totals.restore(self.resumed, summary_in(self.directory))
+
+    def _check_rounds(self, resumed: Checkpoint, experiment: Experiment) -> None:
+        """Check that rounds.jsonl starts with the checkpoint's rounds."""
+        path = self.directory / "rounds.jsonl"
+        with path.open("rb") as file:
+            sizes = (len(line) for line in file if line.endswith(b"\n"))
+            kept_sizes = list(islice(sizes, self.rounds))
+
+        if len(kept_sizes) != self.rounds or sum(kept_sizes) != resumed.rounds_bytes:
+            hint = "" if resumed.path is None else older_checkpoint_hint(resumed.path, experiment)
+            message = f"{path} does not start with the {self.rounds} rounds of {resumed.path}"
+            raise ConfigError(message + hint, code="mismatch")
+
+
+def identify_run(
+    directory: Path,
+    experiment: Experiment,
+    resumed: Checkpoint | None,
+    *,
+    resume: bool,
+    overwrite: bool,
+) -> RunInfo:
+    """Return the run of the checkpoint, the run that crashed without one, or a new run."""
+    earlier = None
+    first_round = 0
+    if resumed is not None:
+        earlier = resumed.run
+        first_round = resumed.snapshot.round
+    elif resume and not overwrite:
+        earlier = read_run_file(directory, experiment)
+    return (earlier or RunInfo.new()).continued(experiment, first_round)
+
+
+def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
+    """Write experiment.toml, creating the directory if necessary, and return its path."""
+    path = directory / "experiment.toml"
+    with writing(directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        with replacing(path) as file:
+            file.write(_encode_experiment(experiment))
+    return path
+
+
+def versions() -> dict[str, str]:
+    """Versions that can affect numerical results; the summary adds the numpy version."""
+    return {
+        "comlad": version("comlad"),
+        "python": python_version(),
+        "grpcio": version("grpcio"),
+        "protobuf": version("protobuf"),
+        "build": describe_build(),
+    }
+
+
+def _count_rounds(path: Path) -> int:
+    """The number of complete lines in rounds.jsonl."""
+    with path.open("rb") as file:
+        return sum(line.endswith(b"\n") for line in file)
+
+
+def _lock_directory(directory: Path, stack: ExitStack) -> None:
+    """Keep other runs out of the directory until the stack closes."""
+    try:
+        stack.enter_context(lock_if_supported(directory / "rounds.jsonl"))
+    except BlockingIOError as error:
+        message = f"another run is writing to {directory}; choose a different --out"
+        raise ConfigError(message, key="--out", code="unavailable") from error
+
+
+def _has_experiment(directory: Path, experiment: Experiment) -> bool:
+    """Return True if the directory's experiment.toml was written for exactly this experiment."""
+    file = directory / "experiment.toml"
+    return file.exists() and file.read_bytes() == _encode_experiment(experiment)
+
+
+def _back_up_experiment(directory: Path) -> None:
+    file = directory / "experiment.toml"
+    if file.exists():
+        shutil.copy(file, file.with_suffix(".toml.orig"))
+
+
+def _remove_earlier_state(directory: Path, *, keep_bans_and_budget: bool) -> None:
+    remove_newer_checkpoints(directory, rounds=-1)  # all of them
+    remove_device_states(directory)
+    if not keep_bans_and_budget:
+        remove_audits(directory)
+        (directory / SENT_ROUNDS).unlink(missing_ok=True)
+
+
+def _remove_final_files(directory: Path) -> None:
+    for name in FINAL_FILES:
+        (directory / name).unlink(missing_ok=True)
+    _remove_export(directory / EXPORTED)
+    _remove_export(directory / BEST)
+
+
+def _write_json(path: Path, contents: Mapping[str, Any]) -> None:
+    with _add_path_to_errors(path), replacing(path) as file:
+        file.write(json.dumps(contents, indent=2).encode() + b"\n")
+
+
+@contextmanager
+def _exporting(path: Path) -> Iterator[Path]:
+    """Yield a draft directory, and move it to `path` if the block has created it."""
+    with _add_path_to_errors(path):
+        # A partial export might load with random weights, so it is renamed when complete.
+        draft = path.with_suffix(".draft")
+        shutil.rmtree(draft, ignore_errors=True)
+        yield draft
+        if not draft.exists():
+            return
+
+        names = [".", _EXPORT_LIST]
+        names += [str(file.relative_to(draft)) for file in draft.rglob("*")]
+        (draft / _EXPORT_LIST).write_text("\n".join(names), "utf-8")
+
+        _remove_export(path)
+        if path.exists():  # it contains unrelated files
+            candidates = (path.with_suffix(f".orig-{number}") for number in count(1))
+            backup = next(candidate for candidate in candidates if not candidate.exists())
+            path.rename(backup)
+            logger.warning("moved the files that were in %s to %s", path, backup)
+        draft.rename(path)
+
+
+def _remove_export(path: Path) -> None:
+    """Remove the exported model of an earlier run, but leave unrelated files in its directory."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        names = (path / _EXPORT_LIST).read_text("utf-8").splitlines()
+        exported = {path / name for name in names}
+        present = {path, *path.rglob("*")}
+        for file in sorted(exported & present, reverse=True):  # a directory follows its contents
+            with suppress(OSError):
+                if file.is_dir():
+                    file.rmdir()
+                else:
+                    file.unlink()
+
+
+def _encode_experiment(experiment: Experiment) -> bytes:
+    return tomli_w.dumps(write_experiment(experiment)).encode()
+
+
+@contextmanager
+def _add_path_to_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise OSError(f"cannot write {path} ({error})") from error
