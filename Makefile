@@ -72,17 +72,17 @@ torch-test: $(VENV)/.torch
 
 # timm needs torchvision, which requires a matching PyTorch build.
 timm-test: $(VENV)-timm/.installed
-	$(VENV)-timm/bin/pytest -m timm tests/comlad/problems/test_vision.py
+	$(VENV)-timm/bin/pytest -m timm tests/common/problems/test_vision.py
 
 examples-test: $(VENV)/.examples
 	$(BIN)/pytest -m examples tests/examples
 
 # Flower's dependencies conflict with the versions in .venv.
 flower-test: $(VENV)-flower/.installed
-	$(VENV)-flower/bin/pytest -m flower tests/comlad/flower
+	$(VENV)-flower/bin/pytest -m flower tests/common/adapters/flower
 
 nvflare-test: $(VENV)-flower/.nvflare
-	$(VENV)-flower/bin/pytest -m nvflare tests/comlad/nvflare
+	$(VENV)-flower/bin/pytest -m nvflare tests/common/adapters/nvflare
 
 # .ci/run installs these first, so that concurrent stages do not run pip in the same environment.
 install-dev: $(VENV)/.dev
@@ -149,7 +149,7 @@ docs: $(VENV)/.lab $(VENV)-docs/.installed
 	@echo "open out/site/html/index.html"
 
 same-results: $(VENV)/.dev
-	$(BIN)/python tests/same_results.py $(COMMIT)
+	PYTHONPATH=tests $(BIN)/python -m tools.same_results $(COMMIT)
 
 simulate: $(VENV)/.dev
 	PYTHONPATH=tests $(BIN)/python -m simulator $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) \
@@ -158,7 +158,7 @@ simulate: $(VENV)/.dev
 audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 	for trial in "130 --suite pairs" "12 --suite networks" "120 --suite images" \
 	  "13 --suite pairs --cpu own" "13 --suite pairs --cpu without-avx2"; do \
-	  $(BIN)/python tests/audit_trials.py $$trial --python $(VENV)-oldest/bin/python || exit 1; done
+	  PYTHONPATH=tests $(BIN)/python -m tools.audit_trials $$trial --python $(VENV)-oldest/bin/python || exit 1; done
 
 # Each study's run.sh names its environment in a comment; see lab/studies/README.md.
 results-%: lab/studies/%/run.sh

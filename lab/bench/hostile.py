@@ -1,6 +1,7 @@
 """The effect of a hostile peer on the server's throughput and memory."""
 
 import time
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ _CONTROLS = {
     "a process that only computes": "while True: pass",
     "a ninth device, honest": "from comlad_device.cli import main\nmain()",
 }
-# The attacks in tests/hostile.py.
+# The attacks in tests/tools/hostile.py.
 _PEERS = {
     "empty messages, as fast as they are accepted": "burst",
     "messages larger than any reply": "too-large",
@@ -37,7 +38,7 @@ _PEERS = {
     "connections that are closed immediately": "connects",
     "downloads of the dataset": "fetches",
 }
-_PROGRAM = Path(__file__).parents[2] / "tests" / "hostile.py"
+_TESTS = Path(__file__).parents[2] / "tests"
 
 
 def measure() -> Rows:
@@ -48,7 +49,8 @@ def measure() -> Rows:
             with running([*honest, "--device=0-3"], [*honest, "--device=4-7"]):
                 _warm_up(server)
                 speed_alone, memory_alone = _watch(server)
-                with running([*_peer(label, server.address), "--device", str(_HOSTILE)]):
+                peer = [*_peer(label, server.address), "--device", str(_HOSTILE)]
+                with chdir(_TESTS), running(peer):
                     time.sleep(1.0)  # time to start
                     speed_attacked, memory_attacked = _watch(server)
 
@@ -81,4 +83,4 @@ def _peer(label: str, address: str) -> list[str]:
         return ["-c", code, "--server", address, "--log-level", "error"]
     prepared = prepare(read_experiment(_TABLES))
     largest = transport_bound(prepared.method)
-    return [str(_PROGRAM), _PEERS[label], address, "--nice", "--largest", str(largest)]
+    return ["-m", "tools.hostile", _PEERS[label], address, "--nice", "--largest", str(largest)]

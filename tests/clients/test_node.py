@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, devices, free_address, serving, summary_in, wait_for_count
-from document_text import code_blocks, files_in, read_page
-from example_copies import EXAMPLES, copy_examples, run_script
-from parity import run_simulated
+from support.cluster import PATIENCE_S, devices, free_address, serving, summary_in, wait_for_count
+from support.document_text import code_blocks, files_in, read_page
+from support.example_copies import EXAMPLES, copy_examples, run_script
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad_deploy.keys._authority import make_keys

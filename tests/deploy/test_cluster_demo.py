@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from clones import clone_working_tree
-from cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
+from support.clones import clone_working_tree
+from support.cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
 
 from comlad.config import read_toml
 from comlad_deploy.compose import write_compose

@@ -4,7 +4,7 @@ import shlex
 from pathlib import Path
 
 import yaml
-from command_lines import commands_in, unknown_options
+from support.command_lines import commands_in, unknown_options
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 

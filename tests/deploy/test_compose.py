@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 import yaml
-from example_copies import run_script
-from expected_errors import raises
+from support.example_copies import run_script
+from support.expected_errors import raises
 
 from comlad_deploy.compose import AttackerServices, compose_file, write_compose
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
-from run_events import metric_labels
+from support.run_events import metric_labels
 
 from comlad_deploy.compose import compose_file
 

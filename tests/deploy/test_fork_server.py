@@ -12,8 +12,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster import SMALL, wait_until
-from parity import assert_same_run, run_simulated
+from support.cluster import SMALL, wait_until
+from support.parity import assert_same_run, run_simulated
 
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from clones import clone_working_tree
-from cluster import summary_in, wait_until
-from document_text import code_blocks, files_in, read_page
-from example_copies import run_script
+from support.clones import clone_working_tree
+from support.cluster import summary_in, wait_until
+from support.document_text import code_blocks, files_in, read_page
+from support.example_copies import run_script
 
 ROOT = Path(__file__).parents[2]
 PAGE = read_page("docs/guides/multi-host.md")

@@ -9,9 +9,9 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from clones import ROOT, clone_working_tree
-from cluster import SMALL, summary_in, write_experiment_file
 from packaging.requirements import Requirement
+from support.clones import ROOT, clone_working_tree
+from support.cluster import SMALL, summary_in, write_experiment_file
 
 pytestmark = pytest.mark.installers
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from expected_errors import raises
+from support.expected_errors import raises
 
 from comlad.errors import ConfigError, ErrorCode
 from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, read_keys

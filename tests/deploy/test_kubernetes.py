@@ -17,9 +17,9 @@ from typing import Any
 import kubernetes_validate
 import pytest
 import yaml
-from command_lines import commands_in, unknown_options
-from expected_errors import raises
-from simulated_rounds import simulate
+from support.command_lines import commands_in, unknown_options
+from support.expected_errors import raises
+from support.simulated_rounds import simulate
 
 from comlad.experiment import read_experiment_file
 from comlad.experiment.network import Network

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import summary_in
-from document_text import code_blocks, files_in
+from support.cluster import summary_in
+from support.document_text import code_blocks, files_in
 
 pytestmark = [
     pytest.mark.docker,
@@ -127,7 +127,7 @@ def test_devices_get_python_files_and_their_own_data(directory: Path) -> None:
 
 def test_pods_run_a_training_script_and_a_filter(directory: Path) -> None:
     example = shutil.copytree(ROOT / "examples" / "scikit-learn", directory / "example")
-    program = (ROOT / "tests/filter_program.py").read_text("utf-8")
+    program = (ROOT / "tests/scripts/filter_program.py").read_text("utf-8")
     (example / "attacker").write_text(f"#!/usr/bin/env python3\n{program}")
     (example / "attacker").chmod(0o755)
     file = example / "experiment.toml"

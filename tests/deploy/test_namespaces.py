@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from expected_errors import raises
+from support.expected_errors import raises
 
 from comlad_deploy import namespaces
 from comlad_deploy.emulation import emulate

@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from expected_errors import raises
+from support.expected_errors import raises
 
 from comlad.errors import ErrorCode
 from comlad_deploy.keys._authority import list_revoked_keys, make_keys, revoke_keys

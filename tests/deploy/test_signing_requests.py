@@ -17,7 +17,7 @@ import grpc
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
-from expected_errors import raises
+from support.expected_errors import raises
 
 from comlad.errors import ErrorCode, MessageError
 from comlad.system.tls import (

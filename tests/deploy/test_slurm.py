@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tomli_w
-from command_lines import commands_in, unknown_options
+from support.command_lines import commands_in, unknown_options
 
 import comlad
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from command_lines import commands_in, unknown_options
+from support.command_lines import commands_in, unknown_options
 
 from comlad_device import ATTACK_FAILED
 

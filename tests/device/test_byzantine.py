@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 import tomli_w
-from expected_errors import raises
-from samples import tables
+from support.expected_errors import raises
+from support.samples import tables
 
 from comlad.algorithms.attacks._hiding import ALittleIsEnough
 from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip

@@ -7,8 +7,8 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from reply_samples import messages_to
-from samples import small
+from support.reply_samples import messages_to
+from support.samples import small
 
 from comlad.wire import encode_dataset, encode_finished
 from comlad_device._client import Client

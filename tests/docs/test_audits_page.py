@@ -4,7 +4,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from document_text import code_blocks, files_in
+from support.document_text import code_blocks, files_in
 
 from comlad_lab.cli import main
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 from numpy.testing import assert_allclose
-from rule_samples import apply, random_vectors
-from samples import fresh_rng
+from support.rule_samples import apply, random_vectors
+from support.samples import fresh_rng
 
 from comlad.algorithms.aggregation import Aggregation, Aggregator
 from comlad.config import load_references

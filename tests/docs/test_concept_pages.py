@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from document_text import code_blocks, read_page
-from simulated_rounds import simulate
+from support.document_text import code_blocks, read_page
+from support.simulated_rounds import simulate
 
 from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.study import Changes

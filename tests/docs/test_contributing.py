@@ -10,11 +10,12 @@ from docs.site.pages import ROOT
 from comlad_lab.cli import main
 
 PAGE = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
+SOURCE_ROOTS = ("common", "server", "device", "deploy", "lab", "tests")
 
 
 def test_names_only_existing_targets_modules_and_lists() -> None:
     makefile = (ROOT / "Makefile").read_text("utf-8")
-    sources = [*(ROOT / "common").rglob("*.py"), *(ROOT / "tests").rglob("*.py")]
+    sources = [path for top in SOURCE_ROOTS for path in (ROOT / top).rglob("*.py")]
     code = "".join(path.read_text("utf-8") for path in sources)
 
     for target in re.findall(r"(?:`|^)make (?!results-)([a-z-]+)", PAGE, re.MULTILINE):

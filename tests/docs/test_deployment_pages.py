@@ -6,9 +6,9 @@ import shutil
 from pathlib import Path
 
 import pytest
-from cluster import free_address, summary_in
-from document_text import code_blocks, read_page
-from page_hosts import complete, follow
+from support.cluster import free_address, summary_in
+from support.document_text import code_blocks, read_page
+from support.page_hosts import complete, follow
 
 from comlad.errors import ConfigError
 from comlad_deploy.namespaces import check_requirements

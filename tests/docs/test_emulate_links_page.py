@@ -4,8 +4,8 @@ import shlex
 from pathlib import Path
 
 import pytest
-from cluster import summary_in
-from document_text import code_blocks, files_in
+from support.cluster import summary_in
+from support.document_text import code_blocks, files_in
 
 from comlad_lab.cli import main
 

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 import tomli_w
-from cluster import PATIENCE_S, free_address, summary_in
-from document_text import code_blocks, read_page
-from example_copies import copy_examples
-from page_hosts import follow
+from support.cluster import PATIENCE_S, free_address, summary_in
+from support.document_text import code_blocks, read_page
+from support.example_copies import copy_examples
+from support.page_hosts import follow
 
 from comlad.rounds.stages import FailureReason
 

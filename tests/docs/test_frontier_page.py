@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from document_text import read_page
+from support.document_text import read_page
 
 STUDY = Path(__file__).parents[2] / "lab/studies/frontier"
 

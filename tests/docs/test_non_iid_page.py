@@ -6,7 +6,7 @@ from pathlib import Path
 from statistics import mean
 
 import pytest
-from document_text import read_page
+from support.document_text import read_page
 
 RESULTS = Path(__file__).parents[2] / "lab/studies/non-iid/results.csv"
 TASKS = ("mlp", "mlp-20", "linear", "cnn")

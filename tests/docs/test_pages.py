@@ -4,8 +4,8 @@ import re
 from pathlib import Path, PurePosixPath
 
 import pytest
-from command_lines import commands_in, unknown_options
 from docs.site import pages
+from support.command_lines import commands_in, unknown_options
 
 WRITTEN = [
     path.relative_to(pages.ROOT).as_posix()

@@ -5,12 +5,12 @@ from pathlib import Path
 from statistics import NormalDist
 
 import pytest
-from cluster import free_address, summary_in
-from document_text import code_blocks, read_page
-from example_copies import EXAMPLES
-from page_hosts import complete, follow, make_hosts
-from parity import run_simulated
-from privacy_trials import private_tables, write_records
+from support.cluster import free_address, summary_in
+from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES
+from support.page_hosts import complete, follow, make_hosts
+from support.parity import run_simulated
+from support.privacy_trials import private_tables, write_records
 
 from comlad.experiment import read_experiment
 from comlad.rounds.privacy import epsilon_of, mu_of

@@ -4,8 +4,8 @@ import re
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric import ec
-from document_text import code_blocks, read_page
-from example_copies import EXAMPLES
+from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES
 
 from comlad.experiment import read_experiment_file
 from comlad_deploy.keys._x509 import load_key

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from document_text import code_blocks, read_page
+from support.document_text import code_blocks, read_page
 
 
 @pytest.mark.torch

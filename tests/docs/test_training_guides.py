@@ -6,8 +6,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from document_text import code_blocks, read_page
-from example_copies import copy_examples
+from support.document_text import code_blocks, read_page
+from support.example_copies import copy_examples
 
 from comlad.algorithms.aggregation import Aggregation
 from comlad_lab.cli import main

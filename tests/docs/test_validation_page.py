@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-import scoring_script
-from document_text import code_blocks, read_page
+from scripts import scoring_script
+from support.document_text import code_blocks, read_page
 
 import comlad
 from comlad.experiment import read_experiment

@@ -23,10 +23,10 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 import tomli_w
-from cluster import summary_in
-from command_lines import PROGRAMS, help_of
-from example_copies import EXAMPLES, copy_examples
-from study_samples import thread
+from support.cluster import summary_in
+from support.command_lines import PROGRAMS, help_of
+from support.example_copies import EXAMPLES, copy_examples
+from support.study_samples import thread
 
 import comlad
 from comlad.errors import ConfigError

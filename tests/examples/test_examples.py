@@ -10,8 +10,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cluster import run_comlad
 from safetensors.numpy import load_file
+from support.cluster import run_comlad
 
 import comlad
 

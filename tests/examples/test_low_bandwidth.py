@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from example_copies import EXAMPLES
+from support.example_copies import EXAMPLES
 
 from comlad.experiment import read_experiment_file
 from comlad.problems.datasets import _sources

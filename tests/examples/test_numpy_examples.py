@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import run_comlad, summary_in
-from example_copies import EXAMPLES
 from safetensors.numpy import load_file
+from support.cluster import run_comlad, summary_in
+from support.example_copies import EXAMPLES
 
 pytestmark = pytest.mark.integration
 

@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import training_script
-from cluster import (
+from scripts import training_script
+from scripts.stranger import Stranger, request
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     devices,
@@ -24,9 +25,8 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from loopback import LoopbackServer, loopback_server
-from parity import replay
-from stranger import Stranger, request
+from support.loopback import LoopbackServer, loopback_server
+from support.parity import replay
 
 import comlad
 from comlad_server.coordinator import _closing, _exchanges, _stragglers

@@ -7,10 +7,10 @@ from typing import Any
 import grpc
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, SMALL, wait_until
-from loopback import LoopbackServer, loopback_server
-from recording import recorded
-from stranger import Stranger, join
+from scripts.stranger import Stranger, join
+from support.cluster import PATIENCE_S, SMALL, wait_until
+from support.loopback import LoopbackServer, loopback_server
+from support.recording import recorded
 
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare

@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
-from audit_trials import WITHOUT_AVX
-from cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
-from loopback import LoopbackServer, loopback_server
-from simulated_rounds import simulate
+from support.cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
+from support.loopback import LoopbackServer, loopback_server
+from support.simulated_rounds import simulate
+from tools.audit_trials import WITHOUT_AVX
 
 from comlad.experiment import read_experiment
 from comlad.rounds import Arithmetic, ArithmeticProbe

@@ -6,10 +6,10 @@ from threading import Event
 from typing import Any
 
 import pytest
-from breaking_link import breaking_link
-from cluster import PATIENCE_S, SMALL, devices, serving, wait_until
-from loopback import LoopbackServer, loopback_server
-from parity import replay
+from support.breaking_link import breaking_link
+from support.cluster import PATIENCE_S, SMALL, devices, serving, wait_until
+from support.loopback import LoopbackServer, loopback_server
+from support.parity import replay
 
 from comlad.rounds import CommittedStates
 from comlad_deploy.keys._authority import make_keys

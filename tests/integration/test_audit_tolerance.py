@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S
-from expected_errors import raises
-from loopback import loopback_server, run_on_loopback
-from parity import run_simulated
+from support.cluster import PATIENCE_S
+from support.expected_errors import raises
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
 from comlad.rounds import Arithmetic

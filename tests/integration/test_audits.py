@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from audit_trials import WITHOUT_AVX
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     devices,
@@ -20,8 +19,9 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from loopback import loopback_server, run_on_loopback
-from parity import replay, run_simulated
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import replay, run_simulated
+from tools.audit_trials import WITHOUT_AVX
 
 from comlad.algorithms.compression import Attachments
 from comlad.experiment import read_experiment

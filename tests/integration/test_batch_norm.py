@@ -5,10 +5,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S
-from expected_errors import raises
-from loopback import loopback_server
-from parity import compare_engines, run_simulated
+from support.cluster import PATIENCE_S
+from support.expected_errors import raises
+from support.loopback import loopback_server
+from support.parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
@@ -20,7 +20,7 @@ from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.torch
 
-FILE = Path(__file__).parents[1] / "torch_nets.py"
+FILE = Path(__file__).parents[1] / "scripts/torch_nets.py"
 ROUNDS = 3
 STEPS = 2
 RATE = 0.1
@@ -50,7 +50,7 @@ def prepared(*assignments: str, model: str = "deep_batch_norm") -> PreparedRun:
 
 def module_with(state: Any) -> Any:
     import torch
-    import torch_nets
+    from scripts import torch_nets
 
     module = torch_nets.deep_batch_norm()
     module.load_state_dict({name: torch.tensor(array) for name, array in state.items()})

@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-import scoring_script
 import tomli_w
-from cluster import PATIENCE_S, read_rounds, run_comlad, summary_in
-from expected_errors import raises
-from loopback import loopback_server
 from safetensors.numpy import load_file
+from scripts import scoring_script
+from support.cluster import PATIENCE_S, read_rounds, run_comlad, summary_in
+from support.expected_errors import raises
+from support.loopback import loopback_server
 
 import comlad
 from comlad.experiment import read_experiment

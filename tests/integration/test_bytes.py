@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, read_rounds
-from loopback import run_on_loopback
+from support.cluster import PATIENCE_S, read_rounds
+from support.loopback import run_on_loopback
 
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare

@@ -12,11 +12,11 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import packet_capture
 import pytest
-from cluster import PATIENCE_S, read_rounds, summary_in, wait_until, write_experiment_file
-from loopback import LoopbackServer, loopback_server
-from stranger import Stranger, join, messages, request
+from scripts.stranger import Stranger, join, messages, request
+from support import packet_capture
+from support.cluster import PATIENCE_S, read_rounds, summary_in, wait_until, write_experiment_file
+from support.loopback import LoopbackServer, loopback_server
 
 from comlad.errors import ConfigError
 from comlad_deploy.emulation import emulate

@@ -8,10 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import coded_script
 import numpy as np
 import pytest
-from cluster import (
+from scripts import coded_script
+from scripts.coded_script import DIMENSION, LEARNING_RATE
+from support.cluster import (
     PATIENCE_S,
     devices,
     run_comlad,
@@ -20,8 +21,7 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from coded_script import DIMENSION, LEARNING_RATE
-from expected_errors import raises
+from support.expected_errors import raises
 
 import comlad
 from comlad.config import with_assignments

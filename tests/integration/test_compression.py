@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from loopback import loopback_server, run_on_loopback
-from parity import compare_engines, run_simulated
-from samples import small
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import compare_engines, run_simulated
+from support.samples import small
 
 from comlad_device._client import Client
 from comlad_device.connection.round_decoder import _add_in_place

@@ -10,9 +10,9 @@ from pathlib import Path
 from threading import Event, Thread
 
 import pytest
-from cluster import PATIENCE_S, SMALL, Server, serving, wait_until
-from http2 import PREFACE, _frame, _request
-from stranger import Stranger
+from scripts.stranger import Stranger
+from support.cluster import PATIENCE_S, SMALL, Server, serving, wait_until
+from support.http2 import PREFACE, _frame, _request
 
 from comlad.config import split_address
 from comlad_deploy.processes import server_command
@@ -115,7 +115,9 @@ def test_devices_join_and_stay_while_idle_connections_are_renewed(
     if state != "bare-tcp":
         count = FEW_FILES // 2
         limited = ["sh", "-c", f'ulimit -n {FEW_FILES} && exec "$@"', "sh"]
-        monkeypatch.setattr("cluster.server_command", lambda *args: limited + server_command(*args))
+        monkeypatch.setattr(
+            "support.cluster.server_command", lambda *args: limited + server_command(*args)
+        )
 
     def connect() -> socket.socket:
         connection = socket.create_connection(split_address(server.address), PATIENCE_S)

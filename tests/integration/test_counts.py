@@ -9,11 +9,11 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 import pytest
-from cluster import SMALL, Server, read_rounds, serving, summary_in, wait_until
-from reply_samples import reply_to
-from run_events import scraped
-from samples import payloads_for
-from stranger import Stranger
+from scripts.stranger import Stranger
+from support.cluster import SMALL, Server, read_rounds, serving, summary_in, wait_until
+from support.reply_samples import reply_to
+from support.run_events import scraped
+from support.samples import payloads_for
 
 from comlad.experiment import read_experiment
 from comlad.v1.training_pb2 import TrainRequest

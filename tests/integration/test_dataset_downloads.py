@@ -6,10 +6,10 @@ from pathlib import Path
 import grpc
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, SMALL, wait_until
-from loopback import loopback_server, run_on_loopback
-from parity import run_simulated
-from stranger import Stranger
+from scripts.stranger import Stranger
+from support.cluster import PATIENCE_S, SMALL, wait_until
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
 from comlad_device._client import Client

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 import tomli_w
-from expected_errors import raises
-from study_samples import run_study
+from support.expected_errors import raises
+from support.study_samples import run_study
 
 import comlad
 from comlad.experiment import read_experiment_file

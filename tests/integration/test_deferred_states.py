@@ -9,8 +9,8 @@ from typing import Any
 
 import psutil
 import pytest
-from cluster import PATIENCE_S, SMALL, comlad, summary_in, wait_until, write_experiment_file
-from loopback import LoopbackServer, loopback_server
+from support.cluster import PATIENCE_S, SMALL, comlad, summary_in, wait_until, write_experiment_file
+from support.loopback import LoopbackServer, loopback_server
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment

@@ -7,7 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import (
+from numpy.typing import NDArray
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     devices,
@@ -17,10 +18,9 @@ from cluster import (
     summary_in,
     write_experiment_file,
 )
-from loopback import loopback_server, run_on_loopback
-from numpy.typing import NDArray
-from parity import compare_engines
-from recording import recorded
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import compare_engines
+from support.recording import recorded
 
 from comlad.experiment import read_experiment
 from comlad_lab.cli import main as comlad

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, devices, read_rounds, wait_until
-from loopback import LoopbackServer, loopback_server
-from parity import replay
+from support.cluster import PATIENCE_S, devices, read_rounds, wait_until
+from support.loopback import LoopbackServer, loopback_server
+from support.parity import replay
 
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare

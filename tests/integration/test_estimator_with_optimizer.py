@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, devices, read_rounds, wait_until
-from loopback import loopback_server
-from parity import compare_engines, replay, run_simulated
+from support.cluster import PATIENCE_S, devices, read_rounds, wait_until
+from support.loopback import loopback_server
+from support.parity import compare_engines, replay, run_simulated
 
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment

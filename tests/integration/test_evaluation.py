@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, read_rounds, summary_in
-from loopback import run_on_loopback
 from numpy.typing import NDArray
-from samples import small
+from support.cluster import PATIENCE_S, read_rounds, summary_in
+from support.loopback import run_on_loopback
+from support.samples import small
 
 from comlad.errors import RoundError
 from comlad_lab.engines.inprocess import Simulation

@@ -8,7 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
-from cluster import PATIENCE_S, devices, serving, summary_in, wait_until, write_experiment_file
+from support.cluster import (
+    PATIENCE_S,
+    devices,
+    serving,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
 
 import comlad
 from comlad_lab.cli import main

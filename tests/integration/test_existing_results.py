@@ -7,10 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S
-from expected_errors import raises
-from loopback import loopback_server
-from samples import small
+from support.cluster import PATIENCE_S
+from support.expected_errors import raises
+from support.loopback import loopback_server
+from support.samples import small
 
 import comlad
 from comlad.errors import ComladError

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     comlad,
@@ -18,7 +18,7 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from loopback import loopback_server
+from support.loopback import loopback_server
 
 from comlad_device._client import Client
 from comlad_device.connection.reconnect import NoServerError

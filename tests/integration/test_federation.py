@@ -11,13 +11,13 @@ from pathlib import Path
 from threading import Event, Lock, Thread
 from typing import Any
 
-import federation_script
 import numpy as np
 import psutil
 import pytest
 import tomli_w
-from cluster import comlad as comlad_command
-from cluster import free_address, run_comlad, summary_in, wait_until
+from scripts import federation_script
+from support.cluster import comlad as comlad_command
+from support.cluster import free_address, run_comlad, summary_in, wait_until
 
 import comlad
 from comlad.config import read_toml

@@ -15,7 +15,8 @@ from typing import Any
 import psutil
 import pytest
 import tomli_w
-from cluster import (
+from scripts.filter_program import filter_command, filter_table
+from support.cluster import (
     PATIENCE_S,
     devices,
     free_address,
@@ -25,13 +26,12 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from cluster import comlad as comlad_command
-from document_text import code_blocks, read_page
-from example_copies import EXAMPLES, copy_examples, run_script
-from expected_errors import raises
-from filter_program import filter_command, filter_table
-from samples import tables
-from study_samples import run_study, study_of, written
+from support.cluster import comlad as comlad_command
+from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES, copy_examples, run_script
+from support.expected_errors import raises
+from support.samples import tables
+from support.study_samples import run_study, study_of, written
 
 import comlad
 from comlad_deploy.processes import module_command

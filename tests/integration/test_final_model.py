@@ -9,8 +9,8 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import PATIENCE_S, devices, serving, summary_in, wait_until
-from loopback import loopback_server
+from support.cluster import PATIENCE_S, devices, serving, summary_in, wait_until
+from support.loopback import loopback_server
 
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready

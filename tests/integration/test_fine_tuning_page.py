@@ -8,9 +8,9 @@ import sysconfig
 from pathlib import Path
 
 import pytest
-from cluster import summary_in
-from document_text import code_blocks, read_page
-from example_copies import copy_examples, run_script
+from support.cluster import summary_in
+from support.document_text import code_blocks, read_page
+from support.example_copies import copy_examples, run_script
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.torch]
 
@@ -49,7 +49,7 @@ def test_perplexity_falls_and_is_the_same_without_comlad(tmp_path: Path) -> None
 
 @pytest.mark.timeout(600)
 def test_loss_of_images_falls(tmp_path: Path) -> None:
-    import tiny_models
+    from scripts import tiny_models
 
     model = tiny_models.save("vit", tmp_path / "vit")
 

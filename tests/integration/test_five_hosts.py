@@ -19,10 +19,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audit_trials import WITHOUT_AVX
-from cluster import PATIENCE_S, read_rounds, write_experiment_file
-from parity import run_simulated
-from system_hosts import Host, installed
+from support.cluster import PATIENCE_S, read_rounds, write_experiment_file
+from support.parity import run_simulated
+from support.system_hosts import Host, installed
+from tools.audit_trials import WITHOUT_AVX
 
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment

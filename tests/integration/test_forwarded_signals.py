@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-import signalled_script
-from cluster import PATIENCE_S, wait_until
-from loopback import LoopbackServer, loopback_server
+from scripts import signalled_script
+from support.cluster import PATIENCE_S, wait_until
+from support.loopback import LoopbackServer, loopback_server
 
 import comlad
 from comlad.errors import ComladError

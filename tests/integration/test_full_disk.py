@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import read_rounds, summary_in, write_experiment_file
-from loopback import loopback_server
-from parity import run_simulated
+from support.cluster import read_rounds, summary_in, write_experiment_file
+from support.loopback import loopback_server
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
 from comlad_lab.cli import main

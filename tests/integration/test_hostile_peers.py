@@ -10,11 +10,11 @@ from typing import Any
 
 import grpc
 import pytest
-from attacked import Attacked, attacked, done, peer
-from cluster import PATIENCE_S, wait_until
-from hostile import KINDS
-from parity import replay
-from stranger import Stranger, join
+from scripts.stranger import Stranger, join
+from support.attacked import Attacked, attacked, done, peer
+from support.cluster import PATIENCE_S, wait_until
+from support.parity import replay
+from tools.hostile import KINDS
 
 pytestmark = pytest.mark.integration
 

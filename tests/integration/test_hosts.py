@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     SAFE_DEADLINE_S,
     run_summary,

@@ -12,13 +12,13 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import PATIENCE_S, SMALL, devices, read_rounds, serving, wait_until
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.x509.oid import ExtendedKeyUsageOID
-from loopback import LoopbackServer, loopback_server
-from parity import run_simulated
-from stranger import Stranger, join, open_channel, request
+from scripts.stranger import Stranger, join, open_channel, request
+from support.cluster import PATIENCE_S, SMALL, devices, read_rounds, serving, wait_until
+from support.loopback import LoopbackServer, loopback_server
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
 from comlad_deploy.keys._authority import make_keys

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from cluster import SMALL, write_experiment_file
+from support.cluster import SMALL, write_experiment_file
 
 from comlad_device.cli import main as device_main
 from comlad_server.cli import main as server_main

@@ -6,10 +6,10 @@ from threading import Event
 from typing import Any
 
 import pytest
-from breaking_link import breaking_link
-from cluster import PATIENCE_S, wait_until
-from loopback import loopback_server
-from simulated_rounds import simulate
+from support.breaking_link import breaking_link
+from support.cluster import PATIENCE_S, wait_until
+from support.loopback import loopback_server
+from support.simulated_rounds import simulate
 
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages

@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-import settings_script
-from cluster import PATIENCE_S, free_address, wait_until
-from expected_errors import raises
-from loopback import loopback_server
+from scripts import settings_script
+from support.cluster import PATIENCE_S, free_address, wait_until
+from support.expected_errors import raises
+from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError

@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S
-from parity import compare_engines
-from simulated_rounds import simulate
+from support.cluster import PATIENCE_S
+from support.parity import compare_engines
+from support.simulated_rounds import simulate
 
 from bench.harness import run
 from comlad.experiment import read_experiment

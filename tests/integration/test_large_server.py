@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from loopback import run_on_loopback
-from samples import small
-from simulated_rounds import simulate
+from support.loopback import run_on_loopback
+from support.samples import small
+from support.simulated_rounds import simulate
 
 from comlad.arrays import memory
 

@@ -6,10 +6,17 @@ import sys
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE_S, SMALL, free_address, running, wait_until, write_experiment_file
-from expected_errors import raises
-from loopback import LoopbackServer, loopback_server
-from stranger import Stranger
+from scripts.stranger import Stranger
+from support.cluster import (
+    PATIENCE_S,
+    SMALL,
+    free_address,
+    running,
+    wait_until,
+    write_experiment_file,
+)
+from support.expected_errors import raises
+from support.loopback import LoopbackServer, loopback_server
 
 from comlad.errors import RoundError
 from comlad_lab.cli import main

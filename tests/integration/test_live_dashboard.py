@@ -12,7 +12,7 @@ from urllib.request import urlopen
 
 import psutil
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     Server,

@@ -6,9 +6,9 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import PATIENCE_S, read_rounds, wait_until
-from loopback import loopback_server
-from stranger import Stranger, join, request
+from scripts.stranger import Stranger, join, request
+from support.cluster import PATIENCE_S, read_rounds, wait_until
+from support.loopback import loopback_server
 
 pytestmark = pytest.mark.integration
 

@@ -6,8 +6,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from cluster import free_address, summary_in
-from page_hosts import complete, follow, make_hosts
+from support.cluster import free_address, summary_in
+from support.page_hosts import complete, follow, make_hosts
 
 pytestmark = pytest.mark.integration
 

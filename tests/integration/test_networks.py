@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import psutil
 import pytest
-from cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
+from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
 
 from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError

@@ -10,11 +10,11 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import PATIENCE_S, SMALL, comlad, devices, serving
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from viewing import watch
+from support.cluster import PATIENCE_S, SMALL, comlad, devices, serving
+from support.viewing import watch
 
 from comlad_lab.commands.watch import WatchError
 

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     devices,
     free_address,
@@ -16,8 +16,8 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from parity import compare_engines, run_simulated
-from samples import exchanging
+from support.parity import compare_engines, run_simulated
+from support.samples import exchanging
 
 from comlad.experiment import read_experiment
 from comlad_lab.engines.run import RunSettings, run_prepared

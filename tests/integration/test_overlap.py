@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, cast
 
-import overlap_script
 import pytest
-from cluster import PATIENCE_S, run_comlad, summary_in, write_experiment_file
-from overlap_script import change_of
-from parity import compare_engines, run_simulated
-from samples import first_plan
+from scripts import overlap_script
+from scripts.overlap_script import change_of
+from support.cluster import PATIENCE_S, run_comlad, summary_in, write_experiment_file
+from support.parity import compare_engines, run_simulated
+from support.samples import first_plan
 
 import comlad
 from comlad.config import with_assignments
@@ -37,7 +37,7 @@ _BUILT_IN = {
     "preset": "fedavg",
     "local": {"steps": 3, "learning_rate": 0.1},
 }
-_NETS = Path(__file__).parents[1] / "torch_nets.py"
+_NETS = Path(__file__).parents[1] / "scripts/torch_nets.py"
 _BATCH_NORM = {"kind": "torch", "model": f"{_NETS}:deep_batch_norm", "data": "digits"}
 _TOP_K = {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 0.1}}
 

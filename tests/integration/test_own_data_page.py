@@ -5,10 +5,10 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cluster import free_address, summary_in
-from document_text import code_blocks, read_page
 from numpy.typing import NDArray
-from page_hosts import complete, follow, make_hosts
+from support.cluster import free_address, summary_in
+from support.document_text import code_blocks, read_page
+from support.page_hosts import complete, follow, make_hosts
 
 from comlad.experiment import read_experiment
 from comlad_lab.commands.split import split_data

@@ -5,10 +5,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import run_comlad, summary_in
-from document_text import code_blocks, read_page
-from example_copies import EXAMPLES, copy_examples, run_script
 from safetensors.numpy import load_file
+from support.cluster import run_comlad, summary_in
+from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES, copy_examples, run_script
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
 torch = pytest.importorskip("torch")

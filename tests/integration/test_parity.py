@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import DIGITS, PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds
-from loopback import loopback_server
-from parity import assert_same_run, compare_engines, run_simulated
+from support.cluster import DIGITS, PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds
+from support.loopback import loopback_server
+from support.parity import assert_same_run, compare_engines, run_simulated
 
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad_lab.engines.run import RunSettings, run_prepared
@@ -317,7 +317,7 @@ def test_the_experiment_file_of_a_run_repeats_it(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_an_attack_program_needs_only_the_proto_files(tmp_path: Path) -> None:
-    stranger = Path(__file__).parent.parent / "stranger.py"
+    stranger = Path(__file__).parent.parent / "scripts/stranger.py"
     tables = {
         "name": "stranger",
         "rounds": 10,

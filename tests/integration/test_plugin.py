@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import run_comlad, run_summary, write_experiment_file
-from example_copies import EXAMPLES
+from support.cluster import run_comlad, run_summary, write_experiment_file
+from support.example_copies import EXAMPLES
 
 from comlad.config import read_toml
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     devices,
     run_comlad,
@@ -17,11 +17,11 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from expected_errors import raises
-from loopback import loopback_server
-from parity import compare_engines
-from privacy_trials import private_tables, write_records
-from viewing import report
+from support.expected_errors import raises
+from support.loopback import loopback_server
+from support.parity import compare_engines
+from support.privacy_trials import private_tables, write_records
+from support.viewing import report
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ConfigError

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster import (
+from packaging.requirements import Requirement
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     devices,
@@ -20,7 +21,6 @@ from cluster import (
     summary_in,
     write_experiment_file,
 )
-from packaging.requirements import Requirement
 
 from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
@@ -217,7 +217,7 @@ def test_refuses_an_attack_program_that_cannot_run(
     assert error in refusal(deploy, "run", file, "--engine", engine, "--out", tmp_path / "out")
 
 
-TESTS = Path(__file__).parent.parent
+SCRIPTS = Path(__file__).parents[1] / "scripts"
 PLUG_IN = """
 from dataclasses import dataclass
 
@@ -297,7 +297,7 @@ def test_ends_a_run_whose_aggregator_raises(engine: str, tmp_path: Path) -> None
 
 ATTACK_PROGRAM = f"""
 import os, sys
-sys.path.append({str(TESTS)!r})
+sys.path.append({str(SCRIPTS)!r})
 from stranger import Stranger
 
 with Stranger(os.environ["COMLAD_SERVER"], [int(os.environ["COMLAD_DEVICE"])]) as device:

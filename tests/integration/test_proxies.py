@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     devices,
@@ -23,9 +23,9 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from loopback import loopback_server
-from parity import run_simulated
-from system_hosts import installed
+from support.loopback import loopback_server
+from support.parity import run_simulated
+from support.system_hosts import installed
 
 from comlad.config import split_address
 from comlad.experiment import read_experiment
@@ -190,7 +190,7 @@ def test_a_run_on_one_machine_uses_no_proxy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
-    stranger = [sys.executable, str(Path(__file__).parents[1] / "stranger.py")]
+    stranger = [sys.executable, str(Path(__file__).parents[1] / "scripts/stranger.py")]
     tables = SMALL | {
         "devices": {"count": 4, "byzantine": [3]},
         "attack": {"command": stranger},

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds, wait_until
-from expected_errors import raises
-from loopback import loopback_server
-from parity import replay
-from stranger import Stranger, join, request
+from scripts.stranger import Stranger, join, request
+from support.cluster import PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds, wait_until
+from support.expected_errors import raises
+from support.loopback import loopback_server
+from support.parity import replay
 
 from comlad.errors import RoundError
 

@@ -14,18 +14,25 @@ from typing import Any
 import numpy as np
 import psutil
 import pytest
-from cluster import PATIENCE_S, Server, free_address, read_rounds, serving, summary_in, wait_until
-from forked_ranks import Outcome, init_process_group, run_ranks
 from safetensors.numpy import load_file
+from support.cluster import (
+    PATIENCE_S,
+    Server,
+    free_address,
+    read_rounds,
+    serving,
+    summary_in,
+    wait_until,
+)
+from support.forked_ranks import Outcome, init_process_group, run_ranks
 
 import comlad
 
 with suppress(ImportError):  # the tests are then skipped
-    import rank_script
-    import rank_stacks
     import torch
     import torch.distributed as dist
-    from rank_script import KEEP_LOCAL, Network, new_optimizer, train, wrap
+    from scripts import rank_script, rank_stacks
+    from scripts.rank_script import KEEP_LOCAL, Network, new_optimizer, train, wrap
     from torch.distributed.device_mesh import init_device_mesh
     from torch.distributed.fsdp import fully_shard
 

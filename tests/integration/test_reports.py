@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import (
+from scripts.stranger import Stranger, join, request
+from support.cluster import (
     PATIENCE_S,
     devices,
     read_rounds,
@@ -18,8 +19,7 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from loopback import LoopbackServer, loopback_server
-from stranger import Stranger, join, request
+from support.loopback import LoopbackServer, loopback_server
 
 from comlad.experiment import read_experiment
 from comlad.wire import encode_report

@@ -11,7 +11,7 @@ from typing import Any
 
 import psutil
 import pytest
-from cluster import (
+from support.cluster import (
     DIGITS,
     PATIENCE_S,
     SMALL,
@@ -24,8 +24,8 @@ from cluster import (
     wait_until,
     write_experiment_file,
 )
-from expected_errors import raises
-from loopback import loopback_server
+from support.expected_errors import raises
+from support.loopback import loopback_server
 
 from comlad.config import format_ids
 from comlad.experiment import read_experiment

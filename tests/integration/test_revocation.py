@@ -8,10 +8,10 @@ from urllib.request import urlopen
 
 import grpc
 import pytest
-from cluster import PATIENCE_S, SMALL, serving, wait_until
-from loopback import LoopbackServer, loopback_server
-from stranger import open_channel
-from viewing import watch
+from scripts.stranger import open_channel
+from support.cluster import PATIENCE_S, SMALL, serving, wait_until
+from support.loopback import LoopbackServer, loopback_server
+from support.viewing import watch
 
 from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_device.connection.reconnect import ServerRefusedError

@@ -6,10 +6,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, devices, free_address, read_rounds, serving, wait_until
-from loopback import loopback_server
-from marker_attack import MARKED, marked
-from parity import run_simulated
+from scripts.marker_attack import MARKED, marked
+from support.cluster import PATIENCE_S, devices, free_address, read_rounds, serving, wait_until
+from support.loopback import loopback_server
+from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
 from comlad_lab.commands.verify import verify

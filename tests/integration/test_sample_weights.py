@@ -5,10 +5,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, read_rounds, wait_until
-from loopback import loopback_server
-from parity import compare_engines, run_simulated
-from stranger import Stranger, join, request
+from scripts.stranger import Stranger, join, request
+from support.cluster import PATIENCE_S, read_rounds, wait_until
+from support.loopback import loopback_server
+from support.parity import compare_engines, run_simulated
 
 from comlad.experiment import read_experiment
 from comlad.wire import ReadyClaims, encode_ready

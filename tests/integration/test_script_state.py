@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-import stateful_script
-from cluster import (
+from scripts import stateful_script
+from support.cluster import (
     PATIENCE_S,
     free_address,
     run_comlad,

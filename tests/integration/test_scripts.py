@@ -15,9 +15,11 @@ import numpy as np
 import psutil
 import pytest
 import tomli_w
-import training_script
-from breaking_link import breaking_link
-from cluster import (
+from safetensors.numpy import load_file
+from scripts import training_script
+from scripts.training_script import data_of, evaluate, new_model, train
+from support.breaking_link import breaking_link
+from support.cluster import (
     PATIENCE_S,
     free_address,
     read_rounds,
@@ -26,10 +28,8 @@ from cluster import (
     summary_in,
     wait_until,
 )
-from expected_errors import raises
-from loopback import loopback_server
-from safetensors.numpy import load_file
-from training_script import data_of, evaluate, new_model, train
+from support.expected_errors import raises
+from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError, MessageError

@@ -8,7 +8,7 @@ from typing import Any
 
 import psutil
 import pytest
-from cluster import (
+from support.cluster import (
     PATIENCE_S,
     SMALL,
     comlad,

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, SAFE_DEADLINE_S, SMALL, Server, devices, serving, wait_until
+from support.cluster import PATIENCE_S, SAFE_DEADLINE_S, SMALL, Server, devices, serving, wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from attack_samples import DEFAULT_ATTACKS
-from cluster import PATIENCE_S
-from expected_errors import raises
 from numpy.typing import NDArray
-from parity import compare_engines
-from samples import close_with, initial_state
+from support.attack_samples import DEFAULT_ATTACKS
+from support.cluster import PATIENCE_S
+from support.expected_errors import raises
+from support.parity import compare_engines
+from support.samples import close_with, initial_state
 
 from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS, Data, SoftmaxRegression

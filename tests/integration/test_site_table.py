@@ -12,7 +12,7 @@ import grpc
 import numpy as np
 import pytest
 import tomli_w
-from cluster import PATIENCE_S, read_rounds, run_comlad, serving, summary_in, wait_until
+from support.cluster import PATIENCE_S, read_rounds, run_comlad, serving, summary_in, wait_until
 
 import comlad
 from comlad.rounds.stages import Failure, FailureReason

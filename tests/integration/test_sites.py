@@ -9,9 +9,9 @@ from typing import Any
 import grpc.aio
 import numpy as np
 import pytest
-from cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
-from expected_errors import raises
-from loopback import loopback_server, run_on_loopback
+from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
+from support.expected_errors import raises
+from support.loopback import loopback_server, run_on_loopback
 
 import comlad
 from comlad.experiment import HeldOutEvaluator, read_experiment

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from attacked import attacked, peer
-from cluster import SAFE_DEADLINE_S, wait_until
-from loopback import loopback_server
-from stranger import Stranger, request
+from scripts.stranger import Stranger, request
+from support.attacked import attacked, peer
+from support.cluster import SAFE_DEADLINE_S, wait_until
+from support.loopback import loopback_server
 
 pytestmark = pytest.mark.integration
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S
-from loopback import loopback_server, run_on_loopback
-from own_tables import experiment_on, patients, run_on
+from support.cluster import PATIENCE_S
+from support.loopback import loopback_server, run_on_loopback
+from support.own_tables import experiment_on, patients, run_on
 
 from comlad.errors import MessageError
 from comlad.experiment import read_experiment

@@ -10,13 +10,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from breaking_link import breaking_link
-from cluster import wait_until
-from feature_pairs import BASE, FEATURES
-from loopback import LoopbackServer, loopback_server, run_on_loopback
-from privacy_trials import private_tables, write_records
-from simulated_rounds import simulate
-from stranger import Stranger, request
+from scripts.stranger import Stranger, request
+from support.breaking_link import breaking_link
+from support.cluster import wait_until
+from support.feature_pairs import BASE, FEATURES
+from support.loopback import LoopbackServer, loopback_server, run_on_loopback
+from support.privacy_trials import private_tables, write_records
+from support.simulated_rounds import simulate
 
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment

@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, read_rounds
-from loopback import run_on_loopback
-from parity import compare_engines, run_simulated
+from support.cluster import PATIENCE_S, read_rounds
+from support.loopback import run_on_loopback
+from support.parity import compare_engines, run_simulated
 
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment

@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import SMALL, wait_until
-from loopback import loopback_server
+from support.cluster import SMALL, wait_until
+from support.loopback import loopback_server
 
 from comlad.experiment import read_experiment
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared

@@ -5,15 +5,15 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import PATIENCE_S
-from parity import compare_engines
+from support.cluster import PATIENCE_S
+from support.parity import compare_engines
 
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch]
 
-NETS = Path(__file__).parents[1] / "torch_nets.py"
+NETS = Path(__file__).parents[1] / "scripts/torch_nets.py"
 TABLES: dict[str, Any] = {
     "name": "network",
     "rounds": 4,

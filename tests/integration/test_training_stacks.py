@@ -8,9 +8,9 @@ import ml_dtypes
 import numpy as np
 import pytest
 import tomli_w
-from cluster import run_comlad, summary_in
-from document_text import code_blocks, read_page
 from safetensors.numpy import load_file
+from support.cluster import run_comlad, summary_in
+from support.document_text import code_blocks, read_page
 
 import comlad
 

@@ -8,11 +8,11 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from cluster import free_address, summary_in
-from command_lines import commands_in
-from document_text import code_blocks, files_in, read_page
-from example_copies import copy_examples, run_script
-from parity import run_simulated
+from support.cluster import free_address, summary_in
+from support.command_lines import commands_in
+from support.document_text import code_blocks, files_in, read_page
+from support.example_copies import copy_examples, run_script
+from support.parity import run_simulated
 
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment_file

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from expected_errors import raises
-from loopback import loopback_server, run_on_loopback
-from parity import compare_engines
+from support.expected_errors import raises
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import compare_engines
 
 import comlad
 from comlad.algorithms.aggregation import Context

@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import SMALL, wait_until
-from expected_errors import raises
-from loopback import loopback_server
+from support.cluster import SMALL, wait_until
+from support.expected_errors import raises
+from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import RoundError

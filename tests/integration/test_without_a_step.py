@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
+from support.cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
 
 import comlad
 from comlad.errors import RoundError

@@ -13,10 +13,10 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
-from document_text import code_blocks
-from expected_errors import raises
-from samples import small, tables
-from study_samples import thread
+from support.document_text import code_blocks
+from support.expected_errors import raises
+from support.samples import small, tables
+from support.study_samples import thread
 
 import comlad
 from comlad.algorithms.aggregation import Aggregation

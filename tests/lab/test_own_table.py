@@ -7,10 +7,10 @@ import numpy as np
 import pandas as pd
 import pytest
 import tomli_w
-from own_tables import experiment_on, patients, run_on
-from simulated_rounds import simulate
 from sklearn.datasets import load_wine
 from sklearn.linear_model import LinearRegression
+from support.own_tables import experiment_on, patients, run_on
+from support.simulated_rounds import simulate
 
 import comlad
 from comlad.algorithms.compression import COMPRESSORS

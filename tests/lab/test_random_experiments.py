@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 import tomli_w
-from cluster import PATIENCE_S
-from random_experiments import LABELS, MAX_DEVICES, Table, attempts, write_data
+from support.cluster import PATIENCE_S
+from support.random_experiments import LABELS, MAX_DEVICES, Table, attempts, write_data
 
 import comlad
 from comlad.errors import ConfigError, RoundError

@@ -12,11 +12,11 @@ from unittest.mock import Mock
 
 import numpy as np
 import pytest
-import training_script
-from cluster import SMALL, comlad, run_comlad, running, summary_in, write_experiment_file
-from loopback import loopback_server
-from refusals import refusing
-from system_hosts import unshared
+from scripts import training_script
+from support.cluster import SMALL, comlad, run_comlad, running, summary_in, write_experiment_file
+from support.loopback import loopback_server
+from support.refusals import refusing
+from support.system_hosts import unshared
 
 from comlad import run, save_initial, study
 from comlad.arrays import lazy, memory

@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
-import training_script
-from cluster import PATIENCE_S, free_address, wait_until
+from scripts import training_script
+from support.cluster import PATIENCE_S, free_address, wait_until
 
 import comlad
 from comlad_lab.commands.table import COMMANDS

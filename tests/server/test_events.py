@@ -3,7 +3,7 @@ import logging
 import sys
 
 import pytest
-from run_events import Event, round_event
+from support.run_events import Event, round_event
 
 from comlad.system.printable import printable
 from comlad_server import events

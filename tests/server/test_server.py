@@ -5,7 +5,7 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
-from samples import small
+from support.samples import small
 
 from comlad.errors import ConfigError
 from comlad_server import _server

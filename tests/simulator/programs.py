@@ -18,7 +18,7 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
-from filter_program import filter_table
+from scripts.filter_program import filter_table
 
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import RoundError

@@ -1,7 +1,8 @@
 """Predict the sizes of a training script's messages, without a model or an update.
 
 The compressor and the downlink state the sizes of their payloads. This module adds the fields
-around them, as `_broadcast.py` writes them. Sizes are those of the message layer.
+around them, as `comlad_server.messages.Broadcast` writes them. Sizes are those of the message
+layer.
 """
 
 from typing import NamedTuple

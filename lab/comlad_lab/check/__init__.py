@@ -3,3 +3,7 @@
 The command takes the place of the server and of the device, and talks to the script over the local
 channel. Read `_command.py` first.
 """
+
+from comlad_lab.check._command import check_script
+
+__all__ = ["check_script"]

@@ -70,7 +70,7 @@ class TestFrozenTensors:
         assert rounds.warnings(train_both) == []
 
     def test_notices_a_change_in_a_quantized_weight(self, model: Any, tmp_path: Path) -> None:
-        from quantized_weights import quantize
+        from support.quantized_weights import quantize
 
         quantize(model.teacher)
         rounds = Rounds(model, tmp_path)

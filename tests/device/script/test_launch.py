@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
-from cluster import wait_until
+from support.cluster import wait_until
 
 from comlad.errors import ComladError, ConfigError
 from comlad.rounds import Devices

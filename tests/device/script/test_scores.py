@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from expected_errors import raises
+from support.expected_errors import raises
 
 from comlad_device.script._scores import Scores
 

@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from stateful_script import Schedule
+from scripts.stateful_script import Schedule
 
 from comlad.errors import ComladError
 from comlad_device.script._facts import FactReader, RunConfig, RunFacts

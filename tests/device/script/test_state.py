@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from expected_errors import raises
-from stateful_script import Schedule
+from scripts.stateful_script import Schedule
+from support.expected_errors import raises
 
 from comlad.errors import ConfigError
 from comlad_device.script._state import ScriptState

@@ -5,11 +5,11 @@ import shlex
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import checked_script
 import numpy as np
 import pytest
 import tomli_w
-from document_text import code_blocks, read_page
+from scripts import checked_script
+from support.document_text import code_blocks, read_page
 
 import comlad
 from comlad.errors import ComladError

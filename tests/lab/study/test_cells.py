@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from expected_errors import raises
-from study_samples import AXES, made_up, result, study_of
+from support.expected_errors import raises
+from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import ConfigError
 from comlad_lab.study import RunResult

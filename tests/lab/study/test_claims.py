@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from expected_errors import raises
-from study_samples import made_up, result, study_of
+from support.expected_errors import raises
+from support.study_samples import made_up, result, study_of
 
 from comlad.errors import ErrorCode
 from comlad_lab.study import Claim, Comparison, RunResult, StudyResults

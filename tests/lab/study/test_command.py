@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from study_samples import AXES, thread, written
+from support.study_samples import AXES, thread, written
 
 from comlad_lab.cli import main
 from comlad_lab.study import Report, _runner

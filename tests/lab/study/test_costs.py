@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from study_samples import made_up, result, study_of
+from support.study_samples import made_up, result, study_of
 
 from comlad_lab.study import RunResult, StudyResults
 from comlad_lab.study._cells import Cells

@@ -10,8 +10,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from cluster import PATIENCE_S, comlad, free_address, wait_until
-from study_samples import GATE, written
+from support.cluster import PATIENCE_S, comlad, free_address, wait_until
+from support.study_samples import GATE, written
 
 pytestmark = [
     pytest.mark.long,

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from expected_errors import raises
-from study_samples import AXES, EXPERIMENT, study_of, written
+from support.expected_errors import raises
+from support.study_samples import AXES, EXPERIMENT, study_of, written
 
 from comlad.algorithms.attacks import ATTACKS
 from comlad.errors import ErrorCode

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import psutil
 import pytest
-from cluster import PATIENCE_S, comlad, run_comlad, wait_until
-from study_samples import GATE, written
+from support.cluster import PATIENCE_S, comlad, run_comlad, wait_until
+from support.study_samples import GATE, written
 
 pytestmark = pytest.mark.integration
 

@@ -1,7 +1,7 @@
 """The example of docs/guides/studies.md."""
 
-from example_copies import EXAMPLES
-from study_samples import made_up, result
+from support.example_copies import EXAMPLES
+from support.study_samples import made_up, result
 
 from comlad_lab.study import read_study
 from comlad_lab.study._cells import Cells

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from matplotlib.axes import Axes
 from matplotlib.text import Text
-from study_samples import AXES, made_up, result, study_of
+from support.study_samples import AXES, made_up, result, study_of
 
 from comlad_lab.study import Report, _plots
 from comlad_lab.study._cells import Cells

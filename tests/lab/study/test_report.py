@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import study_samples
-from expected_errors import raises
-from parity import run_simulated
-from study_samples import AXES, made_up, result, study_of
+from support import study_samples
+from support.expected_errors import raises
+from support.parity import run_simulated
+from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment

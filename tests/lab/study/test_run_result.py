@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from samples import tables
+from support.samples import tables
 
 from comlad.experiment import read_experiment
 from comlad_lab.study._run_result import result_key

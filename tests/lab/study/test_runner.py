@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from study_samples import AXES, study_of
+from support.study_samples import AXES, study_of
 
 from comlad_lab.study import read_study
 from comlad_lab.study._runner import Runner, RunOptions, confounds

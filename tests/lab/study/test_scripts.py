@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import tomli_w
-import training_script
-from cluster import summary_in
-from expected_errors import raises
-from study_samples import made_up, result, thread
+from scripts import training_script
+from support.cluster import summary_in
+from support.expected_errors import raises
+from support.study_samples import made_up, result, thread
 
 import comlad
 from comlad_lab import cli

@@ -6,9 +6,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import study_samples
-from expected_errors import raises
-from study_samples import result, study_of, thread
+from support import study_samples
+from support.expected_errors import raises
+from support.study_samples import result, study_of, thread
 
 from comlad.algorithms.attacks import ATTACKS
 from comlad.errors import ErrorCode

@@ -6,7 +6,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from expected_errors import raises
+from support.expected_errors import raises
 
 import comlad
 from comlad.errors import ConfigError

@@ -4,8 +4,8 @@ import csv
 from pathlib import Path
 
 import pytest
-from expected_errors import raises
-from study_samples import made_up, result, study_of
+from support.expected_errors import raises
+from support.study_samples import made_up, result, study_of
 
 from comlad_lab.study import Report, RunResult, StudyResults
 from comlad_lab.study._tuning import Choices

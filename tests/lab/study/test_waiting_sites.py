@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import run_comlad
-from study_samples import AXES, EXPERIMENT, result
+from support.cluster import run_comlad
+from support.study_samples import AXES, EXPERIMENT, result
 
 from comlad.errors import ConfigError
 from comlad_lab.study import Changes, RunOptions

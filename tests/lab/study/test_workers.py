@@ -9,8 +9,17 @@ from typing import Any
 
 import pytest
 import tomli_w
-from expected_errors import raises
-from study_samples import AXES, EXPERIMENT, made_up, result, run_study, study_of, thread, written
+from support.expected_errors import raises
+from support.study_samples import (
+    AXES,
+    EXPERIMENT,
+    made_up,
+    result,
+    run_study,
+    study_of,
+    thread,
+    written,
+)
 
 from comlad.experiment import read_experiment
 from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, complete_study
@@ -242,7 +251,7 @@ class TestRunner:
     def test_stops_at_the_first_run_with_a_metric_named_like_an_axis(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("study_samples.compute", lambda job: result(fairness=[0, 1]))
+        monkeypatch.setattr("support.study_samples.compute", lambda job: result(fairness=[0, 1]))
 
         with raises("conflict", "axis.fairness"):
             self.complete(tmp_path, "[axis.fairness]\nlow = {}")

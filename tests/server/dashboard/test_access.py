@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import cast
 
 import pytest
-from cluster import PATIENCE_S
+from support.cluster import PATIENCE_S
 
 from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_server.dashboard import Dashboard

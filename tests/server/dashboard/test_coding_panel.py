@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from loopback import loopback_server, run_on_loopback
-from parity import run_simulated
-from run_files import RunFiles
-from samples import small
+from support.loopback import loopback_server, run_on_loopback
+from support.parity import run_simulated
+from support.run_files import RunFiles
+from support.samples import small
 
 from comlad.algorithms.coding import Cyclic
 from comlad.rounds import draw_tasks

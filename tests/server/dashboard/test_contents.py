@@ -4,10 +4,10 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from parity import run_simulated
-from run_events import tracker_after
-from run_files import RunFiles
-from samples import small
+from support.parity import run_simulated
+from support.run_events import tracker_after
+from support.run_files import RunFiles
+from support.samples import small
 
 from comlad_server.dashboard._contents import Curve, RunContents, find_runs
 from comlad_server.setup import run_warnings

@@ -9,13 +9,13 @@ from pathlib import Path
 from socket import create_server
 
 import pytest
-from browser import Browser, needs_chromium, open_browser
-from cluster import wait_until
-from loopback import loopback_server
-from parity import run_simulated
-from run_events import STALE_ROUNDS
-from run_files import RunFiles
-from samples import small
+from support.browser import Browser, needs_chromium, open_browser
+from support.cluster import wait_until
+from support.loopback import loopback_server
+from support.parity import run_simulated
+from support.run_events import STALE_ROUNDS
+from support.run_files import RunFiles
+from support.samples import small
 
 from comlad.rounds import draw_tasks
 from comlad.system.locks import lock

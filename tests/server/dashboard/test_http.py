@@ -10,7 +10,7 @@ from http.client import HTTPConnection, HTTPResponse
 from typing import cast
 
 import pytest
-from cluster import PATIENCE_S, wait_until
+from support.cluster import PATIENCE_S, wait_until
 
 from comlad.errors import ConfigError
 from comlad_server.dashboard import _http

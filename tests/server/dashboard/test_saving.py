@@ -4,10 +4,10 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from loopback import run_on_loopback
-from parity import run_simulated
-from run_files import RunFiles
-from samples import small
+from support.loopback import run_on_loopback
+from support.parity import run_simulated
+from support.run_files import RunFiles
+from support.samples import small
 
 from comlad_lab.study._run_result import read_run
 from comlad_lab.study._workers import _payload_bits

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import wait_until
-from run_events import experiment_of
-from run_files import RunFiles
-from samples import small
+from support.cluster import wait_until
+from support.run_events import experiment_of
+from support.run_files import RunFiles
+from support.samples import small
 
 from comlad.system.locks import lock
 from comlad_lab.engines.run import RunSettings, run_prepared

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import pytest
-from study_samples import made_up, result
+from support.study_samples import made_up, result
 
 from comlad_lab.study import RunResult, read_study, study_file
 from comlad_lab.study._claims import judge

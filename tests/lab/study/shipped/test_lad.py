@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from study_samples import made_up, result, study_of
+from support.study_samples import made_up, result, study_of
 
 from comlad_lab.study import Claim
 from comlad_lab.study.shipped.lad import Losses

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from samples import fresh_rng
+from support.samples import fresh_rng
 
 from comlad_lab.study.shipped.lad_theory import (
     Bounds,

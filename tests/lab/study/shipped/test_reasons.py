@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 from numpy.typing import NDArray
-from samples import context, permutation_of
+from support.samples import context, permutation_of
 
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS
 from comlad.experiment import read_experiment

@@ -1,0 +1,205 @@
+"""The contract that every attack fulfils."""
+
+import math
+from dataclasses import replace
+from functools import partial
+from inspect import cleandoc
+from typing import Any
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from support.attack_samples import (
+    ATTACKS_TO_TRY,
+    BACKDOORS,
+    attack_of,
+    regression_view,
+    view_after,
+    view_of,
+)
+from support.expected_errors import raises
+from support.samples import dense, fresh_rng, name_of
+
+from comlad.algorithms.attacks import (
+    ATTACKS,
+    Attack,
+    HonestVectors,
+    PoisonsData,
+    StatefulAttack,
+    View,
+)
+
+SENDS_NOTHING = [{"kind": "crash"}, {"kind": "selective-omission", "classes": [*range(7)]}]
+MAY_SEND_NAN = ["non-finite", "bit-flip"]
+HONEST_AT_FIRST = [{"kind": "crash", "since": 10**6}]
+# All Byzantine devices send the same vector.
+COORDINATED = [
+    *("zero", "constant", "non-finite", "alie", "ipm", "foe", "mimic", "min-max", "min-sum"),
+    *("opt-alie", "opt-ipm", "crash", "norm-hiding", "model-negation", "class-swap"),
+    "oppose",
+]
+
+
+def sent(attack: Attack, view: View) -> NDArray[np.float64] | None:
+    """The vector that the server decodes."""
+    if isinstance(attack, PoisonsData):
+        objective = attack.poisoned(view.objective)
+        view = replace(view, honest=replace(view, objective=objective).coded_gradient(view.task))
+    message = attack(view)
+    return message if message is None or isinstance(message, np.ndarray) else dense(message)
+
+
+def bytes_of(message: NDArray[np.float64] | None) -> bytes | None:
+    return None if message is None else message.tobytes()
+
+
+def test_there_is_a_sample_of_every_kind() -> None:
+    assert {table["kind"] for table in ATTACKS_TO_TRY} == ATTACKS.builtin.keys() - BACKDOORS
+
+
+@pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)
+class TestEveryAttack:
+    def test_sends_a_vector_of_the_right_length_or_nothing(self, table: dict[str, Any]) -> None:
+        attack = attack_of(table)
+
+        for view in (regression_view(round=0), view_after(attack)):
+            message = attack(view)
+
+            if table in SENDS_NOTHING:
+                assert message is None
+                continue
+            assert isinstance(message, np.ndarray)
+            assert message.shape == (5,)
+            assert message.dtype == np.float64
+            assert np.isfinite(message).all() or table["kind"] in MAY_SEND_NAN
+
+    def test_multiplies_the_own_vector_if_it_has_a_factor(self, table: dict[str, Any]) -> None:
+        attack = attack_of(table)
+        view = regression_view()
+
+        if (factor := getattr(attack, "own_factor", None)) is not None:
+            assert bytes_of(attack(view)) == bytes_of(factor * view.honest)  # type: ignore[arg-type]
+
+    def test_is_deterministic(self, table: dict[str, Any]) -> None:
+        attack = attack_of(table)
+        messages = set()
+
+        for seed in range(2):
+            np.random.seed(seed)  # noqa: NPY002  # that this makes no difference is the point
+            messages.add(bytes_of(sent(attack, view_after(attack))))
+            following = np.random.random()  # noqa: NPY002
+            np.random.seed(seed)  # noqa: NPY002
+            assert following == np.random.random()  # noqa: NPY002
+
+        assert len(messages) == 1
+
+    def test_does_not_send_the_honest_vector(self, table: dict[str, Any]) -> None:
+        attack = attack_of(table)
+        view = view_after(attack)
+
+        message = sent(attack, view)
+
+        assert (bytes_of(message) == view.honest.tobytes()) == (table in HONEST_AT_FIRST)
+
+    @pytest.mark.parametrize("row", [np.zeros(5), fresh_rng().normal(0, 1, 5)], ids=["0", "equal"])
+    def test_works_if_all_honest_vectors_are_equal(
+        self, row: NDArray[np.float64], table: dict[str, Any]
+    ) -> None:
+        message = sent(attack_of(table), view_of(np.tile(row, (7, 1))))
+
+        finite = message is None or np.isfinite(message).all()
+        assert finite or table["kind"] in MAY_SEND_NAN
+
+    def test_can_be_written_and_read(self, table: dict[str, Any]) -> None:
+        attack = attack_of(table)
+
+        assert ATTACKS.read(ATTACKS.write(attack)) == attack
+
+    def test_documents_what_the_attacker_must_know(self, table: dict[str, Any]) -> None:
+        assert "\nAttacker knowledge: " in cleandoc(ATTACKS.lookup(table["kind"]).__doc__ or "")
+
+    def test_uses_honest_vectors_only_if_it_says_so(self, table: dict[str, Any]) -> None:
+        attack = attack_of(table)
+        view = view_after(attack)
+        calls = []
+
+        def vectors() -> NDArray[np.float64]:
+            calls.append(1)
+            return view.honest_vectors.vectors
+
+        counted = replace(view, honest_vectors=HonestVectors(vectors))
+        attack(counted)
+        if isinstance(attack, StatefulAttack):
+            attack.next_state(counted)
+
+        omniscient = getattr(attack, "uses_honest_vectors", False)
+        assert bool(calls) == omniscient
+
+
+COORDINATED_TO_TRY = [
+    table
+    for table in ATTACKS_TO_TRY
+    if table["kind"] in COORDINATED and table not in HONEST_AT_FIRST
+]
+
+
+@pytest.mark.parametrize("table", COORDINATED_TO_TRY, ids=name_of)
+def test_coordinated_attacks_send_the_same_from_every_device(table: dict[str, Any]) -> None:
+    attack = attack_of(table)
+    other_view = replace(view_after(attack, task=1), generator=partial(fresh_rng, 9), device=5)
+
+    one = sent(attack, view_after(attack, task=4))
+    other = sent(attack, other_view)
+
+    assert bytes_of(one) == bytes_of(other)
+
+
+STATEFUL = [table for table in ATTACKS_TO_TRY if isinstance(attack_of(table), StatefulAttack)]
+
+
+@pytest.mark.parametrize("table", STATEFUL, ids=name_of)
+def test_states_of_attacks_are_deterministic_and_do_not_grow(table: dict[str, Any]) -> None:
+    attack = attack_of(table)
+    assert isinstance(attack, StatefulAttack)
+
+    early, late, again = (attack.next_state(view_after(attack, rounds)) for rounds in (4, 9, 9))
+
+    assert len(early) == len(late)
+    assert {key: array.tobytes() for key, array in late.items()} == {
+        key: array.tobytes() for key, array in again.items()
+    }
+    assert all(array.dtype == np.float64 for array in late.values())
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "values"),
+    [
+        ("sign-flip", "factor", (math.nan, math.inf, -math.inf)),
+        ("gradient-ascent", "factor", (0.5, -1.0, math.inf)),
+        ("ipm", "epsilon", (math.nan,)),
+        ("foe", "tau", (math.nan,)),
+        ("norm-hiding", "beta", (-0.1, 1.0)),
+        ("norm-hiding", "f", (-1,)),
+        ("constant", "value", (math.nan,)),
+        ("gaussian", "deviation", (-1.0, math.inf)),
+        ("crash", "since", (-1,)),
+        ("straggler", "delay", (0,)),
+        ("replay", "delay", (0,)),
+        ("bit-flip", "rate", (0.0, 1.1, math.nan)),
+        ("partial-corruption", "factor", (math.nan,)),
+        ("quantizer-range", "factor", (0.5, -2.0, math.nan)),
+        ("alie", "f", (-1,)),
+        ("alie", "z", (math.nan,)),
+        ("class-swap", "scale", (0.0, math.inf)),
+        ("model-negation", "steps", (0,)),
+        ("selective-omission", "classes", ((),)),
+        ("lone", "momentum", (-0.1, 1.0)),
+        ("mimic", "warmup", (0,)),
+        ("min-max", "start", (0.0, math.inf, math.nan)),
+        ("min-sum", "start", (-1.0,)),
+    ],
+)
+def test_invalid_parameters_are_refused(kind: str, key: str, values: tuple[float, ...]) -> None:
+    for value in values:
+        with raises("invalid-value", key):
+            ATTACKS.lookup(kind)(**{key: value})

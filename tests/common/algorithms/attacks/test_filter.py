@@ -1,0 +1,258 @@
+"""The attack `filter`: its messages, its failures, and the lifetime of its programs."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path, PurePath
+from typing import Any, Protocol
+
+import numpy as np
+import psutil
+import pytest
+from scripts.filter_program import filter_table
+from support.attack_samples import attack_of, regression_view, view_of
+from support.cluster import wait_until
+from support.expected_errors import raises
+from support.samples import fresh_rng, tables
+
+from comlad.algorithms.attacks import Filter, attack, closing_attack
+from comlad.errors import AttackError
+from comlad.experiment import (
+    ExternalAttack,
+    changed_tables,
+    fixed_settings,
+    read_experiment,
+    write_experiment,
+)
+
+FLIP = {"kind": "filter", "command": ["./flip"]}
+
+
+class Start(Protocol):
+    def __call__(self, mode: str = ..., *arguments: object, **keys: object) -> Filter: ...
+
+
+@pytest.fixture
+def filter_of() -> Iterator[Start]:
+    with ExitStack() as stack:
+
+        def create(mode: str = "flip", *arguments: object, **keys: object) -> Filter:
+            configured = attack_of(filter_table(mode, *arguments, **keys))
+            assert isinstance(configured, Filter)
+            stack.enter_context(closing_attack(configured))
+            return configured
+
+        yield create
+
+
+def pids_in(file: Path) -> list[int]:
+    return [int(line) for line in file.read_text("utf-8").split()]
+
+
+class TestMessages:
+    def test_the_header_has_the_round_the_device_and_the_length(self, filter_of: Start) -> None:
+        sent = filter_of("shows the header")(regression_view(round=70_000))
+
+        assert sent.tolist() == [70_000, 3, 5, 0, 1]
+
+    def test_the_statistics_are_those_of_the_built_in_attacks(self, filter_of: Start) -> None:
+        view = regression_view()
+
+        sent = filter_of("alie", statistics=True)(view)
+
+        np.testing.assert_array_equal(sent, attack_of({"kind": "alie", "z": 1.5})(view))
+
+    def test_float32_and_strided_vectors_arrive_exactly(self, filter_of: Start) -> None:
+        honest: Any = fresh_rng().normal(size=10).astype(np.float32)[::2]
+
+        sent = filter_of()(replace(regression_view(), honest=honest))
+
+        np.testing.assert_array_equal(sent, -2 * honest)
+
+    @pytest.mark.parametrize("mode", ["flip", "streams"])
+    def test_a_vector_may_be_larger_than_the_pipes(self, filter_of: Start, mode: str) -> None:
+        view = view_of(fresh_rng().normal(size=(1, 50_001)))
+
+        np.testing.assert_array_equal(filter_of(mode)(view), -2 * view.honest)
+
+    def test_works_in_a_custom_training_loop(self) -> None:
+        honest = fresh_rng().normal(size=(4, 3))
+
+        sent = attack(honest, filter_table(), f=1)
+
+        np.testing.assert_array_equal(sent, attack(honest, "sign-flip", f=1))
+
+
+class TestFailures:
+    @pytest.mark.parametrize(
+        ("mode", "problem"),
+        [
+            ("fails", "exited with status 7 after writing 0 of the reply's 56 bytes"),
+            ("is killed", "was killed by signal 9"),
+            ("too long", "wrote more than the reply's 56 bytes"),
+            ("no header", "instead of the request's header"),
+            ("prints", "wrote b'hello\\n' instead of the request's header"),
+        ],
+    )
+    def test_names_the_device_the_round_and_the_problem(
+        self, filter_of: Start, mode: str, problem: str
+    ) -> None:
+        with pytest.raises(AttackError, match=r"^device 3 failed: in round 2, the") as caught:
+            filter_of(mode)(regression_view())
+
+        assert problem in str(caught.value)
+
+    def test_a_program_must_outlive_its_first_reply(self, filter_of: Start) -> None:
+        configured = filter_of("answers once")
+        configured(regression_view())
+
+        with pytest.raises(AttackError, match=r"status 0 .* until its input ends"):
+            configured(regression_view())
+
+    @pytest.mark.parametrize(
+        ("mode", "length", "fix"), [("stalls", 5, "flush"), ("never reads", 200_000, "read the")]
+    )
+    def test_a_stall_ends_after_the_timeout(
+        self, filter_of: Start, mode: str, length: int, fix: str
+    ) -> None:
+        with pytest.raises(AttackError, match=rf"silent for 0.05 s .*; {fix}.*attack.timeout_s"):
+            filter_of(mode, timeout_s=0.05)(view_of(np.zeros((1, length))))
+
+    @pytest.mark.long
+    @pytest.mark.parametrize(
+        ("mode", "problem"),
+        [
+            ("float32", "after writing 36 of the reply's 56 bytes; write one 8-byte number"),
+            ("closes its output", "closed its standard output"),
+        ],
+    )
+    def test_an_incomplete_reply_is_described(
+        self, filter_of: Start, mode: str, problem: str, tmp_path: Path
+    ) -> None:
+        with pytest.raises(AttackError, match=problem):
+            filter_of(mode, tmp_path / "pids", timeout_s=3)(regression_view())
+
+        assert not psutil.pid_exists(*pids_in(tmp_path / "pids"))
+
+    def test_a_file_that_is_not_a_program_cannot_be_started(self, tmp_path: Path) -> None:
+        (tmp_path / "flip").touch(0o755)
+        configured = Filter(("./flip",), directory=str(tmp_path))
+
+        with closing_attack(configured), pytest.raises(AttackError, match="cannot be started"):
+            configured(regression_view())
+
+    @pytest.mark.parametrize(
+        ("program", "fix"),
+        [
+            ("./missing", "does not exist; build it"),
+            ("./flip.c", "is not executable; compile it"),
+            ("built", 'write "./built"'),
+            ("not-installed", "is not on the PATH; install it"),
+            ("node alie.js", "a separate item"),
+        ],
+    )
+    def test_a_missing_program_gets_a_fix(self, program: str, fix: str, tmp_path: Path) -> None:
+        (tmp_path / "flip.c").touch()
+        (tmp_path / "built").touch(0o755)
+        Filter(("./built",), directory=str(tmp_path)).check_program()
+
+        with raises("unavailable", "attack.command") as caught:
+            Filter((program,), directory=str(tmp_path)).check_program()
+
+        assert fix in str(caught.value)
+
+    def test_a_missing_directory_is_refused(self, tmp_path: Path) -> None:
+        with raises("unreadable", "attack.directory"):
+            Filter(("cat",), directory=str(tmp_path / "missing")).check_program()
+
+    @pytest.mark.parametrize(
+        ("key", "value"), [("command", []), ("timeout_s", 0), ("timeout_s", float("inf"))]
+    )
+    def test_invalid_parameters_are_refused(self, key: str, value: object) -> None:
+        with raises("invalid-value", key):
+            attack_of(FLIP | {key: value})
+
+
+class TestLifetime:
+    def test_each_device_keeps_one_program(self, filter_of: Start) -> None:
+        configured = filter_of("shows the header")
+        views = [replace(regression_view(), device=device) for device in (0, 0, 1, 0, 1)]
+
+        request_counts = [configured(view)[-1] for view in views]
+
+        assert request_counts == [1, 2, 1, 3, 2]
+
+    @pytest.mark.parametrize(
+        "mode", ["flip", pytest.param("ignores the end", marks=pytest.mark.long)]
+    )
+    def test_closing_ends_the_programs(self, filter_of: Start, mode: str, tmp_path: Path) -> None:
+        configured = filter_of(mode, tmp_path / "pids")
+        for _ in range(2):
+            configured(regression_view())
+            configured.close()
+
+        pids = pids_in(tmp_path / "pids")
+        assert [psutil.pid_exists(pid) for pid in pids] == [False, False]
+
+    def test_closing_ends_a_detached_child(self, filter_of: Start, tmp_path: Path) -> None:
+        configured = filter_of("starts a daemon", tmp_path / "pids")
+        configured(regression_view())
+        wait_until(lambda: len(pids_in(tmp_path / "pids")) == 2, "the child")
+        child = psutil.Process(pids_in(tmp_path / "pids")[1])
+
+        configured.close()
+
+        with suppress(psutil.NoSuchProcess):
+            assert child.status() == psutil.STATUS_ZOMBIE
+
+    def test_a_failed_program_is_replaced(self, filter_of: Start) -> None:
+        configured = filter_of("answers once")
+        view = regression_view()
+        configured(view)
+        with pytest.raises(AttackError):
+            configured(view)
+
+        np.testing.assert_array_equal(configured(view), -2 * view.honest)
+
+
+class TestSettings:
+    def test_the_program_runs_in_the_directory_of_the_experiment(self) -> None:
+        experiment = read_experiment(tables(attack=FLIP), PurePath("/exp"))
+
+        assert experiment.attack == Filter(("./flip",), directory="/exp")
+        assert read_experiment(write_experiment(experiment), PurePath("/out")) == experiment
+
+    def test_a_resumed_run_may_move_and_wait_longer_but_not_change_its_program(self) -> None:
+        def fixed(directory: str, **changes: object) -> dict[str, Any]:
+            given = tables(attack=FLIP | changes)
+            return fixed_settings(read_experiment(given, PurePath(directory)))
+
+        assert fixed("/exp") == fixed("/moved", timeout_s=60)
+        assert fixed("/exp") != fixed("/exp", command=["./other"])
+
+    @pytest.mark.parametrize(
+        ("before", "assignments", "after"),
+        [
+            (FLIP, ["attack.command=['./a']"], Filter(("./a",), directory="/exp")),
+            (FLIP, ["attack={command=['./a']}"], ExternalAttack(("/exp/a",))),
+            (FLIP | {"statistics": True}, ["attack.kind=zero"], attack_of({"kind": "zero"})),
+            ({"kind": "zero"}, ["attack.command=['./a']"], ExternalAttack(("/exp/a",))),
+            (
+                {"kind": "sign-flip", "factor": -1},
+                ["attack.command=['./a']", "attack.kind=filter"],
+                Filter(("./a",), directory="/exp"),
+            ),
+        ],
+    )
+    def test_a_command_keeps_its_meaning_when_it_is_set(
+        self, before: dict[str, Any], assignments: list[str], after: object
+    ) -> None:
+        changed = changed_tables(tables(attack=before), assignments, Path("/exp"))
+
+        assert read_experiment(changed, PurePath("/exp")).attack == after
+
+    def test_a_command_with_a_different_kind_points_to_the_filter(self) -> None:
+        with raises("unknown-name", "attack.command") as caught:
+            read_experiment(tables(attack=FLIP | {"kind": "sign-flip"}))
+
+        assert "'filter'" in str(caught.value)

@@ -1,0 +1,67 @@
+"""Coordinates above 2^32, checked with Python's integers. No vector of that length is needed."""
+
+import numpy as np
+import pytest
+from support.samples import draws
+
+from comlad.algorithms.compression import (
+    Payload,
+    RandomSparsification,
+    RoundRobin,
+    decode_indices,
+    encode_indices,
+)
+from comlad.algorithms.compression._protocol import scaled_floor
+from comlad.rng import keyed_numbers
+from comlad_server.stages._collectors import Payloads
+
+KEY = bytes(range(16))
+KEPT = 1000
+pytestmark = pytest.mark.parametrize("dimension", [2**32 - 1, 2**32, 7 * 10**9, 2**45 + 3])
+
+
+def test_rice_codes_keep_all_bits(dimension: int) -> None:
+    indices = np.array([0, dimension // 3, dimension - 1])
+
+    decoded = decode_indices(encode_indices(indices, dimension), len(indices), dimension)
+
+    assert decoded.tolist() == indices.tolist()
+
+
+def test_the_server_keeps_all_bits_of_a_reply(dimension: int) -> None:
+    indices = np.array([0, dimension - 1])
+    collector = Payloads(shares_indices=False)
+
+    collector.add([0], [Payload(np.ones(2, np.float32), b"", indices)])
+
+    assert collector.take([0])[0].indices.tolist() == indices.tolist()
+
+
+def test_a_random_mask_follows_the_protocol(dimension: int) -> None:
+    expected = {number * dimension >> 64 for number in keyed_numbers(KEY, KEPT).tolist()}
+
+    mask = RandomSparsification(KEPT, index="common").mask(dimension, KEY)
+
+    assert mask.tolist() == sorted(expected)
+
+
+def test_a_device_draws_from_all_coordinates(dimension: int) -> None:
+    indices = RandomSparsification(KEPT).draw_indices(dimension, draws())
+
+    assert 0.9 * dimension < indices[-1] < dimension
+
+
+def test_round_robin_keeps_one_coordinate_of_each_cell(dimension: int) -> None:
+    mask = RoundRobin(KEPT).mask(dimension, KEY)
+
+    for cell, index in enumerate(mask.tolist()):
+        assert cell * dimension // KEPT <= index < (cell + 1) * dimension // KEPT
+
+
+def test_cell_boundaries_are_exact_if_products_overflow(dimension: int) -> None:
+    count = dimension // 2 + 1
+    cells = np.arange(count - KEPT, count + 1)
+
+    boundaries = scaled_floor(cells, dimension, count)
+
+    assert boundaries.tolist() == [cell * dimension // count for cell in cells.tolist()]

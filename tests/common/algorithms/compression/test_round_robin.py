@@ -1,0 +1,74 @@
+"""Round-robin sparsification."""
+
+from dataclasses import replace
+from math import ceil
+
+import numpy as np
+import pytest
+from support.samples import small
+from support.simulated_rounds import simulate
+
+from comlad.algorithms.compression import RoundRobin
+from comlad.rng import keyed_numbers
+from comlad.rounds import device_group
+
+
+@pytest.mark.parametrize(("length", "count"), [(1, 1), (10, 7), (1000, 74), (100_001, 40_000)])
+def test_keeps_every_coordinate_once_per_cycle(length: int, count: int) -> None:
+    turns = RoundRobin(count)
+
+    masks = [turns.mask(length, turns.mask_key(1, 5 + t)) for t in range(ceil(length / count))]
+
+    assert all(len(mask) == count and (np.diff(mask) > 0).all() for mask in masks)
+    assert np.array_equal(np.unique(masks), np.arange(length))
+
+
+def test_keeps_the_coordinates_that_the_protocol_defines() -> None:
+    numbers = keyed_numbers(bytes(range(12)) + bytes(4), 4).tolist()
+    h = [half for m in numbers for half in (m % 2**32, m >> 32)]
+    c = [j * 100 // 7 for j in range(8)]
+
+    mask = RoundRobin(7).mask(100, bytes(range(12)) + bytes([9, 0, 0, 0]))
+
+    assert mask.tolist() == [c[j] + (h[j] // 2 + 9) % (c[j + 1] - c[j]) for j in range(7)]
+
+
+def test_a_run_changes_different_coordinates_in_each_round() -> None:
+    prepared = small(compressor={"kind": "round-robin", "keep": 2}, estimator={"kind": "ef14"})
+
+    assert [np.count_nonzero(state.model) for state, _ in simulate(prepared)] == [2, 4, 6]
+
+
+@pytest.mark.parametrize("kind", ["round-robin", "random-sparsification", "top-k"])
+def test_lazy_gradients_do_not_change_the_result_of_a_chain(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = small(
+        problem={"kind": "quadratic", "dimension": 100},
+        coding={"load": 1},
+        estimator={"kind": "plain", "biased": True},
+        compressor=[{"kind": kind, "keep": 9}, {"kind": "qsgd", "levels": 3}],
+    )
+    expected = [state.model for state, _ in simulate(prepared)]
+
+    monkeypatch.setattr("comlad.rounds.stages._local_update._MIN_LAZY_DIMENSION", 1)
+
+    is_lazy = prepared.device_group().method.local is not prepared.method.local
+    assert is_lazy == (kind != "top-k")
+    assert np.array_equal([state.model for state, _ in simulate(prepared)], expected)
+
+
+def test_a_custom_compress_method_gets_whole_gradients_even_through_a_subclass(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("comlad.rounds.stages._local_update._MIN_LAZY_DIMENSION", 1)
+    custom = type("Custom", (RoundRobin,), {"compress": lambda *_: None})
+    subclass = type("Subclass", (custom,), {"draw_indices": lambda *_: None})
+    method = small(problem={"kind": "quadratic", "dimension": 100}, coding={"load": 1}).method
+
+    methods = [replace(method, compressor=kind(9)) for kind in (RoundRobin, custom, subclass)]
+
+    is_lazy = [
+        device_group(each, {0: bytes(16)}).method.local is not each.local for each in methods
+    ]
+    assert is_lazy == [True, False, False]

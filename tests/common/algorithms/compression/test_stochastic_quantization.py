@@ -1,0 +1,110 @@
+import logging
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import dense, draws, fresh_rng
+
+from comlad.algorithms.compression import StochasticQuantization
+
+FIXED = StochasticQuantization((-1.0, 2.0))
+
+
+def test_levels_are_the_smallest_and_the_largest_coordinate() -> None:
+    vector = np.array([0.5, -3.0, 2.5, 0.0])
+
+    payload = StochasticQuantization().compress(vector, draws())
+
+    assert set(dense(payload).tolist()) == {-3.0, 2.5}
+
+
+def test_is_exact_for_the_two_levels() -> None:
+    vector = np.array([-3.0, 2.5])
+
+    for seed in range(50):
+        payload = StochasticQuantization().compress(vector, draws(seed))
+        assert dense(payload).tolist() == [-3.0, 2.5]
+
+
+@pytest.mark.parametrize("value", [0.0, 1 / 3, -7.5, 5e-324, 1.7e308])
+@pytest.mark.parametrize("dimension", [1, 4])
+def test_is_exact_for_equal_coordinates(value: float, dimension: int) -> None:
+    vector = np.full(dimension, value)
+
+    assert dense(StochasticQuantization().compress(vector, draws())).tolist() == vector.tolist()
+
+
+@pytest.mark.parametrize("fixed", [False, True])
+def test_agrees_with_a_loop(fixed: bool) -> None:
+    compressor = FIXED if fixed else StochasticQuantization()
+    vector = fresh_rng().normal(0, 2, 200)
+    rng = fresh_rng(9)
+
+    sent = dense(compressor.compress(vector, draws(9)))
+
+    low, high = (-1.0, 2.0) if fixed else (min(vector), max(vector))
+    for value, found in zip(vector, sent, strict=True):
+        chance = (min(max(value, low), high) - low) / (high - low)
+        assert found == (high if rng.random() < chance else low)
+
+
+@pytest.mark.parametrize(
+    "vector",
+    [
+        [-1.7e308, 1.7e308, 0.0, 1e308],  # high − low overflows
+        [0.0, 5e-324, 5e-324, 0.0],  # half of high − low would be 0
+        [-5e-324, 5e-324, 0.0, 0.0],
+        [-0.0, 1.0, 0.0, -0.0],
+    ],
+)
+def test_does_not_overflow(vector: list[float]) -> None:
+    given = np.array(vector)
+
+    for seed in range(30):
+        sent = dense(StochasticQuantization().compress(given, draws(seed)))
+        extreme = (given == given.min()) | (given == given.max())
+        assert np.isfinite(sent).all()
+        assert (sent[extreme] == given[extreme]).all()
+
+
+@pytest.mark.parametrize("compressor", [StochasticQuantization(), FIXED])
+@pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
+def test_non_finite_vectors_stay_non_finite(compressor: StochasticQuantization, bad: float) -> None:
+    payload = compressor.compress(np.array([1.0, bad, -2.0]), draws())
+
+    assert not np.isfinite(dense(payload)).any()
+
+
+class TestFixedRange:
+    def test_clips_coordinates(self) -> None:
+        sent = dense(FIXED.compress(np.array([-50.0, 50.0, -1.0, 2.0]), draws()))
+
+        assert sent.tolist() == [-1.0, 2.0, -1.0, 2.0]
+
+    def test_has_no_delta(self) -> None:
+        """E‖C(0)‖² = −Q a b: no δ bounds that (LAD, Definition 2)."""
+        zero = np.zeros(6)
+        source = draws()
+
+        squares = [(dense(FIXED.compress(zero, source)) ** 2).sum() for _ in range(4000)]
+
+        assert abs(np.mean(squares) - 6 * 2) <= 4.5 * np.std(squares) / np.sqrt(4000)
+        assert FIXED.delta(6) is None
+        assert FIXED.alpha(6) is None
+
+    def test_logs_a_warning(self, caplog: pytest.LogCaptureFixture) -> None:
+        with caplog.at_level(logging.WARNING):
+            StochasticQuantization().check(6)
+            assert caplog.messages == []
+            FIXED.check(6)
+
+        (message,) = caplog.messages
+        assert "[-1.0, 2.0]" in message
+        assert 'range = "data"' in message
+
+    @pytest.mark.parametrize(
+        "range", [(), (1.0,), (1.0, 1.0), (2.0, 1.0), (0.0, np.inf), (np.nan, 1.0), (0.0, 1.0, 2.0)]
+    )
+    def test_rejects_an_invalid_range(self, range: tuple[float, ...]) -> None:
+        with raises("invalid-value", "range"):
+            StochasticQuantization(range)

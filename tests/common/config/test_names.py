@@ -1,0 +1,237 @@
+"""Other libraries' names get an error with comlad's name, and following the suggestion works."""
+
+from collections.abc import Iterator
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.command_lines import PROGRAMS
+from support.expected_errors import raises
+
+import comlad.config
+from comlad.algorithms.optimizers import Optimizer
+from comlad.config import read_toml, unknown_name_error, with_assignments
+from comlad.experiment import read_experiment, read_experiment_file
+from comlad.experiment.network import Network
+from comlad.experiment.network._table import _ServerKeys
+from comlad.rounds import Audit, Devices, Evaluation
+from comlad.rounds.privacy import Privacy
+from comlad.rounds.stages import Downlink, Local, Sampling
+from comlad_lab.output.listing import REGISTRIES
+
+ALIASES = read_toml(Path(comlad.config.__file__).with_name("_aliases.toml"))
+BASE = {
+    "rounds": 2,
+    "devices": {"count": 9},
+    "problem": {"kind": "softmax-regression"},
+    "local": {"optimizer": {"kind": "sgd", "learning_rate": 0.1}},
+    "step": {"learning_rate": 0.1},
+}
+
+
+def read(*assignments: str) -> None:
+    read_experiment(with_assignments(BASE, assignments))
+
+
+def all_keys() -> Iterator[str]:
+    yield from ("rounds", "seed", "preset", "kind", "aggregator.before")
+    tables: list[tuple[str, Any]] = [
+        (each.__name__.lower(), each)
+        for each in (Audit, Devices, Downlink, Evaluation, Local, Network, Privacy, Sampling)
+    ]
+    tables.append(("network.server", _ServerKeys))
+    tables += [("local.optimizer", each) for each in Optimizer.__subclasses__()]
+    for family, registry in REGISTRIES.items():
+        yield f"{family[:-1]}.kind"
+        tables += [(family[:-1], each) for each in registry.builtin.values()]
+    yield from (f"{name}.{field.name}" for name, cls in tables for field in fields(cls))
+
+
+def test_suggests_only_keys_that_exist() -> None:
+    assert {key for row in ALIASES["key"] for key in row["new"]} <= set(all_keys())
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("family", REGISTRIES)
+def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
+    registry = REGISTRIES[family]
+    for row in ALIASES[family[:-1]]:
+        if "set" in row:
+            read(f"{family[:-1]}.kind={row['old'][0]}", *row["set"].split(" and "))
+        else:
+            registry.lookup(*row["new"])
+        for old in row["old"]:
+            with raises("renamed", "kind") as caught:
+                registry.lookup(old)
+            assert (row.get("set") or repr(*row["new"])) in str(caught.value)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("wrong", "suggestion", "right"),
+    [
+        ("lr=1", "[step] learning_rate", "step.learning_rate=1"),
+        ("step.lr=1", "'learning_rate'", "step.learning_rate=1"),
+        ("local.optimizer.lr=1", "'learning_rate'", "local.optimizer.learning_rate=1"),
+        ("num_clients=3", "[devices] count", "devices.count=3"),
+        ("devices.nb_workers=3", "'count'", "devices.count=3"),
+        ("num-server-rounds=3", "'rounds'", "rounds=3"),
+        ("NumRounds=3", "'rounds'", "rounds=3"),
+        ("step.num_rounds=3", "top-level key rounds", "rounds=3"),
+        ("local.epochs=3", "'steps'", "local.steps=3"),
+        ("steps=3", "[local]", "local.steps=3"),
+        ("optimizer.kind=sgd", "[local] optimizer", "local.optimizer.kind=sgd"),
+        ("strategy=krum", "[aggregator] kind", "aggregator.kind=krum"),
+        ("model=cnn", "[problem] model", 'problem={kind="torch",model="cnn"}'),
+        ("local.batch=2", "[sampling] batch_size", "sampling.batch_size=2"),
+        ("local.batch_size=2", "[sampling]", "sampling.batch_size=2"),
+        ("sampling.batch=2", "'batch_size'", "sampling.batch_size=2"),
+        ('estimator={kind="byz-dm21",momentum=1}', "'eta'", 'estimator={kind="byz-dm21",eta=1}'),
+        (
+            'estimator={kind="momentum",beta=0.5}',
+            "'momentum'",
+            'estimator={kind="momentum",momentum=0.5}',
+        ),
+        ('attack={kind="lone",beta=0.5}', "'momentum'", 'attack={kind="lone",momentum=0.5}'),
+        ("problem.standardise=true", "'standardize'", "problem.standardize=true"),
+        ("step.warm_up=1", "'warmup'", "step.warmup=1"),
+        ("step.Weight-Decay=0.1", "'weight_decay'", "step.weight_decay=0.1"),
+        ("compressor.type=terngrad", "'kind'", "compressor.kind=terngrad"),
+        ("nesterov=false", "[step]", "step.nesterov=false"),
+        ("aggregator.redraw=true", "[devices]", "devices.redraw=true"),
+        ("devices.start_from=x", "top level", "start_from=x"),
+        ("keep=3", "'top-k'", 'compressor={kind="top-k",keep=3}'),
+        ("aggregator.kind=FedAvg", "'mean'", "aggregator.kind=mean"),
+        ("aggregator.kind=TrimmedMean", "'trimmed-mean'", "aggregator.kind=trimmed-mean"),
+        ("aggregator.kind=centred_clipping", "'centered-clipping'", "rounds=2"),
+        ("compressor.kind=topk", "'top-k'", 'compressor={kind="top-k",keep=3}'),
+        ("compressor.kind=RandK", "'random-sparsification'", "rounds=2"),
+        ("preset=SparseLoCo", "'sparseloco'", "preset=sparseloco"),
+    ],
+)
+def test_gives_our_name(wrong: str, suggestion: str, right: str) -> None:
+    with raises("renamed") as caught:
+        read(wrong)
+
+    assert suggestion in str(caught.value)
+    read(right)
+
+
+def test_names_the_kinds_that_have_a_key() -> None:
+    with raises("unknown-name", "problem.model") as caught:
+        read("problem.model=cnn")
+
+    assert "'torch'" in str(caught.value)
+
+
+def test_lists_the_keys_of_the_chosen_kind_first() -> None:
+    with raises("unknown-name", "compressor.bits") as caught:
+        read('compressor={kind="qsgd",bits=4}')
+
+    assert "levels" in str(caught.value).partition("'chunk-quantization'")[0]
+
+
+def test_recognizes_a_misspelled_alias() -> None:
+    with raises("unknown-name", "n-clinets") as caught:
+        read("n-clinets=3")
+
+    assert "[devices] count" in str(caught.value)
+
+
+def test_suggests_only_a_similar_name() -> None:
+    near, far = (unknown_name_error("fruit", name, ["apple", "pear"]) for name in ("aple", "melon"))
+
+    assert near.code == far.code == "unknown-name"
+    assert "'apple'" in str(near)
+    assert "'apple'" not in str(far)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("command", "suggestion"),
+    [
+        ("comlad list rules", "'aggregators'"),
+        ("comlad run x.toml --lr 0.1", "--set step.learning_rate="),
+        ("comlad run x.toml --num-clients=3", "--set devices.count="),
+        ("comlad run x.toml --rounds 3", "--set rounds="),
+        ("comlad run x.toml --per_process 3", "'--per-process'"),
+        ("comlad split digits --clients 3", "'--devices'"),
+        ("comlad split digits --seed 1", "--set data_seed="),
+        ("comlad split digits --label y", "--set label="),
+        ("comlad split digits --lr 1", "choose from"),
+        ("comlad demo --lr 1", "choose from"),
+        ("comlad reproduce fig6 --lr 1", "choose from"),
+        ("comlad study x.toml --lr 1", "--set step.learning_rate="),
+        ("comlad --log-level info dashbord", "'dashboard'"),
+        ("comlad run x.toml --dashboard", "'--open'"),
+        ("comlad-server --config x.toml", "'--experiment'"),
+        ("comlad-server --address x:1", "'--listen'"),
+        ("comlad-device --address x:1", "'--server'"),
+        ("comlad-device --timeout 3", "'--connect-timeout'"),
+        ("comlad-device --batch-size 3", "[sampling] batch_size"),
+        ("comlad-byzantine --timeout 3", "'--connect-timeout'"),
+    ],
+)
+def test_gives_our_option(
+    command: str, suggestion: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    program, *arguments = command.split()
+
+    with pytest.raises(SystemExit) as caught:
+        PROGRAMS[program](arguments)
+
+    assert caught.value.code == 2
+    assert suggestion in capsys.readouterr().err.splitlines()[-1]
+
+
+EXPERIMENT_FILE = """
+rounds = 2
+devices.count = 9
+problem.kind = "softmax-regression"
+estimator.kind = "ef14"
+step.learning_rate = 0.1
+"""
+
+
+def renamed_error(directory: Path, key: str, value: str, source: str) -> str:
+    """The message for an alias that is set in the experiment file or with --set."""
+    file = directory / "experiment.toml"
+    assignment = f"{key}={value}"
+    if source == "file":
+        file.write_text(EXPERIMENT_FILE + assignment, "utf-8")
+        options = []
+    else:
+        file.write_text(EXPERIMENT_FILE, "utf-8")
+        options = [assignment]
+
+    with raises("renamed", key) as caught:
+        read_experiment_file(file, options)
+    return str(caught.value).removeprefix(f"{file}:")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_gives_our_name_for_the_decay_of_the_learning_rate(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "step.decay", "0.1", source)
+
+    assert "use 'inverse_time'" in message
+    assert "estimator" not in message
+    read("step.inverse_time=0.1")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_sends_the_devices_of_a_network_to_a_group(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "network.devices", "[2]", source)
+
+    assert "[network.groups.NAME] devices" in message
+    assert "[devices] count" not in message
+    read("network.groups.slow.devices=[2]")
+
+
+@pytest.mark.parametrize("source", ["file", "--set"])
+def test_sends_the_devices_of_the_server_link_to_a_group(tmp_path: Path, source: str) -> None:
+    message = renamed_error(tmp_path, "network.server.devices", "[2]", source)
+
+    assert "[network.groups.NAME] devices" in message
+    assert "[devices] count" not in message
+    assert "egress" not in message

@@ -1,0 +1,187 @@
+"""Every row of the compatibility table is triggered, and following its fix resolves it."""
+
+import re
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from support.expected_errors import raises
+
+from comlad.algorithms.aggregation import AGGREGATORS, Mean
+from comlad.algorithms.coding import CODINGS, Cyclic
+from comlad.algorithms.estimators import ESTIMATORS, Plain
+from comlad.config import with_assignments
+from comlad.experiment import CONFLICTS, read_experiment
+from comlad.experiment._compatibility import Conflict
+from comlad_server.setup import prepare
+
+BASE = {
+    "rounds": 2,
+    "devices": {"count": 6},
+    "problem": {"kind": "softmax-regression"},
+    "step": {"learning_rate": 0.1},
+}
+_OPTIMIZER = 'local.optimizer={kind="sgd",learning_rate=0.1}'
+_PROTECTED = 'privacy={epsilon=1,mode="protected"}'
+_OWN_DATA = "problem.data=devices problem.shape=[4] problem.classes=2 problem.standardize=false"
+_SCRIPTS = 'problem={kind="external",initial="initial.safetensors"}'
+
+# For each feature, the assignments that switch it on.
+SETTINGS = {
+    "[audit]": "audit={}",
+    "[privacy]": "privacy.epsilon=1",
+    '[privacy] mode = "protected"': _PROTECTED,
+    "[privacy] for the devices' own data": f"privacy.epsilon=1 {_OWN_DATA}",
+    '[problem] data = "devices"': _OWN_DATA,
+    "a GPU": 'problem={kind="torch",model="mlp",device="cuda"}',
+    "[problem] all_cores": 'problem={kind="torch",model="mlp",all_cores=true}',
+    '[problem] split_among = "honest"': "problem.split_among=honest",
+    '[problem] weights = "samples"': "problem.weights=samples",
+    "a problem without per-sample gradient clipping": "problem.kind=quadratic",
+    "a variance-reduced or custom estimator": "estimator.kind=byz-vr-dm21",
+    "[coding] with redundant or changing tasks": "coding.load=2",
+    "DRACO": 'coding={kind="draco-repetition",load=3}',
+    "a custom gradient code": "coding.kind=custom",
+    "[sampling] batch_size": "sampling.batch_size=2",
+    "[local] steps > 1": "local.steps=2",
+    "[local] optimizer": _OPTIMIZER,
+    "[local] budget_s": "local.steps=2 local.budget_s=1",
+    '[estimator] into = "model"': 'estimator={kind="ef14",into="model"}',
+    "a stateful estimator": "estimator.kind=momentum",
+    "a variance-reduced estimator": "estimator.kind=byz-vr-dm21",
+    "an estimator whose state the server mirrors": "estimator.kind=ef21",
+    "byz-vr-marina": "estimator.kind=byz-vr-marina",
+    "a compressor with per-device randomness": "compressor.kind=terngrad",
+    "an aggregator with a trusted device": 'aggregator={kind="monna",trusted=0}',
+    "an aggregator that uses the validation loss": (
+        "aggregator.kind=validated-weights problem.validation=validation.csv"
+    ),
+    "an aggregator with per-device state": "aggregator.kind=stateful",
+    "[attack] command": 'attack={command=["./attacker"]}',
+    '[attack] replaces = "message"': 'attack={kind="zero",replaces="message"}',
+    "an omniscient attack": "attack.kind=ipm",
+    "an omniscient attack on stateful devices": f"attack.kind=ipm {_OPTIMIZER}",
+    "[devices] retired": "devices.retired=[2]",
+    "[devices] redraw": "devices.redraw=true",
+    "[devices] per_round": "devices.per_round=5",
+    "[devices] max_staleness": "devices.max_staleness=5",
+    "[devices] overlap": "devices.overlap=true local.steps=2",
+    "[devices] grace": "devices.grace=2",
+    "plain server momentum": "step.momentum=0.9",
+    '[step] kind = "streaming-sgd"': (
+        'step.kind=streaming-sgd compressor={kind="round-robin",keep=0.25} estimator.kind=ef14'
+    ),
+    "an estimator that keeps estimates on the server": "estimator.kind=ef21",
+    "an aggregator that uses the previous aggregate": "aggregator.kind=centered-clipping",
+    "ef14": "estimator.kind=ef14",
+    "rosdhb": "estimator.kind=rosdhb",
+    "a mask that all devices share": (
+        'compressor={kind="random-sparsification",keep=0.5,index="common"}'
+    ),
+    "[audit] with private device state, such as a momentum": "audit={} estimator.kind=momentum",
+    "[devices] samples": "devices.samples=[9,9,9,9,9,9]",
+    "[devices] cap": "devices.cap=0.5",
+    "[devices] tolerate as a fraction of the samples": (
+        "devices.tolerate=0.2 problem.weights=samples"
+    ),
+    "unverified sample counts without a cap": _OWN_DATA,
+    "[evaluation] gradients": "evaluation.gradients=true",
+    "[evaluation] patience": "evaluation.minimize=loss evaluation.patience=2",
+    '[problem] kind = "external"': _SCRIPTS,
+    "training scripts in separate device processes": _SCRIPTS,
+    "training scripts in asynchronous rounds": "problem.kind=external devices.max_staleness=5",
+    "training scripts with [coding]": "problem.kind=external coding.load=2",
+    "[script]": "script.epochs=2",
+    "[devices] command": 'devices.command=["./train"]',
+    "[local]": "local.steps=2",
+    "an attack on the data or its gradients": "attack.kind=label-flip",
+    "the in-process engine": "",
+    "comlad kubernetes": "",
+}
+RUNNERS = {"the in-process engine": "inprocess", "comlad kubernetes": "kubernetes"}
+RUNNERS["training scripts in separate device processes"] = "processes"
+# The other rows need a built model; see integration/test_batch_norm.py.
+FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
+
+
+@dataclass(frozen=True, slots=True)
+class Stateful(Mean):
+    uses_state = True
+
+
+@dataclass(frozen=True, slots=True)
+class CustomCode(Cyclic):
+    pass
+
+
+@pytest.fixture(autouse=True)
+def _with_custom_components(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(CODINGS.builtin, "custom", CustomCode)
+    monkeypatch.setitem(AGGREGATORS.builtin, "stateful", Stateful)
+
+
+def triggering(row: Conflict) -> dict[str, Any]:
+    settings = SETTINGS[row.a.name].split()
+    if row.kind == "required" and row.b.key == "coding":  # the default meets this requirement
+        settings.append("coding.load=2")
+    if row.kind == "required" and row.a.key in ("devices.overlap", "step.kind", "aggregator.kind"):
+        settings = settings[:1]  # the others meet the requirement
+    if row.kind != "required":
+        settings += SETTINGS[row.b.name].split()
+        needs_own_data = _PROTECTED in settings or row.a.key == "devices.retired"
+        settings += _OWN_DATA.split() if needs_own_data else []
+    return with_assignments(BASE, settings)
+
+
+def check(tables: dict[str, Any], runner: Any) -> None:
+    read_experiment(tables).check_compatibility(runner)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("row", FROM_SETTINGS, ids=lambda row: f"{row.a.name} + {row.b.name}")
+def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
+    tables = triggering(row)
+    runner = RUNNERS.get(row.b.name)
+
+    with raises("conflict", row.a.key) as caught:
+        check(tables, runner)
+
+    assert str(caught.value) == str(row)
+    if found := re.match(r'set ([\w.]+ = (?:"[^"]*"|{.*}|\w+))', row.fix):
+        tables = with_assignments(tables, [found[1]])
+    elif found := re.match(r"remove \[(\w+)\]", row.fix):
+        del tables[found[1]]
+    elif found := re.match(r"remove (\w+)\.(\w+)", row.fix):
+        del tables[found[1]][found[2]]
+    else:
+        found = re.match(r"use (?:comlad run )?--engine (\w+)", row.fix)
+        assert found, row.fix
+        runner = found[1]
+    check(tables, runner)
+
+
+@dataclass(frozen=True, slots=True)
+class Unreviewed(Plain):
+    pass
+
+
+def test_refuses_a_new_estimator_with_privacy(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(ESTIMATORS.builtin, "unreviewed", Unreviewed)
+
+    with raises("conflict", "estimator.kind"):
+        check(with_assignments(BASE, ["privacy.epsilon=1", "estimator.kind=unreviewed"]), None)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        f"{_OPTIMIZER} estimator.kind=ef21",
+        f"{_OPTIMIZER} estimator.kind=byz-dm21",
+        f"{_OPTIMIZER} estimator.kind=momentum",
+        f"{_OPTIMIZER} compressor.kind=terngrad",
+        f"{SETTINGS['DRACO']} sampling.batch_size=2",
+        "problem.weights=samples aggregator.kind=krum devices.tolerate=1",
+    ],
+)
+def test_accepts(settings: str) -> None:
+    prepare(read_experiment(with_assignments(BASE, settings.split())))

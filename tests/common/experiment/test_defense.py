@@ -1,0 +1,214 @@
+"""Choosing f switches on a defense, and a run has none only if the user says so."""
+
+import re
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+from support.expected_errors import raises
+from support.samples import exchanging
+
+from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
+from comlad.algorithms.aggregation._coordinate_wise import Median
+from comlad.errors import ConfigError
+from comlad.experiment import (
+    Experiment,
+    changed_tables,
+    describe_default_defense,
+    read_experiment,
+    write_experiment,
+)
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.setup import prepare, run_warnings
+
+NNM = (NearestNeighborMixing(),)
+DEFAULT = Aggregation(TrimmedMean(), NNM)
+MEAN = Aggregation(Mean())
+BASE: dict[str, Any] = {
+    "rounds": 2,
+    "devices": {"count": 7, "tolerate": 1},
+    "problem": {"kind": "linear-regression", "dimension": 4},
+    "step": {"learning_rate": 0.01},
+}
+ATTACKED = BASE | {"devices": {"count": 7, "byzantine": 1}, "attack": {"kind": "sign-flip"}}
+WEIGHTED = "problem.kind=softmax-regression problem.data=iris problem.weights=samples"
+PRIVATE = "problem.kind=softmax-regression problem.data=iris privacy.epsilon=1"
+DRACO = "coding.kind=draco-cyclic coding.load=3"
+FEDAVG = "preset=fedavg local.steps=2 local.learning_rate=0.01"
+
+
+def read(settings: str = "", tables: dict[str, Any] = BASE) -> Experiment:
+    return read_experiment(changed_tables(tables, settings.split(), Path.cwd()))
+
+
+def all_warnings(experiment: Experiment) -> list[str]:
+    prepared = prepare(experiment)
+    return [*run_warnings(prepared), *prepared.check_weights()]
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "",
+        "devices.tolerate=0.2",
+        "devices.per_round=5",
+        "devices.max_staleness=2",
+        "coding.load=3",
+        "compressor.kind=random-sparsification compressor.keep=0.5",
+        "estimator.kind=ef21 compressor.kind=top-k compressor.keep=0.5",
+        pytest.param(PRIVATE, marks=pytest.mark.long),
+        WEIGHTED,
+    ],
+)
+def test_f_selects_nnm_and_the_trimmed_mean(settings: str) -> None:
+    experiment = read(settings)
+
+    Simulation(prepare(experiment)).run_round()
+
+    assert experiment.aggregator == DEFAULT
+    assert all_warnings(experiment) == []
+
+
+def test_a_fraction_of_the_samples_counts_even_if_it_covers_no_device() -> None:
+    assert read(f"{WEIGHTED} devices.tolerate=0.1").aggregator == DEFAULT
+
+
+@pytest.mark.parametrize("settings", ["", "devices.byzantine=[2]", "devices.byzantine=0"])
+def test_simulated_attackers_set_f(settings: str) -> None:
+    assert read(settings, ATTACKED).aggregator == DEFAULT
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_refuses_too_few_devices_instead_of_falling_back_to_the_mean(count: int) -> None:
+    with pytest.raises(ConfigError, match="tolerate must be less than"):
+        read(f"devices.count={count}")
+
+
+def test_an_attack_is_optimized_against_the_default() -> None:
+    attack: Any = read("attack.kind=opt-ipm", ATTACKED).attack
+
+    assert attack.aggregator == DEFAULT
+
+
+def test_says_so_and_saves_the_aggregator() -> None:
+    experiment = read()
+
+    saved = read_experiment(write_experiment(experiment))
+
+    assert describe_default_defense(experiment) == (
+        'the default defense for f > 0 sets aggregator.kind = "trimmed-mean", '
+        'aggregator.before = [{kind = "nnm"}]'
+    )
+    assert saved == experiment
+    assert describe_default_defense(saved) is None
+
+
+@pytest.mark.parametrize("preset", ["", FEDAVG])
+@pytest.mark.parametrize("settings", ["devices.tolerate=0", "audit={}", DRACO])
+def test_keeps_the_mean_without_f_or_with_another_defense(preset: str, settings: str) -> None:
+    experiment = read(f"{preset} {settings}", ATTACKED)
+
+    assert experiment.aggregator == MEAN
+    assert not any("ignores f" in warning for warning in all_warnings(experiment))
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ("aggregator.trim=2", Aggregation(TrimmedMean(trim=2), NNM)),
+        ("aggregator.before=[]", Aggregation(TrimmedMean())),
+        ("aggregator.kind=median", Aggregation(Median())),
+        ("aggregator.kind=trimmed-mean", Aggregation(TrimmedMean())),
+    ],
+)
+def test_one_key_changes_one_thing(settings: str, expected: Aggregation) -> None:
+    assert read(settings).aggregator == expected
+
+
+def test_a_new_kind_drops_the_parameters_of_the_default() -> None:
+    experiment = read("aggregator.kind=median", BASE | {"aggregator": {"trim": 2}})
+
+    assert experiment.aggregator == Aggregation(Median())
+
+
+def test_an_error_says_that_its_requirement_comes_from_the_default() -> None:
+    problem = {"kind": "softmax-regression", "data": "iris", "sizes": [5, 5, 5, 60]}
+    tables = BASE | {"devices": {"count": 4, "tolerate": 1}, "problem": problem}
+
+    with pytest.raises(ConfigError, match=r"honest majority.*default defense") as caught:
+        all_warnings(read("problem.weights=samples", tables))
+
+    fixes = re.findall(r"set \[?(\w+)[\].] ?(\w+) = ([\w.\"]+)", str(caught.value))
+    assert len(fixes) == 2
+    for table, key, value in fixes:
+        all_warnings(read(f"problem.weights=samples {table}.{key}={value}", tables))
+
+
+class TestFedAvg:
+    @pytest.mark.parametrize("tables", [BASE, ATTACKED, BASE | {"aggregator": {"before": []}}])
+    def test_is_refused_with_two_lines_that_work(self, tables: dict[str, Any]) -> None:
+        tables = changed_tables(tables, FEDAVG.split(), Path.cwd())
+
+        with raises("missing", "aggregator.kind") as caught:
+            read_experiment(tables)
+
+        instruction, *lines = str(caught.value).splitlines()
+        assert "at the top of the file" in instruction
+        assert ("replace [aggregator]" in instruction) == ("aggregator" in tables)
+        rest = tomli_w.dumps({name: tables[name] for name in tables if name != "aggregator"})
+        pasted = [read_experiment(tomllib.loads(f"{line}\n{rest}")) for line in lines]
+        assert [experiment.aggregator for experiment in pasted] == [DEFAULT, MEAN]
+
+    @pytest.mark.parametrize("last_table", ["devices", "problem", "local", "step", "evaluation"])
+    def test_a_line_at_the_end_of_the_file_is_sent_to_the_top(self, last_table: str) -> None:
+        tables = changed_tables(BASE, FEDAVG.split(), Path.cwd())
+        tables.setdefault(last_table, {})["aggregator"] = {"kind": "mean"}
+
+        with pytest.raises(ConfigError, match=r"top (level )?of the file, before the first table"):
+            read_experiment(tables)
+
+    def test_validated_fedavg_names_its_own_aggregator(self) -> None:
+        validation = "problem.kind=softmax-regression problem.validation=samples.csv"
+
+        experiment = read(f"{FEDAVG} preset=validated-fedavg {validation}")
+
+        assert experiment.aggregator.uses_validation
+
+
+class TestNamedMean:
+    @pytest.mark.parametrize(
+        "settings",
+        [
+            "",
+            FEDAVG,
+            WEIGHTED,
+            "devices.tolerate=3 devices.per_round=3",
+            "devices.tolerate=3 devices.max_staleness=2",
+            "aggregator.kind=mean-of-senders",
+            'aggregator.before=[{kind="bucketing"}]',
+            'aggregator.before=[{kind="nnm"}]',
+        ],
+    )
+    def test_gets_exactly_one_warning(self, settings: str) -> None:
+        (warning,) = all_warnings(read(f"aggregator.kind=mean {settings}"))
+
+        assert "a single attacker can ruin the model" in warning
+        advice = warning.rpartition(", set ")[2]
+        assert read_experiment(BASE | tomllib.loads(advice)).aggregator == DEFAULT
+
+    def test_gets_one_warning_with_top_k(self) -> None:
+        tables = exchanging("devices.tolerate=1", "aggregator.kind=mean")
+
+        (warning,) = all_warnings(read_experiment(tables))
+
+        assert "a single attacker can ruin the model" in warning
+
+    @pytest.mark.parametrize(
+        "settings", ["rounds=0", "devices.tolerate=0", 'aggregator.before=[{kind="arc"}]']
+    )
+    def test_gets_no_warning_if_it_is_not_exposed(self, settings: str) -> None:
+        warnings = all_warnings(read(f"aggregator.kind=mean {settings}"))
+
+        assert not any("[aggregator]" in warning for warning in warnings)

@@ -1,0 +1,305 @@
+"""Presets, and the rule that no other key changes a different table."""
+
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tomli_w
+from support.expected_errors import raises
+from support.samples import draws, exchanging, fresh_rng, small
+from support.simulated_rounds import simulate
+
+import comlad
+from comlad.config import with_assignments
+from comlad.errors import ErrorCode
+from comlad.experiment import Experiment, describe_filled_in, read_experiment, write_experiment
+from comlad_lab.cli import main
+from comlad_lab.study import Changes
+from comlad_server.setup import prepare, run_warnings
+
+ROBUST = "preset=robust-low-bandwidth"
+ATTACK = "devices.byzantine=1 attack.kind="
+DIGITS: dict[str, Any] = {
+    "rounds": 1,
+    "devices": {"count": 3},
+    "problem": {"kind": "softmax-regression", "sizes": [10, 20, 70]},
+}
+SGD = 'local.optimizer={kind="sgd",learning_rate=0.1}'
+
+
+def prepared(settings: str = "", **changes: Any) -> Experiment:
+    return prepare(read_experiment(exchanging(*settings.split(), **changes))).experiment
+
+
+def written(settings: str = "", **changes: Any) -> dict[str, Any]:
+    experiment = prepared(settings, **changes)
+    assert read_experiment(write_experiment(experiment)) == experiment
+    return write_experiment(experiment)
+
+
+class TestOneKeyChangesOneThing:
+    @pytest.mark.parametrize("settings", [SGD, "audit={}", "privacy.epsilon=1"])
+    @pytest.mark.parametrize("f", [0, 1])
+    def test_leaves_the_other_tables_alone(self, settings: str, f: int) -> None:
+        # The default aggregator depends on whether audits defend the run.
+        own = ["step.learning_rate=1", f"devices.tolerate={f}", "aggregator.kind=mean"]
+        tables = with_assignments(DIGITS, own)
+
+        before, after = (
+            write_experiment(prepare(read_experiment(each)).experiment)
+            for each in (tables, with_assignments(tables, [settings]))
+        )
+
+        (changed,) = (name for name in after if after[name] != before.get(name))
+        assert settings.startswith(changed)
+
+    def test_a_local_optimizer_does_not_clip(self) -> None:
+        tables = written("step.learning_rate=1", preset=None)
+
+        assert tables["local"]["optimizer"]["clip"] == 0
+
+    def test_audit_reports_its_defaults(self) -> None:
+        experiment = small(audit={"alert": 3}).experiment
+
+        assert describe_filled_in(experiment) == [
+            "[audit] sets audit.per_round = 2",
+            'coding.load = 2 sets coding.tasks = "redrawn"',
+        ]
+
+    def test_audit_reports_that_it_chooses_the_cpu(self) -> None:
+        problem = {"kind": "torch", "model": "mlp"}
+        tables = DIGITS | {"problem": problem, "step": {"learning_rate": 1}, "audit": {}}
+
+        assert '[audit] sets problem.device = "cpu"' in describe_filled_in(read_experiment(tables))
+
+
+@pytest.mark.parametrize("local", ["local.learning_rate=0.1", SGD])
+def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
+    tables = with_assignments(DIGITS, ["preset=fedavg", "local.steps=3", local])
+    run = prepare(read_experiment(tables))
+    models = np.zeros((3, run.objective.dimension))
+    for device in range(3):
+        for _ in range(3):
+            models[device] -= 0.1 * run.objective.gradients(models[device], np.array([device]))[0]
+
+    ((state, _),) = simulate(run)
+
+    assert state.model == pytest.approx([0.1, 0.2, 0.7] @ models)
+    assert not run_warnings(run)
+
+
+@pytest.mark.parametrize("setting", ["coding.load=2", 'problem={kind="least-squares"}'])
+def test_fedavg_omits_weights_that_are_not_supported(setting: str) -> None:
+    tables = with_assignments(DIGITS, ["preset=fedavg", SGD, setting])
+
+    assert "weights" not in write_experiment(read_experiment(tables))["problem"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "aggregator"),
+    [
+        ("", "mean-of-senders"),
+        (f"{ROBUST} devices.tolerate=1", "trimmed-mean"),
+        (f"{ROBUST} devices.tolerate=1 aggregator.kind=median", "median"),
+        (f"{ROBUST} devices.tolerate=0", "mean"),
+        ("preset=diloco", "mean"),
+        ("preset=diloco preset.bits=2", "mean"),
+        ("preset=fedavg", "mean"),
+    ],
+)
+def test_chooses_components_without_a_warning(settings: str, aggregator: str) -> None:
+    tables = written(settings)
+
+    assert tables["aggregator"]["kind"] == aggregator
+    assert not run_warnings(prepare(read_experiment(tables)))
+
+
+@pytest.mark.parametrize(
+    "setting",
+    [
+        *("devices.deadline_s=5.0", "sampling.batch_size=3", "local.optimizer.clip=0.0"),
+        *("estimator.decay=0.5", 'estimator.kind="ef21"', 'aggregator.kind="mean"'),
+        *("step.learning_rate=0.5", "downlink.bits=4", 'compressor.kind="scaled-sign"'),
+    ],
+)
+def test_never_overrides_a_key(setting: str) -> None:
+    tables = written(setting)
+    key = setting.partition("=")[0]
+
+    assert with_assignments(tables, [setting]) == tables
+    assert not any(f"{key} = " in line for line in describe_filled_in(prepared(setting)))
+
+
+@pytest.mark.parametrize("kind", ["trimmed-mean", "median"])
+def test_adds_no_pre_aggregator_to_a_chosen_aggregator(kind: str) -> None:
+    tables = written(f"{ROBUST} devices.tolerate=1 aggregator.kind={kind}")
+
+    assert not tables["aggregator"].get("before")
+
+
+@pytest.mark.parametrize("setting", ["compressor.keep=0.5", "estimator.decay=0.5"])
+def test_derives_its_defaults_only_from_its_own_keys(setting: str) -> None:
+    before = written(ROBUST)
+    after = written(f"{ROBUST} {setting}")
+
+    assert [name for name in after if after[name] != before[name]] == [setting.partition(".")[0]]
+
+
+def test_passes_compressor_keys_to_the_sparsifier() -> None:
+    sparsifier, _ = written("compressor.keep=0.5")["compressor"]
+
+    assert (sparsifier["kind"], sparsifier["keep"]) == ("top-k", 0.5)
+
+
+def test_sets_no_batch_size_for_a_problem_without_samples() -> None:
+    experiment = prepared(problem={"kind": "quadratic"})
+
+    assert experiment.sampling.batch_size is None
+    assert "batch_size" not in str(describe_filled_in(experiment))
+
+
+@pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-low-bandwidth"])
+def test_reports_settings_that_can_replace_it(preset: str) -> None:
+    attack = "" if preset == "fedavg" else f"{ATTACK}zero"  # fedavg has no default for f > 0
+    experiment = prepared(f"preset={preset} {attack}")
+    lines = [line.partition(" sets ")[2] for line in describe_filled_in(experiment)]
+    reported = [f"{line.partition('.')[0]}." for line in lines]
+    settings = [
+        table * bool(i) + each
+        for line, table in zip(lines, reported, strict=True)
+        for i, each in enumerate(line.split(f", {table}"))
+    ]
+
+    explicit = exchanging(*attack.split(), *settings, preset=None)
+
+    assert prepare(read_experiment(explicit)).experiment == experiment
+
+
+def test_is_reported_by_the_command_and_the_function(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "run.toml").write_text(tomli_w.dumps(exchanging()))
+
+    main(["run", str(file), "--engine", "inprocess", "--out", str(tmp_path / "out")])
+    assert "sampling.batch_size = 8" in capsys.readouterr().out
+    comlad.run(file)
+    assert "sampling.batch_size = 8" in capsys.readouterr().err
+    main(["list", "presets"])
+    assert "robust-low-bandwidth" in capsys.readouterr().out
+
+
+def test_is_varied_by_a_study(tmp_path: Path) -> None:
+    axis = {"a": {"preset": {"bits": 4}}, "b": {"preset": "diloco"}}
+    experiment = {key: table for key, table in exchanging().items() if key not in ("name", "seed")}
+    file = tmp_path / "study.toml"
+    file.write_text(tomli_w.dumps({"experiment": experiment, "axis": {"method": axis}}))
+
+    variants = [read_experiment(each.tables) for each in Changes([]).read(file).variants()]
+
+    assert [each.downlink.bits for each in variants] == [4, None]
+
+
+@pytest.mark.parametrize("bits", [1, 2, 8, 16, 32])
+@pytest.mark.parametrize("kind", ["robust-low-bandwidth", "sparseloco"])
+def test_sends_the_requested_bits_per_parameter(kind: str, bits: int) -> None:
+    preset = {"kind": kind, "bits": bits, "bits_per_parameter": 0.3}
+    compressor = read_experiment(exchanging(preset=preset)).compressor
+
+    payload = compressor.compress(fresh_rng().normal(size=10**5), draws(0, bytes(16)))
+
+    size = len(payload.value_bytes) + len(payload.index_bytes)
+    assert 8 * size / 10**5 == pytest.approx(0.3, rel=0.03)
+
+
+@pytest.mark.parametrize(
+    ("settings", "bits"), [("", 2), ("step.momentum=0.5", 8), ("preset.downlink_bits=32", None)]
+)
+def test_compresses_the_downlink(settings: str, bits: int | None) -> None:
+    assert written(settings)["downlink"].get("bits") == bits
+
+
+@pytest.mark.parametrize(
+    ("setting", "decay", "rate"),
+    [
+        ("bits_per_parameter=0.156", 0.796, 2.8),
+        ("bits_per_parameter=2", 0, 1.1),
+        ("decay=1", 1, 1),
+        ("decay=0.9", 0.9, 1.4),
+    ],
+)
+def test_compensates_for_the_decay_of_round_robin(setting: str, decay: float, rate: float) -> None:
+    tables = written(f"{ROBUST} preset.{setting}")
+
+    assert tables["estimator"]["decay"] == pytest.approx(decay, abs=1e-3)
+    assert tables["step"]["learning_rate"] == rate
+
+
+@pytest.mark.parametrize(
+    ("settings", "code", "key", "fact"),
+    [
+        ("local={}", "missing", "local.optimizer", "adamw"),
+        ("preset.bits_per_parameter=3", "invalid-value", "preset.bits_per_parameter", "2"),
+        ("preset.bits=0.156", "invalid-value", "preset.bits", "bits_per_parameter"),
+        ("preset.decay=2", "invalid-value", "preset.decay", "1"),
+        ("preset.chunk=16", "invalid-value", "preset.chunk", "65"),
+        ("preset=diloco preset.decay=1", "unknown-name", "preset.decay", "sparseloco"),
+        ("preset=3", "wrong-type", "preset", "preset.kind"),
+        ("local.optimizer.clip=-1", "invalid-value", "local.optimizer.clip", "-1"),
+    ],
+)
+def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
+    with raises(code, key) as caught:
+        prepared(settings)
+
+    assert fact in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("settings", "fact"),
+    [
+        ("step.learning_rate=2", "2 times"),
+        ("step.learning_rate=2e-4", "0.0002 times"),
+        ("step.momentum=0.9", "by 10"),
+        ("devices.tolerate=1", "[audit]"),
+        (ROBUST, "devices.tolerate"),
+        ("aggregator.kind=median devices.tolerate=1", "median"),
+        ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "the mean ignores f"),
+        ('aggregator.before=[{kind="arc"},{kind="nnm"}] devices.tolerate=1', "nnm fails"),
+        (f"{ROBUST} devices.tolerate=1 estimator.kind=ef14", "ef14"),
+        ("audit.per_round=1", "3,200 bytes"),
+    ],
+)
+def test_warns(settings: str, fact: str) -> None:
+    (warning,) = run_warnings(prepare(read_experiment(exchanging(*settings.split()))))
+
+    assert fact in warning
+
+
+def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
+    settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
+
+    assert not run_warnings(prepare(read_experiment(exchanging(*settings))))
+
+
+def test_warns_without_an_optimizer_too() -> None:
+    settings = "local.steps=2 local.learning_rate=0.1 step.learning_rate=1 compressor.index=common"
+
+    rate, mask = run_warnings(small(*settings.split(), estimator={"kind": "ef14"}))
+
+    assert "10 times" in rate
+    assert "ef14" in mask
+
+
+@pytest.mark.parametrize(
+    ("coding", "lines"),
+    [
+        ({"load": 2}, ['coding.load = 2 sets coding.tasks = "redrawn"']),
+        ({"load": 2, "tasks": "redrawn"}, []),
+        ({"load": 1}, []),
+    ],
+)
+def test_reports_the_tasks_that_a_load_selects(coding: dict[str, Any], lines: list[str]) -> None:
+    tables = DIGITS | {"coding": coding, "step": {"learning_rate": 0.1}}
+
+    assert describe_filled_in(read_experiment(tables)) == lines

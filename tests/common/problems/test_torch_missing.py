@@ -1,0 +1,30 @@
+import sys
+from pathlib import Path
+
+import pytest
+from support.expected_errors import raises
+
+from comlad.config import load_references
+from comlad.errors import ConfigError
+from comlad.problems import PROBLEMS, Data
+
+HINT = r"pip install torch.*/whl/cpu"
+
+
+def test_says_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    for module in ("labels", "objective", "network", "modules"):
+        monkeypatch.delitem(sys.modules, f"comlad.problems._pytorch.{module}", raising=False)
+
+    with raises("not-installed", "model") as caught:
+        PROBLEMS.read({"kind": "torch"}).objective(Data({}))
+
+    caught.match(HINT)
+
+
+def test_says_so_if_the_model_is_in_a_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setitem(sys.modules, "torch", None)
+    (tmp_path / "nets.py").write_text("import torch")
+
+    with pytest.raises(ConfigError, match=HINT):
+        load_references({"model": "nets.py:cnn"}, tmp_path)

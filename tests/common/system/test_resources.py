@@ -1,0 +1,56 @@
+import errno
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from support.refusals import refusing
+
+from comlad.system.resources import available_memory, disk_warnings, memory_warnings
+
+VERSION_2 = {
+    "proc/self/cgroup": "0::/job/step\n",
+    "sys/fs/cgroup/job/step/memory.max": "max\n",
+    "sys/fs/cgroup/job/memory.max": "1000\n",
+    "sys/fs/cgroup/job/memory.current": "700\n",
+    "sys/fs/cgroup/job/memory.stat": "anon 500\nactive_file 50\ninactive_file 150\n",
+}
+# In a container, the group's own directory is mounted in place of the whole hierarchy.
+VERSION_1 = {
+    "proc/self/cgroup": "5:cpu:/docker/a\n4:memory:/docker/a\n",
+    "sys/fs/cgroup/memory/memory.limit_in_bytes": "1000\n",
+    "sys/fs/cgroup/memory/memory.usage_in_bytes": "700\n",
+    "sys/fs/cgroup/memory/memory.stat": "total_inactive_file 200\n",
+}
+
+
+@pytest.mark.parametrize("files", [VERSION_1, VERSION_2])
+def test_respects_the_limit_of_a_cgroup(files: dict[str, str], tmp_path: Path) -> None:
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+
+    assert available_memory(tmp_path) == 500
+
+
+def test_warns_only_about_needs_that_do_not_fit(tmp_path: Path) -> None:
+    directory = tmp_path / "not" / "yet"
+
+    [memory] = memory_warnings("the server", 10**18, fix="buy more")
+    [disk] = disk_warnings("the server", 10**18, directory, fix="buy more")
+
+    assert "1,000,000,000.0 GB of memory" in memory
+    assert f"of disk space in {directory}" in disk
+    assert memory_warnings("the server", 1, fix="") == []
+    assert disk_warnings("the server", 1, directory, fix="") == []
+
+
+def test_does_not_warn_about_sizes_that_the_system_hides(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("psutil.virtual_memory", refusing(errno.ENOENT))
+    monkeypatch.setattr("comlad.system.resources._cgroup_headrooms", lambda _: [])
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(total=0, free=0))
+
+    assert available_memory() is None
+    assert memory_warnings("the server", 10**18, fix="") == []
+    assert disk_warnings("the server", 10**18, tmp_path, fix="") == []

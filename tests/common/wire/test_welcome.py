@@ -1,0 +1,446 @@
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, ClassVar, cast
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import dense, first_plan, payloads_for, small
+
+from comlad.algorithms.attacks import ATTACKS
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.config import loaded_function
+from comlad.errors import ConfigError, MessageError
+from comlad.experiment import secrets_of
+from comlad.problems import FiniteSumObjective, LinearRegression
+from comlad.problems._regression import LogisticRegression
+from comlad.rng import device_key
+from comlad.rounds import DeviceGroup, Secrets, device_messages
+from comlad.rounds.stages import Local
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset
+from comlad_server.messages import encode_welcome
+from comlad_server.setup import PreparedRun
+
+
+def message(prepared: PreparedRun, devices: tuple[int, ...]) -> pb.Welcome:
+    data = encode_welcome(prepared, devices, encode_dataset(prepared.data.train).digest())
+    return pb.TrainResponse.FromString(data).welcome
+
+
+def rejection_of(change: Any, joined: tuple[int, ...] = ()) -> tuple[str, str]:
+    welcome = message(small(), (4, 1))
+    change(welcome)
+    with pytest.raises(MessageError) as caught:
+        decode_welcome(welcome, joined)
+    assert len(str(caught.value)) < 500
+    return caught.value.code, caught.value.key
+
+
+def test_must_have_the_version_of_the_device() -> None:
+    assert rejection_of(lambda welcome: welcome.ClearField("protocol")) == ("mismatch", "protocol")
+
+
+def test_must_have_no_unknown_field_at_any_depth() -> None:
+    field_99 = b"\x98\x06\x01"
+
+    assert rejection_of(lambda welcome: welcome.MergeFromString(field_99)) == ("mismatch", "")
+    assert rejection_of(lambda sent: sent.coding.MergeFromString(field_99)) == ("mismatch", "")
+
+
+def test_describes_the_experiment() -> None:
+    prepared = small()
+    size, sha256 = encode_dataset(prepared.data.train).digest()
+
+    welcome = decode_welcome(message(prepared, (4, 1)), (4, 1))
+
+    experiment = prepared.experiment
+    assert welcome == Welcome(
+        device_count=5,
+        dimension=6,
+        rounds=3,
+        problem=experiment.problem,
+        coding=experiment.coding,
+        estimator=experiment.estimator,
+        compressor=experiment.compressor,
+        dataset_bytes=size,
+        dataset_sha256=sha256,
+        devices=(4, 1),
+        keys=(device_key(1, 4), device_key(1, 1)),
+        run_name=experiment.name,
+    )
+
+
+def test_names_parts_from_a_file_without_its_directory(tmp_path: Path) -> None:
+    text = "from comlad.algorithms.coding import Cyclic\n\nclass MyCode(Cyclic):\n    pass\n"
+    (tmp_path / "my_code.py").write_text(text)
+    prepared = small(coding={"kind": f"{tmp_path}/my_code.py:MyCode", "load": 2})
+
+    welcome = message(prepared, (4, 1))
+
+    assert welcome.coding.kind == "my_code.py:MyCode"
+    assert str(tmp_path).encode() not in welcome.SerializeToString()
+    assert decode_welcome(welcome, code=(tmp_path,)).coding == prepared.experiment.coding
+    with pytest.raises(ConfigError, match="--code"):
+        decode_welcome(welcome)
+
+
+def test_tells_devices_what_their_own_data_must_be_like() -> None:
+    problem = {"kind": "logistic-regression", "data": "devices", "test": "breast-cancer"}
+    prepared = small(problem=problem, coding={})
+
+    welcome = message(prepared, (4, 1))
+    decoded = decode_welcome(welcome).problem
+
+    assert not prepared.training_data((1,))
+    assert decoded == replace(prepared.experiment.problem, test=None)  # type: ignore[type-var]
+    assert isinstance(decoded, LogisticRegression)
+    assert decoded.columns is not None
+    assert decoded.columns[:2] == ("mean radius", "mean texture")
+    assert decoded.classes == ("0", "1")
+    assert decoded.means is None  # these come from the devices
+
+
+PROBLEM = """
+from dataclasses import dataclass
+from comlad.config import loaded_function
+from comlad.problems import LinearRegression
+
+@dataclass(frozen=True)
+class Scaled(LinearRegression):
+    SERVER_ONLY = ("data",)
+    data: str = ""
+    scale: str = ""
+
+    def load(self, subsets, seed):
+        return super().load(subsets, loaded_function(self.data)())
+"""
+
+
+def test_names_only_functions_that_devices_need(tmp_path: Path) -> None:
+    (tmp_path / "problem.py").write_text(PROBLEM)
+    (tmp_path / "scale.py").write_text("def half():\n    return 0.5\n")
+    (tmp_path / "server").mkdir()
+    (tmp_path / "server" / "data.py").write_text("def seed():\n    return 3\n")
+    table = {"kind": "problem.py:Scaled", "data": "server/data.py:seed", "scale": "scale.py:half"}
+    table = {key: f"{tmp_path}/{reference}" for key, reference in table.items()}
+    prepared = small(problem={**table, "dimension": 6})
+
+    welcome = message(prepared, (4, 1))
+    problem: Any = decode_welcome(welcome, code=(tmp_path,)).problem
+
+    assert [file.name for file in welcome.problem.files] == ["problem.py", "scale.py"]
+    assert (problem.data, problem.scale) == ("", f"{tmp_path}/scale.py:half")
+    assert loaded_function(problem.scale)() == 0.5
+
+
+@pytest.mark.parametrize(("keep", "count"), [(1.0, 6), (1, 1), (0.4, 2), (0.01, 1)])
+@pytest.mark.parametrize("kind", ["top-k", "random-sparsification"])
+def test_states_the_number_of_kept_coordinates(kind: str, keep: float, count: int) -> None:
+    prepared = small(compressor=[{"kind": kind, "keep": keep}, {"kind": "scaled-sign"}])
+
+    first, _ = message(prepared, (4,)).compressors
+
+    assert json.loads(first.parameters)["keep"] == count
+
+
+def test_does_not_contain_the_seed() -> None:
+    prepared = small("seed=123456789123456789")
+
+    data = encode_welcome(prepared, [4], encode_dataset(prepared.data.train).digest())
+
+    assert b"123456789123456789" not in data
+    assert (123456789123456789).to_bytes(8, "little") not in data
+    assert device_key(123456789123456789, 1) not in data
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"problem": {"kind": "softmax-regression"}},
+        {"problem": {"kind": "linear-regression", "dimension": 6, "heterogeneity": 0.1}},
+        {"compressor": {"kind": "identity", "dtype": "float32"}},
+        {"compressor": {"kind": "stochastic-quantization", "range": [-0.1, 1 / 3]}},
+        {"compressor": {"kind": "random-sparsification", "keep": 3, "index": "common"}},
+        {"compressor": [{"kind": "top-k", "keep": 3}, {"kind": "qsgd", "levels": 4}]},
+    ],
+)
+def test_leads_to_the_same_messages_as_a_simulation(changes: dict[str, Any]) -> None:
+    prepared = small("devices.byzantine=0", **changes)
+    devices = (4, 1)
+    welcome = decode_welcome(message(prepared, devices), devices)
+    encoded = encode_dataset(prepared.data.train)
+    plan = first_plan(prepared)
+
+    group = welcome.group(decode_dataset(b"".join(encoded.pieces), encoded.digest().sha256))
+
+    payloads, _ = device_messages(group, plan.assignment_for(devices), {})
+    here = payloads_for(prepared, plan)
+    assert welcome.compressor == prepared.experiment.compressor
+    for device, payload in zip(devices, payloads, strict=True):
+        assert payload is not None
+        assert payload.value_bytes == here[device].value_bytes
+        assert payload.index_bytes == here[device].index_bytes
+
+
+def test_gives_a_group_with_an_attack() -> None:
+    prepared = small("devices.byzantine=[1]")
+    honest = small("devices.byzantine=0")
+    welcome = decode_welcome(message(prepared, (1,)))
+    plan = first_plan(prepared)
+
+    group = welcome.group(
+        prepared.data.train,
+        cast("Any", prepared.experiment.attack),
+        secrets_of(prepared.experiment),
+    )
+
+    (payload,), _ = device_messages(group, plan.assignment_for([1]), {})
+    truth = payloads_for(honest, plan)[1]
+    assert payload is not None
+    assert dense(payload).tolist() == (-2 * dense(truth)).tolist()
+
+
+class TestRejects:
+    @pytest.mark.parametrize("joined", [(1, 4), (4,), (4, 1, 0)])
+    def test_devices_that_did_not_join(self, joined: tuple[int, ...]) -> None:
+        error = rejection_of(lambda _: None, joined)
+
+        assert error == ("mismatch", "Welcome.device_ids")
+
+    @pytest.mark.parametrize("devices", [[], [4, 4], [4, 5]])
+    def test_impossible_devices(self, devices: list[int]) -> None:
+        def change(welcome: pb.Welcome) -> None:
+            welcome.device_ids[:] = devices
+
+        error = rejection_of(change)
+
+        assert error == ("invalid-value", "Welcome.device_ids")
+
+    @pytest.mark.parametrize("devices", [[4], [4, 1, 0]])
+    def test_keys_for_a_different_number_of_devices(self, devices: list[int]) -> None:
+        def change(welcome: pb.Welcome) -> None:
+            welcome.device_ids[:] = devices
+
+        error = rejection_of(change)
+
+        assert error == ("wrong-size", "Welcome.device_keys")
+
+    def test_short_keys(self) -> None:
+        def shorten(welcome: pb.Welcome) -> None:
+            welcome.device_keys[1] = bytes(15)
+
+        assert rejection_of(shorten) == ("wrong-size", "Welcome.device_keys")
+
+    @pytest.mark.parametrize("part", ["problem", "coding", "estimator"])
+    def test_an_unknown_part(self, part: str) -> None:
+        error = rejection_of(lambda welcome: setattr(getattr(welcome, part), "kind", "newer"))
+
+        assert error == ("unknown-name", f"{part}s")
+
+    def test_an_unknown_compressor(self) -> None:
+        error = rejection_of(lambda welcome: setattr(welcome.compressors[0], "kind", "newer"))
+
+        assert error == ("unknown-name", "compressors")
+
+    @pytest.mark.parametrize("kinds", [[], ["terngrad", "terngrad"], ["top-k"] * 3])
+    def test_compressors_that_cannot_be_combined(self, kinds: list[str]) -> None:
+        def change(welcome: pb.Welcome) -> None:
+            del welcome.compressors[:]
+            for kind in kinds:
+                parameters = '{"keep": 2}' if kind == "top-k" else "{}"
+                welcome.compressors.add(kind=kind, parameters=parameters)
+
+        assert rejection_of(change)[1] == "compressors"
+
+    @pytest.mark.parametrize(
+        ("parameters", "code"),
+        [
+            ("", "invalid-value"),
+            ("{", "invalid-value"),
+            ("[]", "invalid-value"),
+            ("3", "invalid-value"),
+            ('{"load": 0}', "invalid-value"),
+            ('{"load": true}', "wrong-type"),
+            ('{"lod": 1}', "unknown-name"),
+            ("[" * 10**5, "invalid-value"),
+            ('{"load": ' + "9" * 5000 + "}", "invalid-value"),
+        ],
+    )
+    def test_invalid_parameters(self, parameters: str, code: str) -> None:
+        error = rejection_of(lambda welcome: setattr(welcome.coding, "parameters", parameters))
+
+        assert error == (code, "codings")
+
+    @pytest.mark.parametrize(
+        "arrays",
+        [{}, {"features": np.ones((5, 6))}, {"features": np.ones(5), "targets": np.ones(5)}],
+    )
+    def test_a_dataset_that_does_not_fit_the_problem(self, arrays: dict[str, Any]) -> None:
+        welcome = decode_welcome(message(small(), (1,)))
+
+        with raises("mismatch", "dataset", MessageError):
+            welcome.group(arrays)
+
+    def test_a_dataset_of_a_different_dimension(self) -> None:
+        welcome = decode_welcome(message(small(), (1,)))
+        wider = LinearRegression(dimension=7).load(5, 0).train
+
+        with raises("mismatch", "Welcome.dimension", MessageError):
+            welcome.group(wider)
+
+
+def test_encodes_parameters_as_json() -> None:
+    component = message(small(), (1,)).coding
+
+    assert component.kind == "cyclic"
+    assert json.loads(component.parameters) == {"load": 2, "tasks": "redrawn"}
+
+
+def test_has_local_steps_with_the_learning_rate_of_the_server() -> None:
+    prepared = small("local.steps=3", "step.learning_rate=0.25")
+    welcome = message(prepared, (4,))
+
+    assert decode_welcome(welcome).local == Local(3, 0.25)
+    stage: Any = decode_welcome(welcome).group(prepared.data.train).method.local
+    assert stage.settings == Local(3, 0.25)
+    assert not message(small(), (4,)).HasField("local_steps")
+
+    welcome.local_steps.learning_rate = -1
+    with raises("invalid-value", "local steps", MessageError):
+        decode_welcome(welcome)
+
+
+class TestBatch:
+    PROBLEM: ClassVar[dict[str, Any]] = {"kind": "least-squares", "samples": 20, "dimension": 30}
+
+    def test_is_sent(self) -> None:
+        prepared = small("sampling.batch_size=3", problem=self.PROBLEM)
+
+        welcome = decode_welcome(message(prepared, (4,)))
+
+        assert welcome.batch == 3
+        assert welcome.group(prepared.data.train).method.local.minibatches.size == 3
+
+    def test_is_none_if_devices_use_all_samples(self) -> None:
+        welcome = decode_welcome(message(small(), (4,)))
+
+        assert welcome.batch is None
+        assert welcome.group(small().data.train).method.local.minibatches.size is None
+
+    def test_is_none_if_no_subset_has_more_samples(self) -> None:
+        prepared = small("sampling.batch_size=4", problem=self.PROBLEM)
+
+        welcome = decode_welcome(message(prepared, (4,)))
+
+        assert prepared.data.train["sizes"].max() == 4
+        assert welcome.batch is prepared.device_group().method.local.minibatches.size is None
+
+    def test_is_rejected_for_a_problem_without_samples(self) -> None:
+        prepared = small(problem={"kind": "quadratic", "dimension": 6})
+        welcome = message(prepared, (4,))
+        welcome.batch = 3
+
+        with raises("mismatch", "Welcome.batch", MessageError):
+            decode_welcome(welcome).group(prepared.data.train)
+
+    def test_is_rejected_for_an_empty_subset(self) -> None:
+        prepared = small("sampling.batch_size=3", problem=self.PROBLEM)
+        train = {**prepared.data.train, "sizes": np.array([8, 0, 4, 4, 4])}
+        welcome = decode_welcome(message(prepared, (4,)))
+
+        with raises("mismatch", "Welcome.batch", MessageError):
+            welcome.group(train)
+
+
+@pytest.mark.parametrize(
+    "estimator",
+    [
+        {"kind": "byz-vr-dm21", "eta": 0.3, "start": "warm"},
+        {"kind": "byz-vr-marina"},
+        {"kind": "byz-dasha-page"},
+    ],
+)
+def test_has_the_resolved_parameters_of_the_estimator(estimator: dict[str, Any]) -> None:
+    compressor = {"kind": "random-sparsification", "keep": 4}
+    prepared = small(estimator=estimator, compressor=compressor)
+
+    welcome = decode_welcome(message(prepared, (4,)))
+
+    assert welcome.estimator == prepared.experiment.estimator
+    assert None not in ESTIMATORS.write(welcome.estimator).values()
+
+
+class TestDataOfSomeSubsets:
+    def group(self, attack: str, *experiment: str, with_secrets: bool = True) -> DeviceGroup:
+        """Device 4 with the data that it is sent, and perhaps the secrets of an experiment."""
+        assignments = "devices.byzantine=[4]", "coding.tasks=fixed", "coding.load=1"
+        prepared = small(*assignments)
+        secrets = secrets_of(small(*assignments, *experiment).experiment)
+        return decode_welcome(message(prepared, (4,))).group(
+            prepared.training_data(prepared.subsets_for([4])),
+            ATTACKS.read({"kind": attack}),
+            secrets if with_secrets else None,
+        )
+
+    def test_is_enough_for_most_attacks(self) -> None:
+        assert sizes(self.group("sign-flip")) == [0, 0, 0, 0, 1]
+
+    def test_is_completed_for_omniscient_attacks(self) -> None:
+        assert sizes(self.group("ipm")) == [1, 1, 1, 1, 1]
+
+    def test_is_completed_when_a_different_attack_needs_it(self) -> None:
+        method = cast("Any", self.group("sign-flip").attacker).full_method
+
+        assert method.local.objective.sizes.tolist() == [1, 1, 1, 1, 1]
+
+    def test_cannot_be_completed_without_secrets(self) -> None:
+        group = self.group("sign-flip", with_secrets=False)
+
+        with raises("missing", "attack"):
+            _ = cast("Any", group.attacker).full_method
+
+    @pytest.mark.parametrize("change", ["problem.data_seed=8", "problem.dimension=5"])
+    def test_must_be_that_of_the_experiment(self, change: str) -> None:
+        with raises("mismatch", "problem"):
+            self.group("ipm", change)
+
+
+def sizes(group: DeviceGroup) -> list[int]:
+    result: list[int] = cast("FiniteSumObjective", group.method.local.objective).sizes.tolist()
+    return result
+
+
+def test_gives_a_group_without_secrets_by_default() -> None:
+    prepared = small("devices.byzantine=[4]")
+    welcome = decode_welcome(message(prepared, (4,)))
+    secrets = secrets_of(prepared.experiment)
+
+    def attacker(secrets: Secrets | None = None) -> Any:
+        return welcome.group(
+            prepared.data.train, cast("Any", prepared.experiment.attack), secrets
+        ).attacker
+
+    assert attacker().secrets is None
+    assert attacker(secrets).secrets is secrets
+
+
+@pytest.mark.parametrize("assignment", ["devices.count=6", "seed=2", "devices.byzantine=[3]"])
+def test_rejects_the_secrets_of_a_different_experiment(assignment: str) -> None:
+    prepared = small("devices.byzantine=[4]")
+    secrets = secrets_of(small("devices.byzantine=[4]", assignment).experiment)
+    welcome = decode_welcome(message(prepared, (4,)))
+
+    with raises("mismatch", assignment.partition("=")[0]):
+        welcome.group(prepared.data.train, secrets=secrets)
+
+
+@pytest.mark.parametrize("run_id", ["", "../" * 10 + "ab", "A" * 32, "a" * 33, "a" * 32 + "\n"])
+def test_refuses_a_run_id_that_is_unsafe_as_a_file_name(run_id: str) -> None:
+    welcome = message(small(), (0,))
+    welcome.run_id = run_id
+
+    with raises("invalid-value", "Welcome.run_id", MessageError):
+        decode_welcome(welcome)

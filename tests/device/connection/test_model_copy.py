@@ -1,0 +1,219 @@
+"""The compressed downlink, from the server's state to a device's copy of the model."""
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.reply_samples import round_to, welcome_to
+from support.samples import initial_state, small
+from support.simulated_rounds import simulate
+
+from comlad.errors import ConfigError, MessageError
+from comlad.rounds import Assignment, ServerState
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import parse_response
+from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.messages import Broadcast
+from comlad_server.rounds import plan_round
+from comlad_server.setup import PreparedRun
+
+Q = 512
+DENSE, ROUND_ROBIN, TOP_K = (
+    {"kind": "identity"},
+    *({"kind": k, "keep": 8} for k in ("round-robin", "top-k")),
+)
+
+
+def run(compressor: Any, *assignments: str) -> PreparedRun:
+    return small(
+        "downlink.bits=2",
+        *assignments,
+        devices={"count": 5},
+        attack=None,
+        problem={"kind": "quadratic", "dimension": Q},
+        compressor=compressor,
+        estimator={"kind": "ef14"},
+        aggregator={"kind": "mean"},
+        step={"learning_rate": 0.1},
+    )
+
+
+def states(prepared: PreparedRun) -> list[ServerState]:
+    return [initial_state(prepared), *(state for state, _ in simulate(prepared))]
+
+
+class Device:
+    def __init__(self, prepared: PreparedRun) -> None:
+        self._prepared = prepared
+        welcome = welcome_to(prepared, (0,))
+        self.copy = ModelCopy(welcome, prepared.objective)
+        self.decoder = RoundDecoder(welcome, copy=self.copy)
+
+    def message(self, state: ServerState) -> bytes:
+        plan = plan_round(self._prepared.method, state)
+        downlink = self._prepared.experiment.downlink
+        return round_to(Broadcast(plan, downlink), (0,), self.copy.id)
+
+    def receive(self, state: ServerState) -> pb.Round:
+        """Assert that the device gets the server's w; returns the message."""
+        assignment = self.decoder.decode(data := self.message(state))
+        assert isinstance(assignment, Assignment)
+        assert (
+            assignment.model.tobytes() == plan_round(self._prepared.method, state).model.tobytes()
+        )
+        assignment.model.flags.writeable = False  # an estimator may keep it
+        return parse_response(data).round
+
+
+@pytest.mark.parametrize(
+    ("compressor", "setting", "counts", "has_indices"),
+    [
+        (DENSE, "downlink.bits=1", [Q], False),
+        (DENSE, "downlink.keep=9", [9], True),
+        (ROUND_ROBIN, "downlink.bits=16", [8], False),
+        (ROUND_ROBIN, "downlink.keep=9", [9], True),
+        (TOP_K, "downlink.bits=32", range(8, 41), True),
+        (TOP_K, "compressor.keep=0.5", [Q], False),
+        (ROUND_ROBIN, "step.momentum=0.9", [16, 24], True),
+    ],
+)
+def test_sends_the_updates_of_the_rounds_that_a_device_lacks(
+    compressor: Any, setting: str, counts: list[int], has_indices: bool
+) -> None:
+    prepared = run(compressor, setting)
+    device = Device(prepared)
+    after = states(prepared)
+
+    sent = [device.receive(after[t]).model_updates.updates for t in (1, 1, 3)]
+
+    assert [*map(len, sent)] == [1, 0, 2]
+    assert all(each.count in counts and bool(each.indices) == has_indices for each in sent[2])
+
+
+def test_sends_the_model_once_the_updates_are_longer() -> None:
+    prepared = run(DENSE, "downlink.bits=16", "rounds=5")
+    device = Device(prepared)
+    after = states(prepared)
+
+    assert len(Device(prepared).receive(after[3]).model_updates.updates) == 3
+    assert device.receive(after[4]).model_float64
+    assert len(device.receive(after[5]).model_updates.updates) == 1
+
+
+def test_sends_a_random_first_model_only_to_a_device_with_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    prepared = run(DENSE)
+    with_zeros = Device(prepared)
+    monkeypatch.setattr(type(prepared.objective), "initial", lambda _, rng: rng.normal(size=Q))
+
+    assert Device(prepared).receive(initial_state(prepared)).ByteSize() < 50
+    assert with_zeros.receive(initial_state(prepared)).ByteSize() > 8 * Q
+
+
+def test_two_bits_lead_to_the_model_of_an_exact_downlink() -> None:
+    settings = "rounds=40", "step.learning_rate=0.3"
+
+    coarse, exact = (states(run(DENSE, f"downlink.bits={b}", *settings))[-1] for b in (2, 32))
+
+    assert np.linalg.norm(coarse.model - exact.model) < 1e-3 * np.linalg.norm(exact.model)
+
+
+def test_the_devices_model_stays_finite() -> None:
+    prepared = run(DENSE, "step.learning_rate=1e100")
+
+    assert Device(prepared).receive(states(prepared)[-1]).model_updates.updates
+
+
+@pytest.mark.parametrize("compressor", [DENSE, ROUND_ROBIN, TOP_K])
+def test_a_resumed_run_has_the_same_model_and_bytes(compressor: Any) -> None:
+    first = Simulation(prepared := run(compressor))
+    first.record(first.run_round())
+    resumed = Simulation(prepared, snapshot=(snapshot := first.snapshot()))
+
+    one, other = (each.record(each.run_round()) for each in (first, resumed))
+
+    assert (one.bytes, one.metrics) == (other.bytes, other.metrics)
+    assert Device(prepared).receive(snapshot.server_state(prepared.method)).model_updates.updates
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "code", "key"),
+    [
+        ("count", 2**32 - 1, "invalid-value", "count"),
+        ("mask_round", None, "wrong-size", "values"),
+        ("mask_key", b"1", "wrong-size", "ModelUpdate.mask_key"),
+        ("indices", b"1", "wrong-size", "ModelUpdate.mask_key"),
+        ("values", b"\x7f" * 6, "not-finite", "values"),
+        ("values", bytes(6), "mismatch", "crc32"),
+    ],
+)
+def test_rejects_a_wrong_update(field: Any, value: Any, code: Any, key: str) -> None:
+    device = Device(prepared := run(ROUND_ROBIN))
+    response = parse_response(device.message(states(prepared)[1]))
+    update = response.round.model_updates.updates[0]
+    if value is None:
+        update.ClearField(field)
+    else:
+        setattr(update, field, value)
+
+    with raises(code, key, MessageError):
+        device.decoder.decode(response.SerializeToString())
+
+
+def test_rejects_updates_of_a_different_model() -> None:
+    prepared = run(DENSE)
+    welcome = replace(welcome_to(prepared, (0,)), initial_key=b"")
+    decoder = RoundDecoder(welcome, copy=ModelCopy(welcome, prepared.objective))
+
+    with raises("mismatch", "base_id", MessageError):
+        decoder.decode(Device(prepared).message(initial_state(prepared)))
+
+
+@pytest.mark.parametrize(
+    ("downlink", "key"),
+    [
+        ({"bits": 3}, "bits"),
+        ({"keep": 3}, "keep"),
+        ({"bits": 2, "keep": 7}, "keep"),
+        ({"bits": 2, "dtype": "float16"}, "dtype"),
+    ],
+)
+def test_rejects_keys_that_do_not_fit(downlink: dict[str, Any], key: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        small(downlink=downlink)
+
+    assert caught.value.key == f"downlink.{key}"
+
+
+def test_updates_in_place_only_if_nothing_refers_to_the_previous_model() -> None:
+    device = Device(prepared := run(ROUND_ROBIN))
+    after = states(prepared)
+
+    def receive(round: int) -> Any:
+        assignment = device.decoder.decode(device.message(after[round]))
+        assert isinstance(assignment, Assignment)
+        return assignment.model
+
+    first_address = receive(1).ctypes.data
+    part = receive(2)[:-1]
+    values = part.tolist()
+    third = receive(3)
+
+    assert part.ctypes.data == first_address
+    assert part.tolist() == values != third[:-1].tolist()
+
+
+def test_asks_for_the_whole_model_after_a_partly_applied_message() -> None:
+    device = Device(prepared := run(ROUND_ROBIN))
+    after = states(prepared)
+    response = parse_response(device.message(after[2]))
+    response.round.model_updates.updates[1].values = b""
+
+    with pytest.raises(MessageError):
+        device.decoder.decode(response.SerializeToString())
+
+    assert device.receive(after[2]).model_float64

@@ -1,0 +1,236 @@
+"""The states of devices on the disk."""
+
+import errno
+import os
+import time
+import zlib
+from collections.abc import Collection, Iterable
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import exchanging, first_plan
+
+from comlad.arrays.lazy import LazyVector
+from comlad.experiment import read_experiment
+from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
+from comlad_device.storage import state_files
+from comlad_device.storage.state_files import StateFiles
+from comlad_server.setup import prepare
+
+PREPARED = prepare(read_experiment(exchanging("preset=diloco", "devices.count=1")))
+
+
+def replies(
+    directory: Path,
+    rounds: Iterable[int],
+    run: str = "a run",
+    last: bytes | None = None,
+    checkpoints: Collection[int] = (2,),
+) -> list[bytes | None]:
+    """The replies of a new process; None for a lost state.
+
+    `last` is the reply that the server has accepted before the first of these rounds.
+    """
+    group = PREPARED.device_group()
+    first = first_plan(PREPARED).assignment_for([0])
+    sent: list[bytes | None] = []
+    with closing(StateFiles(directory, run)) as files:
+        history = files.load()
+        for round in rounds:
+            accepted = LastAccepted(round, zlib.crc32(last or b""))
+            assignment = replace(first, round=round, last_accepted=(accepted,))
+            asked = assignment, group.devices, group.method.state
+            before, lost = history.states_before(*asked)
+            (payload,), after = device_messages(group, assignment, before)
+            after = files.stored(before, after)
+            history.add(*asked, before, after, checkpoints=checkpoints, payloads=[payload])
+            files.save(history)
+            sent.append(last := None if lost or payload is None else bytes(payload.value_bytes))
+    return sent
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("round", [8, 7, 2], ids=["next", "same", "checkpoint"])
+def test_continues_from_mapped_files(round: int, tmp_path: Path, monkeypatch: Any) -> None:
+    whole = replies(tmp_path, range(9), "another run")
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    replies(tmp_path, range(8))
+
+    assert replies(tmp_path, range(round, 9), last=whole[round - 1]) == whole[round:]
+    assert None not in whole
+
+
+def test_keeps_three_states_and_those_of_checkpoints(tmp_path: Path) -> None:
+    replies(tmp_path, range(9))
+
+    assert len([*tmp_path.glob("*/*.npy")]) == 4 * 2  # the momentum and the number of rounds
+
+
+def test_keeps_few_states_if_the_server_names_many_checkpoints(tmp_path: Path) -> None:
+    replies(tmp_path, range(14), checkpoints=range(10))
+
+    assert len([*tmp_path.glob("*/*.npy")]) == (3 + 4) * 2
+
+
+def test_uses_no_state_of_another_run(tmp_path: Path) -> None:
+    _, last = replies(tmp_path, range(2))
+
+    assert replies(tmp_path, [2], "another run", last) == [None]
+
+
+@pytest.mark.parametrize("round", [3, 2], ids=["latest", "earlier"])
+def test_uses_no_state_after_another_reply(round: int, tmp_path: Path) -> None:
+    replies(tmp_path, range(3))
+
+    assert replies(tmp_path, [round], last=b"of a run with another aggregator") == [None]
+
+
+def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
+    _, last = replies(tmp_path, range(2))
+    os.truncate(next(tmp_path.glob("*/*.npy")), 130)
+
+    assert replies(tmp_path, [2], last=last) == [None]
+    assert "damaged" in caplog.text
+
+
+def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    whole = replies(tmp_path, range(3))
+    monkeypatch.setattr(os, "fsync", fail)
+
+    assert replies(tmp_path, range(3)) == whole
+    assert caplog.text.count("a restart would lose") == 1
+    assert not any(tmp_path.glob("*/*"))
+
+
+def test_refuses_a_second_process(tmp_path: Path) -> None:
+    with closing(StateFiles(tmp_path, "a run")), raises("unavailable"):
+        replies(tmp_path, [0])
+
+
+def test_uses_no_state_with_a_changed_value(tmp_path: Path) -> None:
+    _, last = replies(tmp_path, range(2))
+    path = next(tmp_path.glob("*/*.npy"))
+    data = path.read_bytes()
+    path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
+
+    assert replies(tmp_path, [2], last=last) == [None]
+
+
+def finish(parent: Path, run: str) -> Path:
+    with closing(StateFiles(parent, run)) as files:
+        files.mark_finished(files.load())
+    return files.directory
+
+
+def test_a_large_finished_run_keeps_only_its_last_states(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_LARGE_RUN_BYTES", 0)
+    last = replies(tmp_path, range(9))[-1]
+
+    finish(tmp_path, "a run")
+
+    assert len([*tmp_path.glob("*/*.npy")]) == 2 * 2
+    assert replies(tmp_path, [9], last=last) != [None]
+
+
+def test_a_new_run_deletes_the_oldest_finished_or_abandoned_runs(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    ages_in_days = {"newest": 1, "older": 2, "extended": 3, "paused": 4, "abandoned": 40}
+    directories = {run: finish(tmp_path, run) for run in ages_in_days}
+    for run in ("extended", "paused", "abandoned"):
+        replies(tmp_path, [0], run)
+    finish(tmp_path, "extended")
+    for run, days in ages_in_days.items():
+        os.utime(directories[run], (0, time.time() - days * 24 * 3600))
+    monkeypatch.setattr(state_files, "_EARLIER_RUNS_BYTES", state_files._MIN_RUN_BYTES)
+
+    with closing(StateFiles(tmp_path, "extended")):
+        replies(tmp_path, [0], "a new run")
+
+    kept = [run for run, directory in directories.items() if directory.exists()]
+    assert kept == ["newest", "extended", "paused"]
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+def test_stores_a_lazy_vector(is_disk_full: bool, tmp_path: Path, monkeypatch: Any) -> None:
+    def fail(_: int) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    if is_disk_full:
+        monkeypatch.setattr(os, "fsync", fail)
+    error = np.arange(300_000, dtype=np.float32)
+    group = PREPARED.device_group()
+    assignment = first_plan(PREPARED).assignment_for([0])
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        stored = files.store(LazyVector.of(error))
+        after = {0: DeviceState({"error": stored}, {})}
+        history = files.load()
+        history.add(assignment, [0], group.method.state, {}, after, payloads=[None])
+        files.save(history)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        loaded = files.load().final_state(0, None, group.method.state)
+
+    assert np.array_equal(stored, error)
+    assert len([*tmp_path.glob("*/*")]) == (0 if is_disk_full else 2)
+    assert is_disk_full or np.array_equal(loaded["error"], error)
+
+
+def save_only(files: StateFiles, vector: np.ndarray) -> np.ndarray:
+    """Store a vector, make it the only saved state, and return its memory map."""
+    stored = files.store(LazyVector.of(vector))
+    after = {0: DeviceState({"error": stored}, {})}
+    assignment = first_plan(PREPARED).assignment_for([0])
+    history = StateHistory()
+    history.add(assignment, [0], PREPARED.method.state, {}, after, payloads=[None])
+    files.save(history)
+    return stored
+
+
+def test_overwrites_a_file_that_is_no_longer_used(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    shorter = np.arange(10.0)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        save_only(files, np.ones(1000))
+        (first,) = tmp_path.glob("*/*.npy")
+        os.link(first, tmp_path / "first")
+        save_only(files, np.zeros(1000))
+        save_only(files, shorter)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        loaded = files.load().final_state(0, None, PREPARED.method.state)
+
+    (last,) = tmp_path.glob("*/*.npy")
+    assert last.samefile(tmp_path / "first")
+    assert last.stat().st_size < 1000
+    assert np.array_equal(loaded["error"], shorter)
+
+
+def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        view = save_only(files, np.ones(1000))[10:20]
+        for value in (2.0, 3.0, 4.0):
+            save_only(files, np.full(1000, value))
+
+    assert view.tolist() == [1.0] * 10
+
+
+def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", 0)
+    replies(tmp_path, range(9))
+    assert any(tmp_path.glob("*/spare"))
+
+    finish(tmp_path, "a run")
+
+    assert not any(tmp_path.glob("*/spare"))

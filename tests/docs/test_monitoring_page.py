@@ -1,0 +1,23 @@
+"""docs/guides/monitoring.md names the metrics, events and options that exist."""
+
+import re
+from pathlib import Path
+
+from support.run_events import metric_labels
+
+from comlad_server.events import _LOG_TEMPLATES
+
+PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
+
+
+def test_has_all_metrics() -> None:
+    assert set(re.findall(r"`(comlad_[a-z_]+)`", PAGE)) == metric_labels().keys()
+
+
+def test_has_all_events() -> None:
+    table = PAGE.partition("| Values of `event` |")[2].partition("\n\n")[0]
+
+    rows = [line.split("|")[2] for line in table.splitlines()[2:]]
+
+    special = {"round", "resumed", "skipped", "stray", "stranger", "certificates", "table"}
+    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LOG_TEMPLATES, *special}

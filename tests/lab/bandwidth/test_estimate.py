@@ -1,0 +1,226 @@
+"""`comlad bandwidth --parameters`: the estimate, its inputs and its errors."""
+
+import json
+import shlex
+import subprocess
+import sys
+import tracemalloc
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.document_text import code_blocks, read_page
+
+from comlad.errors import ConfigError
+from comlad.experiment import PRESETS
+from comlad_lab.bandwidth.command import bandwidth
+from comlad_lab.cli import _parser
+
+ITEM_BYTES = {"BF16": 2, "F16": 2, "F32": 4, "F64": 8, "I64": 8, "F8_E4M3": 1}
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def estimate(arguments: str) -> str:
+    options = vars(_parser().parse_args(["bandwidth", *shlex.split(arguments)]))
+    del options["log_level"], options["command"]
+    return bandwidth(**options) or ""
+
+
+def estimate_json(arguments: str) -> Any:
+    return json.loads(estimate(f"{arguments} --json"))
+
+
+def write_model(name: str, tensors: dict[str, tuple[str, list[int]]], **metadata: str) -> Path:
+    """Write a sparse file with tensors of zeros, given their types and shapes."""
+    header: dict[str, Any] = {"__metadata__": metadata}
+    end = 0
+    for tensor, (dtype, shape) in tensors.items():
+        start = end
+        end += ITEM_BYTES[dtype] * prod(shape)
+        header[tensor] = {"dtype": dtype, "shape": shape, "data_offsets": [start, end]}
+
+    text = json.dumps(header).encode()
+    with Path(name).open("wb") as file:
+        file.write(len(text).to_bytes(8, "little") + text)
+        file.truncate(8 + len(text) + end)
+    return Path(name)
+
+
+def test_estimates_every_preset() -> None:
+    report = estimate_json("--parameters 1e9 --devices 10 --link lte")
+
+    fedavg = report["presets"]["fedavg"]
+    sparse = report["presets"]["robust-low-bandwidth"]
+    assert list(report["presets"]) == list(PRESETS.builtin)
+    assert list(fedavg["bytes"].values()) == pytest.approx([4e9] * 5)
+    assert fedavg["server_bytes"]["up"] == pytest.approx(4e10)
+    assert fedavg["seconds"]["lte"]["round"] == pytest.approx(64e9 / 12e6 * 1500 / 1448, rel=1e-4)
+    assert sparse["bytes"]["up"] == pytest.approx(0.156e9 / 8, rel=1e-4)
+    assert sparse["bytes"]["first"] == pytest.approx(4e9)
+    assert list(Path().iterdir()) == []
+
+
+def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:
+    text = " ".join(estimate("--parameters 1e6").split())
+
+    assert "This is an estimate, and it ignores convergence" in text
+    assert "the message layer" in text
+
+
+def test_more_devices_enlarge_only_the_downlink_of_top_k() -> None:
+    few = estimate_json("--parameters 1e6 --devices 2")["presets"]
+    many = estimate_json("--parameters 1e6 --devices 20")["presets"]
+
+    assert [name for name in few if few[name]["bytes"] != many[name]["bytes"]] == ["sparseloco"]
+
+
+def test_devices_share_the_link_of_the_server() -> None:
+    report = estimate_json(
+        "--parameters 1e9 --devices 10 --link lte,server.egress=12mbit --link lte"
+    )
+
+    shared, own = report["presets"]["fedavg"]["seconds"].values()
+    assert shared["final"] == pytest.approx(10 * own["final"], rel=1e-3)
+
+
+@pytest.mark.parametrize("model", ["1e9", "1e12", "1e15", "large.safetensors"])
+def test_allocates_no_model(model: str) -> None:
+    write_model("large.safetensors", {"w": ("BF16", [10**4, 10**4]), "mask": ("I64", [10**7])})
+    estimate("--parameters 1")  # imports are not counted
+
+    tracemalloc.start()
+    try:
+        estimate(f"--parameters {model} --link lte")
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 10**6
+
+
+@pytest.mark.long
+def test_needs_no_optional_package() -> None:
+    code = (
+        "import sys\n"
+        "sys.modules |= dict.fromkeys(['matplotlib', 'rich', 'scipy', 'sklearn', 'torch'])\n"
+        "from comlad_lab.cli import main\n"
+        "main(['bandwidth', '--parameters', '1e9'])\n"
+        "main(['bandwidth', '--loopback'])\n"
+    )
+
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+
+    assert "Estimate for 1,000,000,000 float32 parameters" in done.stdout
+    assert "the command bandwidth requires matplotlib, rich, scipy" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [("1", 1), ("1_000", 1000), ("2.5E+3", 2500), ("125M", 125 * 10**6), ("1.1b", 11 * 10**8)],
+)
+def test_reads_a_count(text: str, count: int) -> None:
+    assert estimate_json(f"--parameters {text}")["parameters"] == count
+
+
+@pytest.mark.parametrize("option", ["", "--parameters"])
+def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> None:
+    Path("model").mkdir()
+    write_model("model/a.safetensors", {"a": ("BF16", [300, 100]), "steps": ("I64", [])})
+    write_model("model/b.safetensors", {"b": ("F16", [500]), "b.running_var": ("F32", [999])})
+    files = dict.fromkeys(["a", "steps"], "a.safetensors")
+    files |= dict.fromkeys(["b", "b.running_var"], "b.safetensors")
+    Path("model/model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
+
+    report = estimate_json(f"{option} model")
+    text = estimate(f"{option} model/model.safetensors.index.json")
+
+    assert (report["parameters"], report["buffers"], report["dtype"]) == (30_500, 1000, "float32")
+    assert report["presets"]["fedavg"]["bytes"]["up"] == pytest.approx(4 * 31_500, abs=50)
+    assert report["presets"]["sparseloco"]["bytes"]["up"] > 4 * 1000
+    assert "16-bit weights" in text
+    assert "Buffers" in text
+
+
+@pytest.mark.parametrize("argument", ["7B", "./7B/", "--parameters ./7B"])
+def test_a_directory_may_be_named_like_a_count(argument: str) -> None:
+    Path("7B").mkdir()
+    write_model("7B/model.safetensors", {"w": ("F32", [1000])})
+
+    assert estimate_json(argument)["parameters"] == 1000
+
+
+def test_a_float64_model_travels_as_float64() -> None:
+    write_model("model.safetensors", {"w": ("F64", [1000])})
+
+    sizes = estimate_json("model.safetensors")["presets"]["fedavg"]["bytes"]
+
+    assert list(sizes.values()) == pytest.approx([8000] * 5, abs=80)
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("missing.safetensors", "does not exist"),
+        ("truncated.safetensors", "is not a safetensors file"),
+        ("endless.safetensors", "is not a safetensors file"),
+        ("integers.safetensors", "contains no floating-point parameters"),
+        ("float8.safetensors", "has the type F8_E4M3"),
+        ("metadata.safetensors", "has malformed metadata"),
+        ("nested.json", "is not an index"),
+        (".", "contains neither"),
+    ],
+)
+def test_refuses_a_bad_file(name: str, message: str) -> None:
+    truncated = write_model("truncated.safetensors", {"w": ("F32", [100])})
+    truncated.write_bytes(truncated.read_bytes()[:-1])
+    Path("endless.safetensors").write_bytes(b"\xff" * 16)
+    write_model("integers.safetensors", {"w": ("I64", [1])})
+    write_model("float8.safetensors", {"w": ("F8_E4M3", [1])})
+    write_model("metadata.safetensors", {"w": ("F32", [1])}, comlad='{"buffers": 3}')
+    Path("nested.json").write_text("[" * 100_000)
+
+    with pytest.raises(ConfigError, match=message):
+        estimate(f"--parameters {name}")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        *[(f"--parameters={text}", "whole number") for text in ("0", "1.5", "1e16", "1e999")],
+        *[(f"--parameters={text}", "such as 1e9") for text in ("-1", "nan", "inf", "7GB", "")],
+        ("--parameters model.pt", r"or a \.safetensors file"),
+        ("--parameters 1e6 --devices 0", "--devices must be from 1"),
+        ("--parameters 1e6 --devices 1000000000", "--devices must be from 1"),
+        ("--parameters 1e6 --link 5g", "must be one of lan"),
+        ("--parameters 1e6 --link lte,loss=0.01", "remove loss"),
+        ("--parameters 1e6 --link lte --link lte", "must not repeat"),
+        ("--parameters 1e6 --link uplink=0mbit", "must be a rate"),
+        *[
+            (f"--parameters 1e6 {option}", "does not apply to an estimate")
+            for option in ("--loopback", "--accuracy=1", "--target=0", "--rounds=0", "--seed=0")
+        ],
+        ("--parameters 1e6 --out out/bandwidth", "does not apply to an estimate"),
+        ("--parameters 1e6 digits.toml", "covers only the presets"),
+        ("--parameters 1e6 model.safetensors", "takes one model"),
+        ("--devices 3", "only applies to an estimate"),
+    ],
+)
+def test_refuses_bad_options(arguments: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        estimate(arguments)
+
+
+@pytest.mark.parametrize("path", ["README.md", "docs/guides/measure-bandwidth.md"])
+def test_the_documentation_shows_the_real_output(path: str) -> None:
+    page = read_page(path)
+    [command] = [block for block in code_blocks(page, "sh") if "--parameters 1e9" in block]
+    shown = code_blocks(page[page.index(command) :], "text")[0]
+
+    output = estimate(command.removeprefix("comlad bandwidth"))
+
+    assert set(shown.splitlines()) <= set(output.splitlines())

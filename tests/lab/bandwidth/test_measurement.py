@@ -1,0 +1,170 @@
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import SMALL, write_experiment_file
+
+from comlad.errors import ConfigError
+from comlad_deploy.namespaces import check_requirements
+from comlad_lab import cli
+from comlad_lab.bandwidth.measurement import bandwidth_study
+
+try:
+    check_requirements()
+    CANNOT = ""
+except ConfigError as error:
+    CANNOT = f"NOT TESTED HERE: {error}"
+
+TINY: dict[str, Any] = {**SMALL, "name": "tiny", "rounds": 3, "devices": {"count": 2}}
+SPARSE = {"kind": "random-sparsification", "keep": 5}
+
+
+@pytest.mark.integration
+@pytest.mark.long
+def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    files = [
+        write_experiment_file(tmp_path, TINY),
+        write_experiment_file(tmp_path, {**TINY, "name": "sparse", "compressor": SPARSE}),
+    ]
+    out = tmp_path / "out"
+
+    cli.main(
+        ["bandwidth", *map(str, files), "--loopback", "--seed", "3", "--out", str(out), "--json"]
+    )
+
+    found = json.loads(capsys.readouterr().out)
+    names = [(run["labels"]["method"], run["seed"]) for run in found["runs"]]
+    assert names == [("tiny", 3), ("sparse", 3)]
+    dense, sparse = found["runs"]
+    assert dense["bits"] == [64, 64]
+    assert dense["bytes"]["up"]["payload"] == 2 * 3 * 8 * 20
+    assert sparse["bytes"]["up"]["payload"] < dense["bytes"]["up"]["payload"]
+    for way in dense["bytes"].values():
+        assert way["payload"] < way["message"] <= way.get("tcp", way["message"])
+    page = (out / "bandwidth.md").read_text("utf-8")
+    assert page.index("**Equal rounds**") < page.index("**Equal bytes**")
+    assert "Bytes per round and device." in page
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(bool(CANNOT), reason=CANNOT)
+@pytest.mark.long
+def test_measures_the_time_on_slow_links(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    problem = {"kind": "linear-regression", "dimension": 4000}
+    file = write_experiment_file(tmp_path, {**TINY, "problem": problem})
+
+    arguments = [
+        "--link",
+        "uplink=unlimited",
+        "--link",
+        "uplink=2mbit",
+        "--out",
+        str(tmp_path / "out"),
+        "--json",
+    ]
+    cli.main(["bandwidth", str(file), *arguments])
+
+    found = json.loads(capsys.readouterr().out)
+    free, slow = found["runs"]
+    for run in (free, slow):
+        assert run["failure"] is None
+        for way in run["bytes"].values():
+            assert way["payload"] < way["message"] < way["tcp"] < way["link"]
+    transfer = slow["bytes"]["up"]["link"] / 2 * 8 / 2e6  # each of two devices has its own link
+    assert slow["seconds"][-1] > 0.8 * transfer
+    assert slow["round_seconds"]["upload"] > 0.8 * transfer / 3
+    assert free["round_seconds"]["upload"] < 1e-6
+    assert slow["traffic"][-1] == sum(way["link"] for way in slow["bytes"].values())
+    assert "](time.png)" in (tmp_path / "out" / "time-to-accuracy.md").read_text("utf-8")
+    assert (tmp_path / "out" / "time.png").exists()
+
+
+def links_of(**options: Any) -> dict[str, Any]:
+    return {x.labels["link"]: x.tables["network"] for x in bandwidth_study(**options).variants()}
+
+
+class TestStudy:
+    def test_has_the_links_as_an_axis(self, tmp_path: Path) -> None:
+        (file := tmp_path / "car.toml").write_text('network.uplink.trace = "up"')
+        rates = ["uplink=1mbit,downlink=9mbit", "uplink=5mbit,downlink=9mbit"]
+
+        links = links_of(links=["lte,loss=0.01", str(file), *rates])
+
+        assert links == {
+            "lte,loss=0.01": {"profile": "lte", "loss": 0.01},
+            str(file): {"uplink": {"trace": str(tmp_path / "up")}},
+            "uplink=1mbit,downlink=9mbit": {"uplink": "1mbit", "downlink": "9mbit"},
+            "uplink=5mbit,downlink=9mbit": {"uplink": "5mbit", "downlink": "9mbit"},
+        }
+
+    def test_uses_the_network_of_the_files_unless_links_are_given(self, tmp_path: Path) -> None:
+        files = [write_experiment_file(tmp_path, TINY | {"network": {"rtt_ms": 5}})]
+
+        assert [*links_of(files=files).values()] == [{"rtt_ms": 5}]
+        assert links_of(files=files, links=["dsl"]) == {"dsl": {"profile": "dsl"}}
+
+    def test_compares_at_a_common_target_unless_one_is_given(self, tmp_path: Path) -> None:
+        def targets(**options: Any) -> set[Any]:
+            study = bandwidth_study([write_experiment_file(tmp_path, TINY)], **options)
+            return {(table.value, table.target) for table in study.tables}
+
+        assert targets() == {(None, "common")}
+        assert targets(target=0.0) == {("loss", 0)}
+        assert targets(accuracy=0.9) == {("accuracy", 0.9)}
+
+    def test_labels_files_of_the_same_name_by_their_paths(self, tmp_path: Path) -> None:
+        file = write_experiment_file(tmp_path, TINY)
+        other = file.with_name("other.toml")
+        other.write_text(file.read_text())
+
+        assert [*bandwidth_study(files=[file, other]).axes["method"]] == ["tiny", str(other)]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("arguments", "facts"),
+    [
+        (["missing.toml"], "missing.toml"),
+        (["tiny.toml", "broken.toml"], r"broken.toml: .*rounds"),
+        (["tiny.toml", "tiny.toml", "tiny.toml"], "tiny.toml"),
+        (["tiny.toml", "--rounds", "0"], "rounds"),
+        (["tiny.toml", "--seed", "-1"], "--seed.*-1"),
+        (["tiny.toml", "other.toml"], "tiny.toml: 0, other.toml: 1.*--seed"),
+        (["tiny.toml", "--target", "1", "--loopback"], "--loopback"),
+        (["tiny.toml", "--accuracy", "90"], "--accuracy.*90"),
+        (["tiny.toml", "--accuracy", "0.9"], "--accuracy.*--target"),
+        (["tiny.toml", "--link", "5g"], "--link.*5g"),
+        (["tiny.toml", "--link", "lte,dsl"], "--link.*lte,dsl"),
+        (["tiny.toml", "--link", "tiny.toml"], r"--link.*\[network\]"),
+        (["tiny.toml", "far.toml"], "--link"),
+        (["tiny.toml", "--link", "uplink=1mbit", "--target", "nan"], "--target.*nan"),
+        (["tiny.toml", "--link", "uplink=1mbit", "--link", "uplink=1mbit"], "--link.*1mbit"),
+        (["tiny.toml", "--link", "uplink=5"], "uplink.*unit.*5"),
+        (["tiny.toml"], "cannot emulate"),
+    ],
+)
+def test_refuses_invalid_options_before_the_first_run(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    arguments: list[str],
+    facts: str,
+) -> None:
+    write_experiment_file(tmp_path, TINY)
+    write_experiment_file(tmp_path, {**TINY, "name": "other", "seed": 1})
+    write_experiment_file(tmp_path, {**TINY, "name": "broken", "rounds": -1})
+    write_experiment_file(tmp_path, {**TINY, "name": "far", "network": {}})
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", "")  # hides unshare
+
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["bandwidth", *arguments, "--out", "out"])
+
+    assert ended.value.code == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert re.search(facts, line)
+    assert not Path("out").exists()

@@ -1,0 +1,468 @@
+"""The settings of a Compose cluster, without Docker; test_cluster_demo.py runs the containers."""
+
+import json
+import shlex
+import shutil
+import stat
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from support.command_lines import unknown_options
+from support.example_copies import run_script
+
+from comlad.config import read_toml
+from comlad.errors import ComladError, ConfigError
+from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
+from comlad_lab.cli import main
+from comlad_lab.cluster._exits import explain_exit
+from comlad_lab.cluster._files import share_experiment
+from comlad_lab.cluster._plan import Plan, read_plan
+from comlad_lab.cluster._report import replay_if_possible, wait_for_outcome
+from comlad_lab.cluster._server import run_server, server_command
+from comlad_lab.cluster._setup import (
+    _set_aside_finished_run,
+    _write_plan,
+    print_compose_file,
+    set_up,
+)
+from comlad_lab.cluster._volumes import OutsideRootError, Volumes
+
+ROOT = Path(__file__).parents[3]
+EXAMPLES = sorted(
+    str(path.relative_to(ROOT / "examples"))
+    for path in ROOT.glob("examples/*/*.toml")
+    if "problem" in read_toml(path)
+)
+SMALL = """
+rounds = 3
+devices = { count = 3, byzantine = [1] }
+problem = { kind = "linear-regression", dimension = 4 }
+step = { learning_rate = 1e-6 }
+"""
+SIGN_FLIP = SMALL + 'attack = { kind = "sign-flip", factor = -7.0 }\n'
+COMMAND = SMALL + 'attack = { command = ["./attacker", "-v"] }\n'
+
+
+@pytest.fixture
+def volumes(tmp_path: Path) -> Volumes:
+    """Volumes with the experiment of the demo."""
+    volumes = Volumes(tmp_path)
+    volumes.experiment.mkdir()
+    volumes.results.mkdir()
+    shutil.copy(ROOT / "deploy/compose/experiment.toml", volumes.experiment)
+    return volumes
+
+
+def write(volumes: Volumes, text: str, name: str = "experiment.toml", mode: int = 0o644) -> None:
+    (volumes.experiment / name).write_text(text)
+    (volumes.experiment / name).chmod(mode)
+
+
+def image(
+    command: list[str], *, has_comlad: bool = False, is_filter: bool = False
+) -> dict[str, str]:
+    """The variables that demo.sh sets for an attacker image."""
+    labels = {}
+    if has_comlad:
+        labels["org.opencontainers.image.title"] = "comlad"
+    if is_filter:
+        labels["comlad.attack"] = "filter"
+    config = {"Entrypoint": None, "Cmd": command, "WorkingDir": "/tmp", "Labels": labels}
+    return {"ATTACKER_IMAGE": "mine", "ATTACKER_CONFIG": json.dumps(config)}
+
+
+def attack_of(plan: Plan) -> dict[str, Any]:
+    return dict(write_experiment(plan.experiment)["attack"])
+
+
+def device_command(volumes: Volumes, device: int) -> list[str]:
+    script = (volumes.plan / f"device-{device}.sh").read_text()
+    return shlex.split(script.partition("\nexec ")[2])
+
+
+class TestVariables:
+    def test_change_nothing_unless_they_are_set(self, volumes: Volumes) -> None:
+        write(volumes, SIGN_FLIP)
+
+        plan = read_plan(volumes, {"ROUNDS": "", "ATTACK": "", "DEVICES": ""})
+
+        assert plan.experiment == read_experiment_file(volumes.experiment / "experiment.toml")
+        assert not plan.changes
+
+    def test_attack_drops_the_parameters_of_the_previous_kind(self, volumes: Volumes) -> None:
+        write(volumes, SIGN_FLIP)
+
+        plan = read_plan(volumes, {"ATTACK": "alie", "ATTACK_PARAMETERS": "z=1.5"})
+
+        assert attack_of(plan)["kind"] == "alie"
+        assert "factor" not in attack_of(plan)
+        assert plan.describe()[1:3] == [
+            "  ATTACK sets attack.kind=alie",
+            "  ATTACK_PARAMETERS sets attack.z=1.5",
+        ]
+
+    def test_a_parameter_may_contain_spaces(self, volumes: Volumes) -> None:
+        parameters = 'command=["flip", "--factor=2"] statistics=true'
+
+        plan = read_plan(volumes, {"ATTACK": "filter", "ATTACK_PARAMETERS": parameters})
+
+        assert list(attack_of(plan)["command"]) == ["flip", "--factor=2"]
+        assert attack_of(plan)["statistics"]
+
+    @pytest.mark.parametrize(
+        ("variables", "count", "attackers"),
+        [
+            ({}, 10, 3),
+            ({"DEVICES": "20"}, 20, 3),
+            ({"DEVICES": "4", "BYZANTINE": "0"}, 4, 1),
+            ({"DEVICES": "3", "BYZANTINE": ""}, 3, 0),
+            ({"BYZANTINE": "1-2,9"}, 10, 3),
+        ],
+    )
+    def test_set_the_devices(
+        self, volumes: Volumes, variables: dict[str, str], count: int, attackers: int
+    ) -> None:
+        experiment = read_plan(volumes, variables).experiment
+
+        assert (experiment.devices.count, len(experiment.byzantine)) == (count, attackers)
+
+    @pytest.mark.parametrize(
+        ("variables", "message"),
+        [
+            ({"ATTACK": "typo"}, "with ATTACK: .*typo"),
+            ({"ATTACK": "alie", "ATTACK_PARAMETERS": "factor=-2"}, "alie has no key 'factor'"),
+            ({"ATTACK_PARAMETERS": "-2"}, "NAME=VALUE"),
+            ({"ATTACK": "alie", "BYZANTINE": ""}, "ATTACK has no effect"),
+            ({"DEVICES": "4"}, "as in BYZANTINE=0"),
+            ({"DEVICES": "many"}, "with DEVICES: .*count"),
+            ({"BYZANTINE": "10"}, "from 0 to 9"),
+            ({"ROUNDS": "-1"}, "with ROUNDS: .*rounds"),
+            ({"TABLE": "yes"}, "TABLE must be a number"),
+            ({"SPLIT": "digits"}, "add DATA=own"),
+            ({"DATA": "mine"}, "'mine'"),
+            ({"DATA": "own"}, "DATA requires"),
+            ({"EXPERIMENT": "../other.toml"}, "make cluster-demo accepts any path"),
+            ({"ATTACKER_IMAGE": "mine"}, "use make cluster-demo ATTACKER_IMAGE=mine"),
+            (image(["comlad", "--help"], has_comlad=True), "no program of its own"),
+            (image(["flip"], is_filter=True), "build it on the comlad image"),
+            (image(["device"]) | {"ATTACK": "alie"}, "set only one of them"),
+            (image(["device"]) | {"BYZANTINE": ""}, "ATTACKER_IMAGE has no effect"),
+        ],
+    )
+    def test_are_refused_with_a_fix(
+        self, volumes: Volumes, variables: dict[str, str], message: str
+    ) -> None:
+        with pytest.raises(ConfigError, match=message):
+            read_plan(volumes, variables)
+
+    def test_byzantine_devices_need_an_attack(self, volumes: Volumes) -> None:
+        write(volumes, SMALL.replace(", byzantine = [1]", ""))
+
+        with pytest.raises(ConfigError, match="add ATTACK=sign-flip"):
+            read_plan(volumes, {"BYZANTINE": "0"})
+        assert read_plan(volumes, {"BYZANTINE": "0", "ATTACK": "sign-flip"}).experiment.byzantine
+
+    def test_must_match_the_services_of_the_compose_file(self, volumes: Volumes) -> None:
+        with pytest.raises(ConfigError, match="set DEVICES=20, or use make cluster-demo"):
+            set_up(volumes, {}, "20")
+
+
+class TestAttackerImage:
+    def test_a_filter_replaces_the_attack(self, volumes: Volumes) -> None:
+        variables = image(["./flip"], has_comlad=True, is_filter=True)
+
+        plan = read_plan(volumes, variables | {"ATTACK_PARAMETERS": "statistics=true"})
+
+        assert attack_of(plan)["kind"] == "filter"
+        assert list(attack_of(plan)["command"]) == ["/tmp/flip"]
+        assert attack_of(plan)["statistics"]
+
+    def test_any_other_program_is_an_external_device(self, volumes: Volumes) -> None:
+        plan = read_plan(volumes, image(["node", "device.js"]))
+
+        assert plan.experiment.attack == ExternalAttack(("node", "device.js"))
+        assert plan.attack_directory == "/tmp"
+
+    def test_runs_the_command_of_the_experiment(
+        self, volumes: Volumes, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        write(volumes, COMMAND)
+
+        print_compose_file(volumes, image(["node"]))
+
+        services = yaml.safe_load(capsys.readouterr().out)["services"]
+        assert services["device-1"]["image"] == "mine"
+        assert services["device-1"]["entrypoint"] == [f"{volumes.experiment}/attacker", "-v"]
+        assert services["device-0"]["image"] == services["report"]["image"] != "mine"
+
+
+class TestExperiments:
+    @pytest.mark.parametrize(
+        ("program", "mode", "message"),
+        [
+            (None, 0, "attacker does not exist"),
+            ("#!/bin/sh\n", 0o644, "attacker is not executable"),
+            ("#!/usr/bin/env no-such-node\n", 0o755, "attacker needs no-such-node"),
+            ("MZ", 0o755, "attacker is not a Linux program"),
+        ],
+    )
+    @pytest.mark.parametrize("kind", ["", 'kind = "filter", '])
+    def test_refuses_an_attack_that_the_image_cannot_run(
+        self, volumes: Volumes, kind: str, program: str | None, mode: int, message: str
+    ) -> None:
+        write(volumes, COMMAND.replace("command", f"{kind}command"))
+        if program is not None:
+            write(volumes, program, "attacker", mode)
+
+        with pytest.raises(ConfigError, match=f"{message}.*ATTACKER_IMAGE"):
+            print_compose_file(volumes, {})
+
+    def test_refuses_emulated_links(self, volumes: Volumes) -> None:
+        write(volumes, SIGN_FLIP + 'network = { profile = "lte" }')
+
+        with pytest.raises(ConfigError, match="do not emulate"):
+            read_plan(volumes, {})
+
+    def test_names_the_modules_that_a_script_lacks(self, volumes: Volumes) -> None:
+        shutil.copy(ROOT / "examples/scikit-learn/experiment.toml", volumes.experiment)
+        write(volumes, "import os, local\nfrom no_such_module.nets import net", "train.py")
+        write(volumes, "", "local.py")
+
+        with pytest.raises(ConfigError, match="imports no_such_module, which"):
+            print_compose_file(volumes, {})
+
+    @pytest.mark.sampled
+    @pytest.mark.parametrize("name", EXAMPLES)
+    def test_keeps_the_settings_of_every_example(self, volumes: Volumes, name: str) -> None:
+        directory = Path(name).parent
+        skipped = shutil.ignore_patterns("node_modules", "out", "data")
+        shutil.copytree(
+            ROOT / "examples" / directory, volumes.experiment / directory, ignore=skipped
+        )
+        variables = {"EXPERIMENT": name}
+        if read_toml(volumes.experiment / name)["problem"].get("data") == "devices":
+            variables["DATA"] = "device-{device}.csv"
+
+        if name == "federation/experiment.toml":  # each of its sites starts its own script
+            with pytest.raises(ConfigError, match=r"set devices\.command"):
+                read_plan(volumes, variables)
+            text = (volumes.experiment / name).read_text("utf-8")
+            command = '[devices]\ncommand = ["python", "train.py"]'
+            write(volumes, text.replace("[devices]", command), name)
+
+        try:
+            plan = read_plan(volumes, variables)
+        except ConfigError:  # as without a cluster: it needs PyTorch, or a generated file
+            with pytest.raises(ConfigError):
+                read_experiment_file(volumes.experiment / name)
+        else:
+            assert plan.experiment == read_experiment_file(plan.file)
+
+    @pytest.mark.long
+    def test_devices_read_the_files_in_data(self, volumes: Volumes) -> None:
+        shutil.copy(ROOT / "examples/hospitals/experiment.toml", volumes.experiment)
+        main(["split", "breast-cancer", "--devices=5", f"--out={volumes.experiment}"])
+        data = {"DATA": "device-{device}.csv"}
+
+        with pytest.raises(ConfigError, match="as in DATA='device-"):
+            print_compose_file(volumes, {})
+        with pytest.raises(ConfigError, match=r"needs the other devices' data|omniscient"):
+            print_compose_file(volumes, data | {"BYZANTINE": "0", "ATTACK": "alie"})
+        print_compose_file(volumes, data)
+
+
+class TestStartScripts:
+    def test_server_and_attackers_read_the_resolved_experiment(self, volumes: Volumes) -> None:
+        plan = read_plan(volumes, {"ATTACK": "alie", "ROUNDS": "7"})
+
+        _write_plan(plan, volumes)
+
+        server = server_command(volumes, {"TABLE": "5", "METRICS": "a:1", "DASHBOARD": "a:2"})
+        devices = [device_command(volumes, device) for device in range(10)]
+        attackers = [k for k, command in enumerate(devices) if command[0] == "comlad-byzantine"]
+        assert attackers == [0, 4, 6]
+        assert server[1] == devices[0][1] == f"--experiment={volumes.plan}/experiment.toml"
+        assert read_experiment_file(volumes.plan / "experiment.toml") == plan.experiment
+        for command in (server, devices[0], devices[1]):
+            assert not unknown_options(command)
+
+    def test_all_devices_can_attack_if_attackers_are_redrawn(self, volumes: Volumes) -> None:
+        write(volumes, SIGN_FLIP.replace("[1]", "1, redraw = true"))
+
+        _write_plan(read_plan(volumes, {}), volumes)
+
+        assert {device_command(volumes, device)[0] for device in range(3)} == {"comlad-byzantine"}
+
+    def test_an_attacker_runs_the_command_of_the_experiment(self, volumes: Volumes) -> None:
+        write(volumes, COMMAND)
+
+        _write_plan(read_plan(volumes, {}), volumes)
+
+        assert device_command(volumes, 1) == [f"{volumes.experiment}/attacker", "-v"]
+
+    @pytest.mark.parametrize("device", [0, 4])
+    def test_pass_on_the_words_of_a_training_script(self, volumes: Volumes, device: int) -> None:
+        shutil.copy(ROOT / "examples/scikit-learn/experiment.toml", volumes.experiment)
+        plan = read_plan(volumes, {"BYZANTINE": "4"})
+        script = ("python", "my train.py", "--name=it's $HOME *", "")
+        devices = replace(plan.experiment.devices, command=script)
+
+        _write_plan(replace(plan, experiment=replace(plan.experiment, devices=devices)), volumes)
+
+        words = device_command(volumes, device)
+        assert words[words.index("--") + 1 :] == ["cluster-script", str(plan.file.parent), *script]
+
+
+NEEDED = ["data/a.csv", "experiment.toml", "lib/model.py", "train.py"]
+UNNAMED = ["hospital-0/samples.csv", "keys/ca.key", "notes.txt"]
+
+
+class TestFiles:
+    @pytest.mark.parametrize(
+        ("umask", "change", "copied"),
+        [
+            ("022", "true", []),
+            ("022", "chmod 600 notes.txt", []),
+            ("027", "true", NEEDED),
+            ("077", "true", NEEDED),
+            ("022", "chmod 750 .", NEEDED),
+            ("022", "chmod 640 train.py; chmod 700 keys hospital-0", [*NEEDED, "notes.txt"]),
+            ("022", f"chmod 600 experiment.toml {' '.join(UNNAMED)}", NEEDED),
+        ],
+    )
+    def test_shares_only_the_private_files_that_the_experiment_needs(
+        self, tmp_path: Path, umask: str, change: str, copied: list[str]
+    ) -> None:
+        script = f"""
+            mkdir -p copies/experiment; touch copies/experiment/outdated.py
+            umask {umask}; mkdir experiment; cd experiment; mkdir data lib hospital-0 keys out
+            touch {" ".join(NEEDED + UNNAMED)} .env out/model.npy
+            {change}
+        """
+        run_script(script, tmp_path)
+        volumes = Volumes(tmp_path)
+        tables = {"problem": {"data": "./data", "label": ""}}
+
+        root, _ = share_experiment(volumes, Path("experiment.toml"), tables, data=None)
+
+        copy = volumes.copies / "experiment"
+        assert root == (copy if copied else volumes.experiment)
+        assert {path for path in copy.rglob("*") if path.is_file()} == {copy / n for n in copied}
+        assert all((copy / name).stat().st_mode & stat.S_IROTH for name in copied)
+
+    @pytest.mark.parametrize("path", ["../a.csv", "data/../../a.csv", "../parts.py:Rule"])
+    def test_asks_for_the_parent_of_the_mounted_directory(
+        self, volumes: Volumes, path: str
+    ) -> None:
+        tables = {"problem": {"data": path}}
+
+        with pytest.raises(OutsideRootError):
+            share_experiment(volumes, Path("experiment.toml"), tables, data=None)
+        share_experiment(volumes, Path("inner/experiment.toml"), tables, data=None)
+
+
+class TestEnding:
+    @pytest.fixture(autouse=True)
+    def planned(self, volumes: Volumes) -> None:
+        write(volumes, SIGN_FLIP)
+        _write_plan(read_plan(volumes, {}), volumes)
+
+    @pytest.mark.parametrize(
+        ("ending", "status", "outcome"),
+        [
+            ("""echo '{"event": "finished"}'""", 0, ""),
+            ("exit 1", 0, "the run has failed; see the server's log"),
+            ("kill -9 $$", 137, None),
+        ],
+    )
+    def test_only_a_killed_server_is_restarted(
+        self,
+        volumes: Volumes,
+        monkeypatch: pytest.MonkeyPatch,
+        ending: str,
+        status: int,
+        outcome: str | None,
+    ) -> None:
+        write(volumes, f"#!/bin/sh\n{ending}\n", "comlad-server", 0o755)
+        monkeypatch.setattr("signal.signal", lambda *_: None)
+
+        with pytest.raises(SystemExit) as exit_info:  # noqa: PT012 (a return means status 0)
+            run_server(volumes, {"PATH": str(volumes.experiment)})
+            sys.exit(0)
+
+        assert exit_info.value.code == status
+        assert (volumes.outcome.read_text() if volumes.outcome.exists() else None) == outcome
+
+    def test_the_report_does_not_wait_forever_for_a_dead_server(self, volumes: Volumes) -> None:
+        with pytest.raises(ComladError, match="resume the run with docker compose up"):
+            wait_for_outcome(volumes, absence_limit_s=0)
+
+    @pytest.mark.parametrize(
+        ("summary", "is_resumed"),
+        [
+            ({"stopped": "any reason", "loss": {"final": None}}, False),
+            ({"loss": {"final": 1.0}}, False),
+            ({"stopped": "diverged? no", "loss": {"final": 1.0}}, True),
+            ({"stopped": "any reason"}, True),  # the server has no test data
+        ],
+    )
+    def test_the_next_start_resumes_a_run_only_if_it_can_continue(
+        self, volumes: Volumes, summary: dict[str, Any], is_resumed: bool
+    ) -> None:
+        (volumes.results / "summary.json").write_text(json.dumps(summary))
+        volumes.outcome.touch()
+
+        _set_aside_finished_run(volumes)
+
+        assert not volumes.outcome.exists()
+        assert (volumes.results / "summary.json").exists() == is_resumed
+        assert (volumes.results / "earlier-1/summary.json").exists() != is_resumed
+
+    @pytest.mark.parametrize(
+        ("device", "status", "has_started", "failure"),
+        [
+            ("0", "137", True, None),
+            ("1", "137", True, None),
+            ("0", "4", True, None),
+            ("0", "4", False, "before the run started"),
+            ("1", "0", True, None),
+            ("1", "0", False, "the attack has failed"),
+            ("1", "3", True, "the attack has failed"),
+            ("1", "out-of-memory", True, "DEVICE_MEMORY"),
+        ],
+    )
+    def test_a_device_fails_the_demo_only_if_the_result_would_mislead(
+        self, volumes: Volumes, device: str, status: str, has_started: bool, failure: str | None
+    ) -> None:
+        (volumes.results / "rounds.jsonl").write_text("{}\n" if has_started else "")
+
+        if failure is None:
+            explain_exit(volumes, {}, device, status)
+        else:
+            with pytest.raises(ComladError, match=failure):
+                explain_exit(volumes, {}, device, status)
+
+    @pytest.mark.long
+    def test_a_random_filter_is_not_reported_as_a_different_model(self, volumes: Volumes) -> None:
+        program = """if True:
+            import random, struct, sys
+            while header := sys.stdin.buffer.read(16):
+                values = struct.unpack("<4d", sys.stdin.buffer.read(32))
+                scaled = [value * random.random() for value in values]
+                sys.stdout.buffer.write(header + struct.pack("<4d", *scaled))
+                sys.stdout.flush()
+        """
+        attack = (
+            f"attack = {{ kind = 'filter', command = {json.dumps(['python', '-c', program])} }}"
+        )
+        write(volumes, f"{SMALL}{attack}\naggregator = {{ kind = 'mean' }}")
+        plan = read_plan(volumes, {})
+        main(["run", str(plan.file), "--engine=inprocess", f"--out={volumes.results}"])
+
+        replay = replay_if_possible(plan.experiment, volumes.results, data=None)
+
+        assert replay == "inconclusive: the filter is not deterministic, because two replays differ"

@@ -1,0 +1,129 @@
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.document_text import read_page
+from support.expected_errors import raises
+
+from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
+from comlad_lab.cli import main
+from comlad_lab.commands.demo import demo
+from comlad_lab.study import read_study, study_file
+
+PNG = b"\x89PNG"
+DIGITS = Path(__file__).parents[3] / "examples" / "digits"
+COM_LAD = "Com-LAD (paper), load 3"
+LOW_BANDWIDTH = "low-bandwidth, load 3"
+METHODS = ["no defense (mean)", "NNM + trimmed mean", "Byz-DM21", COM_LAD, LOW_BANDWIDTH]
+
+
+def settings_of(experiment: Experiment) -> dict[str, Any]:
+    """All settings that affect the trained model."""
+    tables = write_experiment(experiment)
+    return {key: value for key, value in tables.items() if key not in ("name", "evaluation")}
+
+
+@pytest.mark.parametrize(
+    ("method", "file"), [(COM_LAD, "digits.toml"), (LOW_BANDWIDTH, "low-bandwidth.toml")]
+)
+def test_a_method_is_its_example(method: str, file: str) -> None:
+    variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}
+
+    experiment = read_experiment(variants[method].tables)
+
+    assert settings_of(experiment) == settings_of(read_experiment_file(DIGITS / file))
+
+
+@pytest.mark.parametrize("name", ["bandwidth", "time-to-accuracy"])
+def test_the_bandwidth_studies_include_the_low_bandwidth_example(name: str) -> None:
+    *_, variant = read_study(study_file(name)).variants()
+    example = read_experiment_file(DIGITS / "low-bandwidth.toml")
+
+    experiment = read_experiment(variant.tables)
+
+    for stage in ("coding", "estimator", "compressor", "aggregator", "step", "downlink"):
+        assert getattr(experiment, stage) == getattr(example, stage)
+
+
+@pytest.mark.long
+def test_the_readme_shows_the_results(tmp_path: Path) -> None:
+    main(["study", "demo.toml", "--engine=inprocess", "--jobs=1", f"--out={tmp_path}"])
+
+    measured = rows_of((tmp_path / "table.md").read_text("utf-8"))
+    shown = rows_of(read_page("README.md"))
+    assert [*measured] == [*shown] == METHODS
+    for method in METHODS:
+        # The last column, the setup bytes, is not measured in one process.
+        expected = [float(cell.rstrip(" B×")) for cell in measured[method][:-1]]
+        numbers = [float(cell.rstrip(" B×")) for cell in shown[method][:-1]]
+        assert numbers == pytest.approx(expected, rel=0.03)
+
+
+def rows_of(markdown: str) -> dict[str, list[str]]:
+    """The cells of each method's row, without emphasis."""
+    rows = [line.replace("*", "").strip("| ").split(" | ") for line in markdown.splitlines()]
+    return {method: cells for method, *cells in rows if method in METHODS}
+
+
+@pytest.mark.long
+@pytest.mark.integration
+def test_compares_five_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    main(["demo", "--rounds", "3", "--out", str(tmp_path)])
+
+    text = capsys.readouterr().out
+    assert "Three devices are Byzantine" in " ".join(text.split())
+    assert "3 rounds per method, seed 0." in " ".join(text.split())
+    assert f"results in {tmp_path}\ndashboard saved as {tmp_path}/dashboard.html\n" in text
+    assert "Watch the runs at http://127.0.0.1:" in text
+    results = json.loads((tmp_path / "results.json").read_text("utf-8"))
+    assert [run["labels"]["method"] for run in results["runs"]] == METHODS
+    for run in results["runs"]:
+        assert (run["failure"], run["rounds"][-1]) == (None, 3)
+        assert run["bytes"]["up"]["payload"] < run["bytes"]["up"]["message"]
+        assert ("tcp" in run["bytes"]["down"]) == bool(run["setup"])
+    table = (tmp_path / "table.md").read_text("utf-8")
+    assert "| accuracy | bytes up | bytes down | two-way saving | setup bytes |" in table
+    for figure in ("curves.png", "bytes.png"):
+        assert (tmp_path / figure).read_bytes().startswith(PNG)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "seed", "key"), [(0, 0, "--rounds"), (300, -1, "--seed"), (300, 2**63, "--seed")]
+)
+def test_refuses_options_before_anything_starts(
+    tmp_path: Path, rounds: int, seed: int, key: str
+) -> None:
+    with raises("invalid-value", key):
+        demo(tmp_path / "out", rounds, seed, as_json=False, dashboard=False)
+
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(
+    ("module", "package"),
+    [("matplotlib", "matplotlib"), ("rich", "rich"), ("sklearn", "scikit-learn")],
+)
+def test_says_how_to_install_a_missing_package(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    module: str,
+    package: str,
+) -> None:
+    monkeypatch.setitem(sys.modules, module, None)
+
+    with pytest.raises(SystemExit):
+        main(["demo", "--out", str(tmp_path / "out")])
+
+    error = capsys.readouterr().err
+    assert f"pip install {package}" in error
+    assert not (tmp_path / "out").exists()
+
+
+def test_refuses_a_directory_it_cannot_write_to(tmp_path: Path) -> None:
+    (tmp_path / "out").write_text("a file")
+
+    with raises("unwritable", "--out"):
+        demo(tmp_path / "out", 300, 0, as_json=False, dashboard=False)

@@ -1,0 +1,184 @@
+import json
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import DIGITS, summary_in, write_experiment_file
+from support.viewing import report as write_report
+
+from comlad.errors import ConfigError
+from comlad_lab.cli import main as comlad
+
+Report = Callable[..., dict[str, Any]]
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of a run."""
+    directory = tmp_path_factory.mktemp("report")
+    file = write_experiment_file(directory, DIGITS | {"rounds": 6, "evaluation": {"every": 4}})
+    comlad(["run", str(file), "--engine", "inprocess", "--out", str(directory / "out"), "--json"])
+    return directory / "out"
+
+
+@pytest.fixture
+def run(finished: Path, tmp_path: Path) -> Path:
+    """A copy of the finished run that a test may modify."""
+    return Path(shutil.copytree(finished, tmp_path / "run"))
+
+
+@pytest.fixture
+def report(capsys: pytest.CaptureFixture[str]) -> Report:
+    """Calls comlad report and returns the JSON that it prints."""
+
+    def call(*words: object) -> dict[str, Any]:
+        capsys.readouterr()
+        comlad(["report", *map(str, words), "--json"])
+        printed: dict[str, Any] = json.loads(capsys.readouterr().out)
+        return printed
+
+    return call
+
+
+def change(run: Path, number: int, **keys: object) -> None:
+    """Change keys of a line of rounds.jsonl."""
+    lines = (run / "rounds.jsonl").read_text().splitlines()
+    lines[number] = json.dumps(json.loads(lines[number]) | keys)
+    (run / "rounds.jsonl").write_text("\n".join(lines) + "\n")
+
+
+def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) -> None:
+    printed = report(run, "--out", tmp_path / "out")
+
+    summary = summary_in(run)
+    text = (tmp_path / "out" / "report.txt").read_text()
+    assert (tmp_path / "out" / "dashboard.html").read_text().startswith("<!doctype html>")
+    assert json.loads((tmp_path / "out" / "report.json").read_text()) == printed
+    assert printed["model_sha256"] == summary["model_sha256"]
+    assert printed["bytes"] == summary["bytes"]
+    assert summary["model_sha256"] in text
+    assert f"{summary['bytes']['up']['payload']:,}" in text
+    assert max(map(len, text.splitlines())) <= 100
+
+
+def test_shows_what_devices_claim(run: Path, report: Report) -> None:
+    lies = {"9": {"round": 4, "metrics": {"[red]x\x1b": 1e300}}}
+    change(run, 5, claimed={"samples": {"9": 10**12, "0": 50}, "reports": lies})
+
+    printed = report(run)
+
+    assert printed["by_device"][9]["claimed"] == {"samples": 10**12, **lies["9"]}
+    sites, table = (run / "report.txt").read_text().split("of the devices, not verified:")
+    assert "1.00e+12" in sites
+    assert "[red]x�" in table
+    assert "9        4   1e+300" in table
+
+
+def test_lists_the_most_frequent_reasons_first(run: Path, report: Report) -> None:
+    change(run, 0, rejected={"7": "not finite"})
+    change(run, 2, rejected={"9": "too long"}, stray=[[9, "too long"]])
+    change(run, 4, rejected={"9": "too long"})
+
+    printed = report(run)
+
+    assert printed["reasons"] == [
+        {"device": 9, "kind": "rejected", "reason": "too long", "times": 2, "rounds": [2, 4]},
+        {"device": 7, "kind": "rejected", "reason": "not finite", "times": 1, "rounds": [0, 0]},
+        {"device": 9, "kind": "stray", "reason": "too long", "times": 1, "rounds": [2, 2]},
+    ]
+    assert "rejected: too long 9 2 2–4" in " ".join((run / "report.txt").read_text().split())
+
+
+def test_reports_a_run_without_rounds(run: Path, report: Report) -> None:
+    (run / "rounds.jsonl").write_text("")
+    summary = summary_in(run) | {"rounds": 0}
+    (run / "summary.json").write_text(json.dumps(summary))
+
+    assert report(run)["rounds"] == 0
+
+
+class TestReplay:
+    def test_gives_the_same_model(self, run: Path, report: Report) -> None:
+        replay = report(run, "--replay")["replay"]
+
+        model = summary_in(run)["model_sha256"]
+        assert replay == {
+            "equal": True,
+            "model_sha256": model,
+            "absences": 0,
+            "changed_data": [],
+            "decoding": "",
+            "limitation": "",
+        }
+        assert "the same model, bit for bit" in (run / "report.txt").read_text()
+
+    def test_leaves_out_missing_replies_and_fails_if_the_model_differs(
+        self, run: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        change(run, 3, missing=[2])  # the reply was actually accepted
+
+        with pytest.raises(SystemExit) as caught:
+            comlad(["report", str(run), "--replay"])
+
+        assert caught.value.code == 1
+        assert str(run) in capsys.readouterr().err
+        text = (run / "report.txt").read_text()
+        assert "1 missing or rejected replies: A DIFFERENT MODEL" in text
+
+    def test_stops_after_as_many_rounds_as_the_run(self, run: Path, report: Report) -> None:
+        shorter = run.parent / "shorter"
+        words = ["--set", "rounds=4", "--engine", "inprocess", "--json", "--out", str(shorter)]
+        comlad(["run", str(run / "experiment.toml"), *words])
+        (shorter / "experiment.toml").write_text((run / "experiment.toml").read_text())
+
+        assert report(shorter, "--replay")["replay"]["equal"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [("summary.json", None), ("summary.json", "{}"), ("rounds.jsonl", "{"), ("rounds.jsonl", None)],
+)
+def test_refuses_other_directories(name: str, text: str | None, run: Path) -> None:
+    (run / name).unlink()
+    if text is not None:
+        (run / name).write_text(text)
+
+    with pytest.raises(ConfigError, match=name):
+        write_report(run)
+
+
+def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Report) -> None:
+    tables = {
+        "name": "stragglers",
+        "rounds": 10,
+        "devices": {"count": 4, "max_staleness": 9},
+        "problem": {"kind": "quadratic"},
+        "step": {"learning_rate": 0.1},
+        "network": {"compute_s": [1, 1, 1, 4.2]},
+    }
+    file = write_experiment_file(tmp_path, tables)
+    out = tmp_path / "out"
+    comlad(["run", str(file), "--engine", "inprocess", "--out", str(out), "--json"])
+
+    printed = report(out)
+
+    text = (out / "report.txt").read_text()
+    slow = printed["staleness"]["3"]
+    assert 0 < printed["by_device"][3]["counted"] == slow["counted"] < 1
+    assert f"device 3 counted in {slow['counted']:.0%} of the rounds" in text
+    assert "the others were on time in every round" in text
+    assert "weight  counted  staleness" in text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("per_process", [1, 5])
+def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, DIGITS | {"rounds": 2})
+    out = tmp_path / "out"
+    comlad(["run", str(file), "--engine=inprocess", f"--per-process={per_process}", f"--out={out}"])
+
+    comlad(["report", str(out)])
+
+    assert ("shared: bytes sent once" in (out / "report.txt").read_text()) == (per_process > 1)

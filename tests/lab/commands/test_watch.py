@@ -1,0 +1,118 @@
+from io import StringIO
+from typing import Any
+
+import pytest
+from rich.console import Console
+from support.expected_errors import raises
+from support.run_events import CLAIMED, STALE_ROUNDS, ready, round_event, tracker_after
+from support.viewing import watch
+
+from comlad_lab.commands.watch import line_printer, status_line, status_table
+from comlad_server.records import RunStatus, device_table
+
+
+def status_after(devices: int, *events: dict[str, Any]) -> RunStatus:
+    return tracker_after(*events, devices=devices).status()
+
+
+def test_describes_a_run_in_one_line() -> None:
+    status = status_after(
+        3,
+        ready(0, 1),
+        {"event": "rejected", "round": 0, "device": 1, "reason": "too many bytes"},
+        round_event(0, 3, missing=[0, 2], rejected={"1": "bad"}, accuracy=0.5, claimed=CLAIMED),
+        {"event": "checkpoint", "round": 1, "file": "f", "seconds": 0.1},
+    )
+
+    assert status_line(status) == (
+        "small: training, round 1 of 100; loss 1; accuracy 0.5; checkpoint at round 1; "
+        "up 360 B, down 3.60 kB (message); 2 of 3 devices connected; "
+        "late: 0; most faults: device 1, too many bytes"
+    )
+
+
+def test_does_not_count_the_rounds_of_an_evaluation() -> None:
+    status = status_after(3)._replace(rounds=0)
+
+    assert "evaluation only" in status_line(status)
+
+
+def test_says_why_a_run_is_waiting() -> None:
+    line = status_line(status_after(3, {"event": "waiting", "devices": [0, 2]}))
+
+    assert line.endswith("0 of 3 devices connected; waiting for devices 0, 2")
+
+
+def test_prints_a_line_for_each_new_state_but_not_for_each_round(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    show = line_printer(as_json=False)
+
+    show(status_after(3))
+    for number in range(5):
+        show(status_after(3, round_event(number, 3)))
+    show(None)
+    show(status_after(3, {"event": "finished", "directory": "out"}))
+
+    shown = capsys.readouterr().out.splitlines()
+    assert [line.split(",")[0] for line in shown] == [
+        "small: waiting",
+        "small: training",
+        "small: finished",
+    ]
+
+
+def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
+    n = 200
+    height = 30
+    status = status_after(
+        n,
+        ready(*range(n - 1)),
+        {"event": "waiting", "devices": [n - 1]},
+        round_event(0, n, missing=[150, n - 1], rejected={"77": "[b]too many[/b] bytes"}),
+        {"event": "repeated", "round": 1, "reason": "too few", "left": 3},
+    )
+    console = Console(file=StringIO(), width=110, height=height, force_terminal=True)
+
+    with console.capture() as capture:
+        console.print(status_table(status, height, 110))
+
+    lines = capture.get().splitlines()
+    assert len(lines) < height
+    shown = capture.get()
+    for expected in ("150", "199", "late", "offline", "[b]too many[/b] bytes", "more"):
+        assert expected in shown
+
+
+def test_refuses_a_connection_to_another_machine_without_tls() -> None:
+    with raises("missing", "--keys"):
+        watch("10.0.0.1:5757")
+
+
+def test_shows_staleness_only_in_asynchronous_runs() -> None:
+    status = status_after(3, *(round_event(t, 3, **keys) for t, keys in enumerate(STALE_ROUNDS)))
+    synchronous = status_after(3, round_event(0, 3))
+
+    assert status_line(status).endswith(
+        "stale: device 1 by 2 (counted 67%); no cached update: device 2 (counted 0%)"
+    )
+    assert [line.split() for line in device_table(status, ["staleness", "mean_staleness"])[2:]] == [
+        ["0", "100%", "0", "0.0"],
+        ["1", "67%", "2", "1.5"],
+        ["2", "0%"],
+    ]
+    assert RunStatus.from_json(status.to_json()) == status
+    assert device_table(synchronous, ["staleness"]) == device_table(synchronous, [])
+    assert synchronous.to_json()["devices"][0]["counted"] is None
+
+
+def test_keeps_room_for_the_sites_if_there_are_long_warnings() -> None:
+    status = status_after(4, ready(0, 1, 2, 3), round_event(0, 4))
+    status = status._replace(site_warnings=("a long warning " * 30,) * 3)
+    console = Console(file=StringIO(), width=80, record=True)
+
+    console.print(status_table(status, height=24, width=80))
+
+    lines = console.export_text().splitlines()
+    assert len(lines) < 24
+    assert sum("online" in line for line in lines) == 4

@@ -1,0 +1,161 @@
+"""A simulation has the same models and byte counts as a run that exchanges wire messages."""
+
+import random
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pytest
+from support.samples import tables
+
+from comlad.algorithms.attacks._reversed import SignFlip
+from comlad.errors import ConfigError
+from comlad.experiment import read_experiment
+from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
+from comlad.wire import Direction, decode_welcome, encode_dataset, parse_response, reply_messages
+from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.coordinator import events
+from comlad_server.messages import encode_welcome, is_empty_reply
+from comlad_server.records import Participation
+from comlad_server.session import ClosedRound, OpenRound, Session
+from comlad_server.setup import PreparedRun, prepare
+
+ROUNDS = 4
+QUANTIZED = ("qsgd", "terngrad", "natural", "scaled-sign", "stochastic-quantization", "identity")
+DOWNLINKS: tuple[dict[str, Any], ...] = (
+    {},
+    {"delta": True},
+    {"delta": True, "dtype": "float16"},
+    {"bits": 2},
+    {"bits": 16, "keep": 0.1},
+)
+ESTIMATORS: tuple[dict[str, Any], ...] = (
+    *[{"kind": "plain", "biased": True}] * 4,
+    {"kind": "ef21", "start": "warm"},
+    {"kind": "byz-vr-dm21"},
+    {"kind": "byz-vr-marina"},
+)
+
+
+def random_experiment(rng: random.Random) -> PreparedRun:
+    while True:
+        count = rng.choice((3, 5, 8, 12, 260))
+        byzantine = rng.randint(0, (count - 1) // 3)
+        sparse: dict[str, Any] = {
+            "kind": "random-sparsification",
+            "keep": rng.choice((1, 0.05, 0.3, 1.0)),
+            "index": rng.choice(("auto", "auto", "seeded", "common")),
+            "dtype": rng.choice(("float32", "float64", "float16")),
+        }
+        kind = rng.choice(QUANTIZED)
+        quantized = {"kind": kind, "levels": 5} if kind == "qsgd" else {"kind": kind}
+        drawn = {"per_round": rng.randint(2, count)} if rng.random() < 0.4 else {}
+        changes = {
+            "devices": {"count": count, "byzantine": byzantine, "too_few": "skip"} | drawn,
+            "problem": {"kind": "quadratic", "dimension": rng.choice((1, 6, 100, 3000))},
+            "coding": {"kind": "cyclic", "load": rng.randint(1, 3)},
+            "compressor": rng.choice((sparse, quantized, [sparse, quantized])),
+            "estimator": rng.choice(ESTIMATORS),
+            "aggregator": {"kind": rng.choice(("mean", "median", "trimmed-mean"))},
+            "downlink": {
+                **rng.choice(DOWNLINKS),
+                "permutation": rng.choice(("broadcast", "own")),
+            },
+        }
+        try:
+            return prepare(
+                read_experiment(tables(seed=rng.randint(0, 99), rounds=ROUNDS, **changes))
+            )
+        except ConfigError:  # incompatible components
+            continue
+
+
+class Process:
+    """A device process, without its connection."""
+
+    def __init__(self, prepared: PreparedRun, devices: tuple[int, ...], *, byzantine: bool) -> None:
+        data = prepared.data.train
+        welcome = encode_welcome(prepared, devices, encode_dataset(data).digest())
+        decoded = decode_welcome(parse_response(welcome).welcome)
+        self.devices = devices
+        self.group = decoded.group(dict(data), SignFlip() if byzantine else None)
+        copy = (
+            ModelCopy(decoded, self.group.method.local.objective) if decoded.downlink_bits else None
+        )
+        self.decoder = RoundDecoder(decoded, self.group.method.local.objective.dtype, copy)
+        self.history = StateHistory()
+        self.model_id = copy.id if copy else None
+
+    def reply(self, opened: OpenRound, missing: frozenset[int]) -> list[bytes]:
+        """The messages of the reply to a round; none if no device participates."""
+        if opened.plan.slots_for(self.devices) == ():
+            return []
+        sent = opened.broadcast.messages(self.devices, self.model_id, lambda: opened.byte_count)
+        (assignment,) = [self.decoder.decode(message) for message, _ in sent]
+        assert isinstance(assignment, Assignment)
+        self.model_id = opened.broadcast.model_id
+        asked = self.group.select_slots(assignment.slots)
+        before, _ = self.history.states_before(assignment, asked.devices, asked.method.state)
+        payloads, after = device_messages(asked, assignment, before)
+        self.history.add(assignment, asked.devices, asked.method.state, before, after)
+        replies = [
+            None if device in missing else payload
+            for device, payload in zip(asked.devices, payloads, strict=True)
+        ]
+        return list(reply_messages(assignment, replies))
+
+
+def run_round(
+    session: Session, processes: Sequence[Process], missing: frozenset[int], rng: random.Random
+) -> ClosedRound:
+    opened = session.open_round()
+    replies = {process.devices: process.reply(opened, missing) for process in processes}
+    order = rng.sample(list(replies), len(replies))
+    for stream, data in [(each, sent) for each in order for sent in replies[each]]:
+        if is_empty_reply(data):
+            opened.byte_count.add_message(Direction.UP, [stream], len(data))
+        else:
+            assert not opened.inbox.receive(stream, data)
+    closed = session.close_round(opened)
+    session.record(closed)
+    return closed
+
+
+def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
+    """The counted bytes. The uplink's framing is left out: the number of chunks may differ."""
+    byte_count = closed.opened.byte_count
+    return byte_count.to_json() | {"framing": byte_count.framing()["down"]}
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "seed", [*range(12), *(pytest.param(i, marks=pytest.mark.long) for i in range(12, 40))]
+)
+def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
+    rng = random.Random(seed)
+    prepared = random_experiment(rng)
+    devices = range(prepared.experiment.devices.count)
+    per_process = rng.choice((1, 2, 5)) if len(devices) < 256 else 60
+    participation = [
+        Participation(missing=frozenset(device for device in devices if rng.random() < share))
+        for share in (0, 0.2, 0, 0.4)
+    ]
+    simulation = Simulation(prepared, per_process=per_process, participation=participation)
+    session = Session(prepared)
+    honest, byzantine = process_groups(
+        prepared.experiment.devices, prepared.experiment.seed, per_process
+    )
+    processes = [
+        *(Process(prepared, group, byzantine=False) for group in honest),
+        *(Process(prepared, group, byzantine=True) for group in byzantine),
+    ]
+    session.coordinator.handle(events.Ready([process.devices for process in processes]))
+
+    for away in participation:
+        simulated = simulation.run_round()
+        simulation.record(simulated)
+        closed = run_round(session, processes, away.missing, rng)
+
+        assert closed.outcome == simulated.outcome
+        assert closed.state.model.tobytes() == simulated.state.model.tobytes()
+        assert byte_table(closed) == byte_table(simulated)

@@ -1,0 +1,44 @@
+from dataclasses import fields
+from pathlib import Path
+
+import pytest
+from docs.site import algorithms
+from docs.site.configuration import parameter_meanings
+
+from comlad_lab.output.listing import REGISTRIES, list_components
+
+ROOT = Path(__file__).parents[3]
+PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]
+
+
+@pytest.mark.parametrize("part", PARTS, ids=lambda part: part.__name__)
+class TestEveryPart:
+    def test_documents_every_parameter(self, part: type) -> None:
+        assert list(parameter_meanings(part)) == [field.name for field in fields(part)]
+
+    def test_has_a_summary_of_one_line(self, part: type) -> None:
+        first, *_ = (part.__doc__ or "").split("\n\n")
+
+        assert "\n" not in first
+        assert first.endswith(".")
+
+
+def test_page_has_a_section_for_every_part() -> None:
+    page = algorithms.page()
+
+    for registry in REGISTRIES.values():
+        for kind in registry.builtin:
+            assert f"\n### {kind}\n" in page
+
+
+def test_page_is_the_one_in_docs() -> None:
+    """After changing a docstring, run make reference."""
+    assert (ROOT / "docs/reference/algorithms.md").read_text("utf-8") == algorithms.page()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("family", [None, "profiles"])
+def test_lists_the_link_profiles(family: str | None, capsys: pytest.CaptureFixture[str]) -> None:
+    list_components(family, as_json=False)
+
+    assert 'dsl(downlink = "1.5mbit", uplink = "384kbit", rtt_ms = 50.0)' in capsys.readouterr().out

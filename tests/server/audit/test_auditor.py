@@ -1,0 +1,270 @@
+"""Audited runs in one process."""
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import fresh_rng, small, with_estimator
+
+from comlad.algorithms.compression import Attachments
+from comlad.algorithms.estimators import ESTIMATORS
+from comlad.errors import ErrorCode, MessageError
+from comlad.experiment import read_experiment, write_experiment
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, events
+from comlad_server.records import Finding, Participation, RoundRecord
+from comlad_server.setup import PreparedRun, run_warnings
+
+FIXED = {"tasks": "fixed"}
+
+
+def audited(*assignments: str, **changes: Any) -> PreparedRun:
+    devices = {"count": 5, "byzantine": [1, 3]}
+    arc = {"before": [{"kind": "arc"}]}
+    own = {"rounds": 6, "devices": devices, "aggregator": arc, "audit": {"closing": 2}}
+    return small(*assignments, **own | changes)
+
+
+def finish(simulation: Simulation) -> list[RoundRecord]:
+    records = []
+    while not simulation.session.is_over:
+        records.append(simulation.record(simulation.run_round()))
+    return records
+
+
+def findings(simulation: Simulation) -> list[Finding]:
+    finish(simulation)
+    return [Finding(**each) for each in simulation.session.totals.findings]
+
+
+@pytest.mark.parametrize("kind", ESTIMATORS.builtin)
+class TestEveryEstimator:
+    @pytest.mark.long
+    def test_catches_the_same_devices_if_it_is_resumed_or_repeated(self, kind: str) -> None:
+        prepared = audited("audit.per_round=1", **with_estimator(kind))
+        whole = Simulation(prepared)
+        records = [whole.record(whole.run_round()) for _ in range(3)]
+        snapshot = whole.snapshot()
+        snapshot = replace(snapshot, summary=json.loads(json.dumps(snapshot.summary)))
+        lines = [json.dumps(record.to_json()) for record in (*records, *finish(whole))]
+        participation = [RoundRecord.from_json(json.loads(line)).participation for line in lines]
+
+        assert sorted(finding.device for finding in findings(whole)) == [1, 3]
+        for other in (
+            Simulation(prepared, snapshot=snapshot),
+            Simulation(prepared, participation=participation),
+        ):
+            finish(other)
+            ours, theirs = (each.session.summary("", 0, {}) for each in (whole, other))
+            assert all(ours[key] == theirs[key] for key in ("model_sha256", "audit", "faults"))
+
+    @pytest.mark.sampled
+    def test_accuses_no_device_that_is_late_or_loses_its_state(self, kind: str) -> None:
+        assignments = "audit.per_round=5", "devices.byzantine=0"
+        prepared = audited(*assignments, **with_estimator(kind))
+        one = frozenset([1])
+        two = frozenset([1, 2])
+        participation = [Participation(), Participation(one, recovered=two), Participation()] * 2
+        participation[4] = Participation(frozenset(range(5)), recovered=one)  # the round is skipped
+        simulation = Simulation(prepared, participation=participation)
+
+        assert not findings(simulation)
+        assert simulation.session.totals.audited == 24
+
+
+@pytest.mark.parametrize(
+    ("attack", "reason"),
+    [
+        ("sign-flip", "-2 times"),
+        ("zero", "zeros"),
+        ("ipm", "%"),
+        ("non-finite", "invalid"),
+    ],
+)
+def test_says_what_was_wrong(attack: str, reason: str) -> None:
+    first, _ = findings(Simulation(audited("audit.per_round=5", attack={"kind": attack})))
+
+    assert (first.device, first.round, first.kind) == (1, 0, "wrong")
+    assert reason in first.sentence
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"coding": {"kind": "draco-cyclic", "load": 5}, "compressor": None},
+        {
+            "coding": None,
+            "problem": {"kind": "softmax-regression", "split": "iid", "weights": "samples"},
+        },
+        {"aggregator": {"kind": "mean"}, "problem": {"kind": "linear-regression", "dimension": 60}},
+        {"downlink": {"dtype": "float32", "delta": True, "permutation": "own"}},
+        {"estimator": {"kind": "byz-dm21"}, "attack": {"kind": "alie", "z": 1.5}},
+    ],
+)
+def test_works_with_other_components(changes: dict[str, Any]) -> None:
+    simulation = Simulation(audited(**changes))
+
+    assert sorted(finding.device for finding in findings(simulation)) == [1, 3]
+    assert not simulation.session.totals.skipped
+
+
+def test_excludes_a_caught_device_from_the_next_round_on() -> None:
+    records = finish(Simulation(audited("audit.per_round=5")))
+
+    assert [sorted(each.participation.rejected) for each in records] == [[]] + [[1, 3]] * 7
+    assert not any(each.stray for each in records)
+
+
+@pytest.mark.parametrize(("closing", "rounds", "caught"), [(0, 6, 0), (1, 13, 2)])
+def test_audits_all_at_the_end_and_then_goes_on(closing: int, rounds: int, caught: int) -> None:
+    simulation = Simulation(audited(audit={"per_round": 1e-9, "closing": closing}))
+
+    assert len(findings(simulation)) == caught
+    assert simulation.session.totals.evaluated == rounds
+
+
+def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
+    table = {"per_round": 1e-9, "alert": 8, "closing": 0}
+    records = finish(simulation := Simulation(audited(audit=table, rounds=30)))
+
+    rounds = [
+        one.round for one in records if one.participation.audit and one.participation.audit.audited
+    ]
+    assert rounds == list(range(findings(simulation)[-1].round + 9))
+
+
+def test_trains_byz_dm21_with_the_defaults() -> None:
+    prepared = audited(
+        rounds=100,
+        devices={"count": 10, "byzantine": 3},
+        problem={"kind": "softmax-regression"},
+        coding=None,
+        estimator={"kind": "byz-dm21"},
+        compressor={"kind": "top-k", "keep": 0.1},
+        step={"learning_rate": 0.5},
+        evaluation={"every": 100},
+        audit={},
+    )
+
+    assert (finish(Simulation(prepared))[-1].metrics["accuracy"] or 0) > 0.88
+
+
+@pytest.mark.parametrize(("reassign", "counts"), [("true", [3] * 5), ("false", [5, 0, 5, 0, 5])])
+def test_gives_fixed_subsets_to_the_others_in_turns(reassign: str, counts: list[int]) -> None:
+    prepared = audited("audit.per_round=5", f"audit.reassign={reassign}", coding=FIXED, rounds=7)
+    first = Simulation(prepared)
+    for _ in range(2):
+        first.record(first.run_round())
+
+    for simulation in (Simulation(prepared, snapshot=first.snapshot()), first):
+        plans = [simulation.run_round().opened.plan for _ in range(5)]
+        subsets = [plan.task_subsets(prepared.experiment.coding)[[0, 2, 4]] for plan in plans]
+        assert np.bincount(np.ravel(subsets)).tolist() == counts
+
+
+def test_draws_participants_among_the_others() -> None:
+    simulation = Simulation(audited("devices.per_round=4", "devices.quorum=4", "audit.per_round=4"))
+
+    last = finish(simulation)[-1]
+
+    assert (last.participation.participants, last.skipped) == ((0, 2, 4), None)
+
+
+def test_rejects_a_reply_from_a_state_without_a_commitment() -> None:
+    simulation = Simulation(audited(estimator={"kind": "momentum"}, compressor=None))
+    simulation.run_round()
+    replies = simulation.session.open_round().replies
+
+    with raises("mismatch", "commitment", MessageError):
+        replies.accept(0, np.ones(6).tobytes(), b"", Attachments(commitment=bytes(64)))
+
+
+class TestAnExcludedDevice:
+    def tally(self, coordinator: Coordinator, candidates: tuple[int, ...] | None = None) -> Tally:
+        cohort = coordinator.open(0, candidates=candidates)
+        coordinator.handle(events.Accepted(cohort.devices))
+        coordinator.handle(events.Excluded(1, "banned"))
+        tally = coordinator.close()
+        assert isinstance(tally, Tally)
+        return tally
+
+    def test_loses_its_accepted_reply_and_lowers_f(self) -> None:
+        assert self.tally(audited().coordinator()) == Tally((0, 2, 3, 4), f=1)
+
+    def test_lowers_f_in_rounds_without_it(self) -> None:
+        coordinator = audited("devices.count=7", "devices.per_round=5").coordinator()
+
+        assert self.tally(coordinator, (0, 2, 3, 4, 5)).f == 1
+
+    @pytest.mark.parametrize(("tolerate", "weight"), [(1, 0), (2, 30), (0.3, 29)])
+    def test_lowers_the_byzantine_weight(self, tolerate: float, weight: int) -> None:
+        prepared = audited(f"devices.tolerate={tolerate}")
+        experiment = prepared.experiment
+        policy = TallyPolicy(experiment.devices, prepared.method.aggregator, experiment.weighting)
+        coordinator = Coordinator(policy, seed=0, samples={0: 30, 1: 10, 2: 30, 3: 30, 4: 30})
+
+        assert self.tally(coordinator).f == weight
+
+
+class TestTheTable:
+    def test_accepts_arc_and_redrawn_tasks_without_a_warning(self) -> None:
+        prepared = audited(coding={"tasks": "redrawn"})
+        written = write_experiment(prepared.experiment)
+
+        assert written["aggregator"] == {"kind": "mean", "before": [{"kind": "arc"}]}
+        assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", 2)
+        assert read_experiment(written) == prepared.experiment
+        assert not run_warnings(prepared)
+
+    def test_warns_of_the_plain_mean_and_of_lost_data(self) -> None:
+        clip, data = run_warnings(
+            audited("audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED)
+        )
+
+        assert "arc" in clip
+        assert "reassign" in data
+
+    @pytest.mark.parametrize(
+        ("changes", "code", "key"),
+        [
+            (
+                {"problem": {"kind": "logistic-regression", "data": "devices", "test": "digits"}},
+                "conflict",
+                "audit",
+            ),
+            ({"audit": {"per_round": 6}}, "invalid-value", "audit.per_round"),
+            ({"audit": {"per_round": 0}}, "invalid-value", "audit.per_round"),
+        ],
+    )
+    def test_refuses(self, changes: dict[str, Any], code: ErrorCode, key: str) -> None:
+        with raises(code, key):
+            small(**{"audit": {}} | changes)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "table", [{"per_round": 0.1, "alert": 20}, {"per_round": 2, "closing": 3}, {"closing": 50}]
+)
+def test_makes_as_many_audits_as_the_table_expects(table: dict[str, Any]) -> None:
+    prepared = audited("rounds=28", audit=table)
+    session = Simulation(prepared).session
+    rng = fresh_rng()
+    drawn = 0
+    auditor = session.hooks[0]
+    opened = session.open_round()
+    assert isinstance(auditor, Auditor)
+    auditor.generator = lambda _: rng
+
+    for round in range(28):
+        auditor.replies.plan = replace(opened.plan, round=round)
+        for _ in range(200):
+            auditor.closing()
+            assert auditor._draw is not None
+            drawn += len(auditor._draw.devices(range(5), {}))
+
+    assert drawn / 200 == pytest.approx(auditor.settings.expected_count(28, 5), abs=0.5)

@@ -1,0 +1,124 @@
+"""A device that owes an audit its state is suspended, and gains nothing by withholding it."""
+
+from typing import Any
+
+import pytest
+from support.samples import small
+from support.withholding import withhold
+
+from comlad.algorithms.compression import Attachments
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.records import RoundRecord, describe_audits
+from comlad_server.setup import PreparedRun
+
+ROUNDS = 8
+HONEST = "devices.byzantine=0", "devices.tolerate=1"
+ATTACKED = ("devices.byzantine=[0]",)
+
+
+def audited(*assignments: str) -> PreparedRun:
+    """Five devices with a momentum, which are all audited in every round."""
+    tables: dict[str, Any] = {
+        "rounds": ROUNDS,
+        "devices": {"count": 5},
+        "estimator": {"kind": "momentum"},
+        "aggregator": {"before": [{"kind": "arc"}]},
+        "audit": {"per_round": 5, "closing": 2},
+    }
+    return small(*assignments, **tables)
+
+
+def run(simulation: Simulation) -> tuple[list[RoundRecord], dict[str, Any]]:
+    records = []
+    while not simulation.session.is_over:
+        records.append(simulation.record(simulation.run_round()))
+        assert len(records) < 10 * ROUNDS
+    return records, simulation.session.summary("inprocess", 0.0, {})
+
+
+def kinds(summary: dict[str, Any]) -> list[tuple[str, bool]]:
+    return [(finding["kind"], finding["out"]) for finding in summary["audit"]["caught"]]
+
+
+def test_suspends_an_honest_device_until_it_delivers(monkeypatch: pytest.MonkeyPatch) -> None:
+    withhold(monkeypatch, device=0, when=lambda round: 1 <= round < 5)
+    prepared = audited(*HONEST)
+
+    records, summary = run(Simulation(prepared))
+
+    assert [each.round for each in records if 0 in each.participation.missing] == [2, 3, 4, 5]
+    assert not any(each.participation.rejected for each in records)
+    assert kinds(summary) == [("unanswered", False)]
+    assert summary["rounds"] == ROUNDS
+    assert "suspended" not in summary["audit"]
+    _, replayed = run(Simulation(prepared, participation=[each.participation for each in records]))
+    assert replayed["model_sha256"] == summary["model_sha256"]
+
+
+def test_a_late_state_exposes_a_wrong_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    withhold(monkeypatch, device=0, when=lambda round: 2 <= round < 5)
+    # A device with a tolerance is exempt from lookbacks, so only its state can expose it.
+    prepared = audited(*ATTACKED, "attack.schedule.first=2", "audit.heterogeneous=[0]")
+
+    _, summary = run(Simulation(prepared))
+
+    assert kinds(summary) == [("unanswered", False), ("wrong", True)]
+    assert [each["restored"] for each in summary["audit"]["rollbacks"]] == [2]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("first", [2, ROUNDS - 1])
+@pytest.mark.parametrize("history_mb", [0, 1])
+def test_withholding_leaves_no_wrong_update_in_the_model(
+    monkeypatch: pytest.MonkeyPatch, first: int, history_mb: int
+) -> None:
+    withhold(monkeypatch, device=0, when=lambda round: round >= first)
+    settings = f"attack.schedule.first={first}", f"audit.history_mb={history_mb}"
+    prepared = audited(*ATTACKED, "audit.heterogeneous=[0]", *settings)
+
+    records, summary = run(Simulation(prepared))
+
+    assert kinds(summary) == [("unanswered", False), ("overdue", False)]
+    (rollback,) = summary["audit"]["rollbacks"]
+    assert rollback["restored"] == (first if history_mb else 0)
+    assert summary["audit"]["suspended"] == [0]
+    assert describe_audits(summary)[-1].endswith("the model has no unverified update from it")
+    _, replayed = run(Simulation(prepared, participation=[each.participation for each in records]))
+    assert replayed["model_sha256"] == summary["model_sha256"]
+
+
+def test_warns_of_wrong_updates_without_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
+    withhold(monkeypatch, device=0, when=lambda round: round >= 2)
+
+    _, summary = run(Simulation(audited(*HONEST, "audit.rollback=false")))
+
+    assert describe_audits(summary)[-1].endswith("the model may contain wrong updates from it")
+
+
+def test_a_device_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(audited(*HONEST, "audit.closing=4"))
+    withhold(monkeypatch, device=0, when=lambda round: round + 1 == simulation.session.rounds)
+
+    _, summary = run(simulation)
+
+    assert kinds(summary) == [("unanswered", False), ("overdue", False)] * 2
+    assert summary["rounds"] == ROUNDS + 2 * 4
+    assert summary["audit"]["suspended"] == [0]
+
+
+def test_an_unknown_commitment_is_not_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+    received = Auditor.received
+
+    def corrupt(
+        auditor: Auditor, device: int, values: bytes, indices: bytes, attached: Attachments
+    ) -> None:
+        if device == 0:
+            attached = Attachments(commitment=bytes(64))
+        received(auditor, device, values, indices, attached)
+
+    monkeypatch.setattr(Auditor, "received", corrupt)
+
+    cohort = Simulation(audited(*HONEST)).run_round().opened.cohort
+
+    assert (cohort.missing, cohort.faulty) == ({0}, set())

@@ -1,0 +1,78 @@
+"""Reassignment against devices that choose when to be silent."""
+
+from collections.abc import Callable
+
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from support.samples import fresh_rng, small
+
+from comlad.rounds import ServerState
+from comlad_server.audit import Reassignment
+from comlad_server.rounds import plan_round
+
+Silence = Callable[[int, int, int], bool]  # of the round, the device and its subset
+
+
+def coverage(is_silent: Silence, tasks: str = "redrawn") -> NDArray[np.bool_]:
+    """Whether each subset's reply arrived in each of 200 rounds, shape (200, 10)."""
+    prepared = small(devices={"count": 10}, coding={"tasks": tasks}, attack=None, audit={})
+    reassignment = Reassignment(prepared.method.device_count, ())
+    covered = np.zeros((200, 10), bool)
+    for round in range(200):
+        drawn = plan_round(prepared.method, ServerState(round, np.zeros(6)))
+        subsets = reassignment.reassigned(drawn).task_subsets(prepared.method.coding)[:, 0]
+        assert sorted(subsets) == list(range(10))
+        silent = [i for i, subset in enumerate(subsets) if is_silent(round, i, subset)]
+        covered[round, np.delete(subsets, silent)] = True
+        reassignment.missed(silent)
+    return covered
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("tasks", ["redrawn", "fixed"])
+@pytest.mark.parametrize("withheld", [[1], [1, 3, 8, 9], [0, 1, 2, 3, 4, 5]])
+def test_withheld_subsets_go_to_the_devices_that_reply(withheld: list[int], tasks: str) -> None:
+    covered = coverage(lambda _, device, subset: device < 4 and subset in withheld, tasks)
+
+    assert covered.mean(axis=0).min() >= 0.9  # 0.6 with redrawn tasks, and 0 with fixed ones
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "is_silent",
+    [
+        lambda round, device, subset: True,
+        lambda round, device, subset: subset != 0,
+        lambda round, device, subset: subset != 0 or round > 150,  # first builds up a surplus
+        lambda round, device, subset: subset == 0 and round % 4 == device,
+        lambda round, device, subset: subset in (round // 5 % 10, 0),
+    ],
+)
+def test_no_strategy_of_four_devices_starves_a_subset(is_silent: Silence) -> None:
+    covered = coverage(
+        lambda round, device, subset: device < 4 and is_silent(round, device, subset)
+    )
+
+    assert covered.reshape(20, 10, 10).sum(axis=1).min() >= 3  # in any ten rounds
+    assert covered.mean(axis=0).min() >= 0.59
+
+
+def test_looking_more_reliable_than_honest_devices_gains_little() -> None:
+    drops = fresh_rng().random((200, 10)) < 0.1
+
+    covered = coverage(lambda round, i, subset: subset == 0 if i < 4 else drops[round, i])
+
+    assert covered[:, 0].mean() > 0.7
+
+
+def test_devices_get_their_own_subsets_back() -> None:
+    held = {}
+
+    def is_silent(round: int, device: int, subset: int) -> bool:
+        held[device] = subset
+        return round == device == 3
+
+    coverage(is_silent, "fixed")
+
+    assert [*held.values()] == list(range(10))

@@ -1,0 +1,189 @@
+"""The server's estimator state of a device, sent to a process that has lost its own."""
+
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.reply_samples import reply_to
+from support.samples import small, sparse_payload
+
+from comlad.errors import MessageError, Status
+from comlad.wire import Direction
+from comlad_server.connections._stream import Stream
+from comlad_server.connections.connections import Connections
+from comlad_server.coordinator import events
+from comlad_server.session import OpenRound, Session
+from comlad_server.storage.checkpoints import ServerTotals
+
+STATE = {"estimate": np.arange(6.0)}  # of device 3
+PEER = "ipv4:127.0.0.1:1234"
+
+
+async def write(_: bytes) -> None: ...
+
+
+def connections_of(session: Session) -> Connections:
+    return Connections(session.coordinator, ServerTotals(5), lambda _: None)
+
+
+def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
+    """A round that is open to a stream for each of these groups, all on one connection."""
+    session = Session(small(estimator={"kind": "ef21"}, compressor={"kind": "top-k", "keep": 2}))
+    connections = connections_of(session)
+    streams = [Stream(group, write, PEER) for group in groups]
+    for stream in streams:
+        connections.join(stream)
+    opened = session.open_round()
+    opened.estimator_states = {3: STATE}
+    connections.open(opened)
+    return connections, opened, streams
+
+
+def rejection(connections: Connections, stream: Stream, device: int, plan_id: int) -> MessageError:
+    with pytest.raises(MessageError) as caught:
+        connections.recover_state(stream, device, plan_id)
+    return caught.value
+
+
+def test_gives_the_state_of_a_device_of_the_stream() -> None:
+    connections, opened, (_, stream) = connect((0,), (1, 3))
+    plan_id = opened.plan.plan_id
+
+    assert connections.recover_state(stream, 3, plan_id) == STATE
+    assert connections.recover_state(stream, 1, plan_id) == {}  # without accepted reply
+    assert opened.cohort.recovered == {1, 3}
+
+
+@pytest.mark.parametrize("device", [0, 2, 99])
+def test_denies_the_state_of_a_device_elsewhere(device: int) -> None:
+    connections, opened, (stream, _) = connect((1, 3), (0,))
+
+    error = rejection(connections, stream, device, opened.plan.plan_id)
+
+    assert (error.key, error.status) == ("device_id", Status.PERMISSION_DENIED)
+    assert not opened.cohort.recovered
+
+
+def test_gives_the_state_for_the_open_plan_only() -> None:
+    connections, opened, (stream, _) = connect((1, 3), (0,))
+    other = opened.plan.plan_id ^ 1
+
+    assert rejection(connections, stream, 3, other).key == "plan_id"
+
+    connections.close()
+
+    assert rejection(connections, stream, 3, other ^ 1).status is Status.FAILED_PRECONDITION
+
+
+def test_gives_the_state_once_to_each_stream() -> None:
+    connections, opened, (stream,) = connect((1, 3))
+    connections.recover_state(stream, 3, opened.plan.plan_id)
+    opened.replies.plan = replace(opened.plan, plan_id=7)  # the next round changes nothing
+
+    assert rejection(connections, stream, 3, 7).status is Status.ALREADY_EXISTS
+
+    connections.leave(stream)
+    assert rejection(connections, stream, 3, 7).status is Status.PERMISSION_DENIED
+    connections.join(restarted := Stream((1, 3), write, PEER))
+
+    assert connections.recover_state(restarted, 3, 7) == STATE
+
+
+def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
+    connections, opened, (old,) = connect((1, 3))
+    connections.join(new := Stream((3,), write, PEER), replace=True)
+
+    connections.revoke(old, MessageError("revoked"))
+    connections.cut_off(old, "too many stray messages")
+    connections.leave(old)
+
+    assert [*connections.streams.values()] == [new]
+    assert connections.recover_state(new, 3, opened.plan.plan_id) == STATE
+
+
+def test_charges_a_call_outside_the_stream_to_its_device() -> None:
+    connections, opened, (stream,) = connect((1, 3))
+    before = opened.byte_count.totals()["down"]["message"]
+
+    connections.traffic.count_call_message(stream, 3, Direction.UP, 11)
+    connections.traffic.count_call_message(stream, 3, Direction.DOWN, 100, 40)
+    connections.traffic.count_call_message(stream, 3, Direction.DOWN, 20, 8)
+
+    counted = opened.byte_count.by_device()
+    assert counted["down"] == {"payload": [0, 0, 0, 48, 0], "message": [0, 0, 0, 120, 0]}
+    assert counted["up"] == {"payload": [0] * 5, "message": [0, 0, 0, 11, 0]}
+    assert opened.byte_count.totals()["down"]["message"] == before + 120
+
+
+@pytest.mark.parametrize("is_late", [True, False])
+def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> None:
+    """With [devices] per_round a run may wait for more devices while some are connected."""
+    connections, _, (stream,) = connect((1,))
+    connections.ready.add(stream)
+    if is_late:
+        stream.rejections.round_sent()
+    connections.close()
+
+    with nullcontext() if is_late else raises("unexpected", error=MessageError):
+        connections.receive(stream, b"")
+
+
+def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
+    connections, opened, (both, one) = connect((0, 2), (1,))
+    opened.is_measured = True
+    now = 0.0
+    monkeypatch.setattr(connections.dispatcher, "_clock", lambda: now)
+    monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
+    connections.open(opened)
+    for stream in (one, both, one):  # a reply in two chunks, and one between them
+        now += 1
+        connections.receive(stream, b"")
+    connections.coordinator.handle(events.Rejected(1, "too long"))
+    connections.receive(one, b"")
+
+    assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
+
+
+def test_measures_no_time_in_other_rounds() -> None:
+    connections, opened, (stream,) = connect((0,))
+    opened.is_measured = False
+
+    connections.receive(
+        stream, reply_to(opened.plan, [sparse_payload(6, np.arange(2), np.ones(2, np.float32))])
+    )
+
+    assert opened.reply_seconds == {}
+
+
+@pytest.mark.parametrize(
+    ("devices", "is_cut_off", "awaited"),
+    [
+        ({"tolerate": 1}, False, {0, 1, 2, 3, 4}),
+        ({"tolerate": 1}, True, {2, 3, 4}),
+        ({"tolerate": 2}, False, {2, 3, 4}),
+        ({"tolerate": 1, "quorum": 3}, False, {2, 3, 4}),
+    ],
+)
+def test_awaits_devices_that_have_left_only_in_an_outage(
+    monkeypatch: pytest.MonkeyPatch, devices: dict[str, Any], is_cut_off: bool, awaited: set[int]
+) -> None:
+    session = Session(small(devices={"count": 5} | devices, attack=None))
+    connections = connections_of(session)
+    monkeypatch.setattr(connections.dispatcher, "_clock", lambda: 0.0)
+    monkeypatch.setattr(Stream, "send_round", lambda *_: None)
+    streams = [Stream((device,), write, PEER) for device in range(5)]
+    for stream in streams:
+        connections.join(stream)
+        connections.set_ready(stream)
+    connections.open(session.open_round())
+
+    for stream in streams[:2]:
+        if is_cut_off:
+            connections.cut_off(stream, "for a test")
+        connections.leave(stream)
+        connections.dispatcher.handle(events.Tick())
+
+    assert session.coordinator.awaited == awaited

@@ -1,0 +1,191 @@
+"""The dispatcher: it sends and continues rounds, and reports progress to the coordinator."""
+
+import math
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from support.expected_errors import raises
+from support.samples import small
+
+from comlad.errors import MessageError
+from comlad.v1 import training_pb2 as pb
+from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic
+from comlad_server.connections._stream import Stream
+from comlad_server.coordinator import SILENCE_S, events
+from comlad_server.messages import Broadcast
+from comlad_server.session import OpenRound, Session
+
+KEY = bytes(range(16))
+
+
+class RecordingStream(Stream):
+    """A stream that records the plans and offsets of its rounds instead of sending them."""
+
+    def __init__(self, device: int, process_key: bytes = KEY) -> None:
+        super().__init__((device,), self._unused, process_key=process_key)
+        self.rounds: list[tuple[int, int]] = []
+
+    async def _unused(self, _: bytes) -> None: ...
+
+    def send_round(
+        self, broadcast: Broadcast, byte_count: Any, base: int | None = None, offset: int = 0
+    ) -> None:
+        self.rounds.append((broadcast.plan_id, offset))
+
+
+class Server:
+    """A dispatcher with five connected devices, on a clock that the test advances.
+
+    A dense model and a dense reply have 800 kB each.
+    """
+
+    def __init__(self) -> None:
+        problem = {"kind": "quadratic", "dimension": 100_000}
+        self._session = Session(small(problem=problem, compressor={"kind": "identity"}))
+        self.coordinator = self._session.coordinator
+        self.now = 0.0
+        self.wake = Mock()
+        self.streams: dict[int, RecordingStream] = {}
+        self.dispatcher = Dispatcher(
+            self.coordinator, self.streams, Mock(), [], wake=self.wake, clock=lambda: self.now
+        )
+        for device in range(5):
+            self.join(device)
+            self.dispatcher.ready(self.streams[device], None)
+        self.opened = self._open()
+
+    def _open(self) -> OpenRound:
+        opened = self._session.open_round()
+        self.dispatcher.open(opened)
+        self.dispatcher.handle(events.Tick())
+        return opened
+
+    def next_round(self) -> None:
+        self.dispatcher.handle(events.Retracted(range(5)))  # there are no vectors
+        self._session.close_round(self.opened)
+        self.dispatcher.close()
+        self.opened = self._open()
+
+    def owed_by(self, device: int) -> ExchangeTraffic:
+        traffic = self.dispatcher.owed_by((device,))
+        assert traffic is not None
+        return traffic
+
+    def reply(self, *devices: int) -> None:
+        for device in devices:
+            if self.owed_by(device).exchange.round == self.opened.plan.round:
+                self.dispatcher.handle(events.Accepted([device]))
+            self.dispatcher.replied((device,))
+
+    def leave(self, device: int) -> None:
+        self.dispatcher.handle(events.Left(self.streams.pop(device).devices))
+
+    def join(self, device: int, key: bytes = KEY) -> pb.Resume | None:
+        self.streams[device] = RecordingStream(device, key)
+        return self.dispatcher.joined(self.streams[device])
+
+    def waits_for(self, device: int, seconds: int, rate: int) -> float:
+        """Advance the clock while the device transfers; return the time when the round closes."""
+        for _ in range(seconds):
+            self.now += 1
+            self.streams[device].message_bytes += rate
+            self.dispatcher.measure_progress()
+            if events.MayClose() in self.dispatcher.handle(events.Tick()):
+                return self.now
+        return math.inf
+
+
+def test_sends_a_busy_process_no_round_until_it_replies() -> None:
+    server = Server()
+    first = server.opened.plan.plan_id
+    for _ in range(3):
+        server.reply(0, 1, 2, 3)
+        server.next_round()
+
+    assert server.streams[4].rounds == [(first, 0)]
+
+    server.reply(4)
+
+    assert server.streams[4].rounds == [(first, 0), (server.opened.plan.plan_id, 0)]
+    assert len(server.streams[0].rounds) == 4
+
+
+def test_wakes_the_round_loop_only_if_the_round_may_close() -> None:
+    server = Server()
+    server.wake.reset_mock()
+
+    server.reply(0, 1)
+    server.wake.assert_not_called()
+
+    server.reply(2, 3, 4)
+    server.wake.assert_called()
+
+
+class TestProgress:
+    def test_is_measured_on_the_streams(self) -> None:
+        server = Server()
+        server.reply(1, 2, 3, 4)
+
+        assert server.waits_for(0, 1600, rate=1000) == math.inf
+
+    def test_ignores_bytes_beyond_those_that_a_round_needs(self) -> None:
+        server = Server()
+        server.reply(1, 2, 3, 4)
+
+        assert server.waits_for(0, 1000, rate=1_000_000) < 1.2 * SILENCE_S
+
+    def test_refuses_a_flood_of_working_messages(self) -> None:
+        server = Server()
+        server.now = 0.5
+        server.dispatcher.working(server.owed_by(0))
+
+        server.now = 0.6
+        with raises("unexpected", error=MessageError):
+            server.dispatcher.working(server.owed_by(0))
+
+
+class TestDisconnectedProcess:
+    def test_continues_its_download(self) -> None:
+        server = Server()
+        plan_id = server.opened.plan.plan_id
+        server.leave(0)
+
+        assert server.join(0) == pb.Resume(plan_id=plan_id, offset=0)
+
+        server.dispatcher.ready(server.streams[0], pb.Resume(plan_id=plan_id, offset=70_000))
+
+        assert server.streams[0].rounds == [(plan_id, 70_000)]
+        assert 0 in server.coordinator.awaited
+
+    def test_is_not_sent_a_round_that_it_has(self) -> None:
+        server = Server()
+        server.leave(0)
+        server.join(0)
+
+        server.dispatcher.ready(
+            server.streams[0], pb.Resume(plan_id=server.opened.plan.plan_id, has_round=True)
+        )
+
+        assert server.streams[0].rounds == []
+
+    @pytest.mark.parametrize(
+        ("key", "plan", "offset"), [(bytes(16), 0, 9), (b"", 0, 9), (KEY, 1, 9), (KEY, 0, 2**60)]
+    )
+    def test_begins_again_if_its_claim_is_wrong(self, key: bytes, plan: int, offset: int) -> None:
+        server = Server()
+        plan_id = server.opened.plan.plan_id
+        server.leave(0)
+        offer = server.join(0, key)
+
+        server.dispatcher.ready(server.streams[0], pb.Resume(plan_id=plan_id ^ plan, offset=offset))
+
+        assert (offer is not None) == (key == KEY)
+        assert server.streams[0].rounds == [(plan_id, 0)]
+
+    def test_is_offered_no_round_that_has_closed(self) -> None:
+        server = Server()
+        server.leave(0)
+        server.next_round()
+
+        assert server.join(0) is None

@@ -1,0 +1,47 @@
+"""The server stays until Finished has reached a device that is connected, but far behind."""
+
+import asyncio
+import socket
+import sys
+from contextlib import suppress
+from typing import Any
+from unittest.mock import MagicMock
+
+import pytest
+from support.cluster import PATIENCE_S
+
+from comlad_server.connections import ending
+from comlad_server.connections._stream import Stream
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs TCP_INFO")
+def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ending, "_FINISH_S", 0.01)
+    events: list[dict[str, Any]] = []
+
+    async def finish(own: socket.socket, peer: socket.socket) -> None:
+        async def fill_buffers(_: bytes) -> None:
+            with suppress(BlockingIOError):
+                while True:
+                    own.send(bytes(2**16), socket.MSG_DONTWAIT)
+
+        stream = Stream((3,), fill_buffers, f"ipv4:127.0.0.1:{peer.getsockname()[1]}")
+        stream.tcp = MagicMock(is_remote=True)
+        unnotified = ending.UnnotifiedDevices(events.append)
+        unnotified.expect([], b"the end")
+        await unnotified.notify_and_wait([stream])
+        staying = asyncio.create_task(unnotified.wait(10 * PATIENCE_S))
+        async with asyncio.timeout(PATIENCE_S):
+            while not staying.done():
+                await asyncio.sleep(0.01)
+                with suppress(BlockingIOError):
+                    peer.recv(2**20, socket.MSG_DONTWAIT)
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listener,
+        socket.create_connection(listener.getsockname()) as peer,
+        listener.accept()[0] as own,
+    ):
+        asyncio.run(finish(own, peer))
+
+    assert [(each["event"], each["devices"]) for each in events] == [("staying", [3])]

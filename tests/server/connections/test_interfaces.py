@@ -1,0 +1,295 @@
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from unittest.mock import Mock
+
+import psutil
+import pytest
+from support.expected_errors import raises
+
+from comlad.system.tcp import ConnectionIndex, TcpInfo
+from comlad.wire import Traffic
+from comlad_server.connections import interfaces
+from comlad_server.connections._stream import Stream
+from comlad_server.connections.interfaces import LinkCounter
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
+
+
+NEW_CONNECTION = TcpInfo(*[0] * len(TcpInfo._fields))._replace(options=1, max_segment_size=1000)
+
+
+async def write(_: bytes) -> None: ...
+
+
+class Counters(dict[str, Traffic]):
+    """The traffic of each interface."""
+
+    def carry(self, name: str, up: int, down: int) -> None:
+        before = self.get(name, Traffic(0, 0, 0, 0))
+        self[name] = Traffic(before[0] + up, before[1] + down, before[2] + 2, before[3] + 1)
+
+
+@pytest.fixture
+def counters(monkeypatch: pytest.MonkeyPatch) -> Counters:
+    counters = Counters()
+    monkeypatch.setattr(interfaces, "_read_counters", lambda: dict(counters))
+    monkeypatch.setattr(interfaces, "_find_interface", lambda address, _: address)
+    monkeypatch.setattr(interfaces, "_is_ethernet", lambda name: name != "wg0")
+    return counters
+
+
+def stream(interface: str, *devices: int) -> Stream:
+    stream = Stream(devices, write)
+    stream.tcp = Mock(addresses=(interface, "192.0.2.1"))  # the name stands for its address
+    stream.tcp.read.return_value = NEW_CONNECTION
+    return stream
+
+
+def counter_of(*streams: Stream) -> LinkCounter:
+    links = LinkCounter()
+    for stream in streams:
+        links.add(stream)
+    return links
+
+
+class TestLinkCounter:
+    def test_charges_an_interface_to_its_only_stream(self, counters: Counters) -> None:
+        counters.carry("veth3", 1000, 1000)
+        left = stream("veth3", 3)
+        right = stream("veth7", 7, 5)
+        links = counter_of(left, right)
+
+        counters.carry("veth3", 100, 900)
+        counters.carry("veth7", 10, 90)
+
+        assert list(links.count([left, right], [])) == [
+            ((3,), Traffic(100, 900, 2, 1)),
+            ((7, 5), Traffic(10, 90, 2, 1)),
+        ]
+
+    def test_charges_a_shared_interface_to_all_its_devices_together(
+        self, counters: Counters
+    ) -> None:
+        streams = [stream("eth0", 2), stream("eth0", 0, 1)]
+        links = counter_of(*streams)
+
+        counters.carry("eth0", 100, 900)
+
+        assert list(links.count(streams, [])) == [((0, 1, 2), Traffic(100, 900, 2, 1))]
+
+    def test_counts_an_interface_later_if_other_streams_use_it(self, counters: Counters) -> None:
+        early = stream("eth0", 0)
+        late = stream("eth0", 1)
+        links = counter_of(early, late)
+        counters.carry("eth0", 100, 900)
+
+        assert list(links.count([late], [early])) == []
+        ((_, traffic),) = links.count([early, late], [])
+        assert traffic == Traffic(100, 900, 2, 1)
+
+    def test_counts_traffic_once(self, counters: Counters) -> None:
+        only = stream("eth0", 0)
+        links = counter_of(only)
+        counters.carry("eth0", 100, 900)
+
+        list(links.count([only], []))
+
+        assert list(links.count([only], [])) == [((0,), Traffic(0, 0, 0, 0))]
+
+    def test_does_not_know_the_traffic_of_a_removed_interface(self, counters: Counters) -> None:
+        counters.carry("veth0", 100, 900)
+        only = stream("veth0", 0)
+        links = counter_of(only)
+
+        del counters["veth0"]
+
+        assert list(links.count([only], [])) == [((0,), None)]
+
+    @pytest.mark.parametrize("is_readable_at_first", [False, True])
+    def test_does_not_know_the_traffic_if_the_counters_were_unreadable(
+        self, counters: Counters, monkeypatch: pytest.MonkeyPatch, is_readable_at_first: bool
+    ) -> None:
+        counters.carry("eth0", 100, 900)
+        readings = (
+            [{}, PermissionError()] if is_readable_at_first else [PermissionError(), counters]
+        )
+        monkeypatch.setattr(interfaces, "_read_counters", Mock(side_effect=readings))
+        only = stream("eth0", 0)
+
+        assert list(counter_of(only).count([only], [])) == [((0,), None)]
+
+    def test_does_not_know_the_traffic_of_an_unknown_connection(self) -> None:
+        only = Stream((0,), write)
+
+        assert list(counter_of(only).count([only], [])) == [((0,), None)]
+
+    def test_needs_linux(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(sys, "platform", "darwin")
+
+        with raises("unavailable", "--count-link"):
+            LinkCounter()
+
+
+class Wire:
+    """One connection on an interface. Its headers have 66 bytes, and its segments 1,000."""
+
+    def __init__(self, counters: Counters, name: str = "eth0") -> None:
+        self.stream = stream(name, 0)
+        self.links = counter_of(self.stream)
+        self._counters = counters
+        self._name = name
+
+    def count(self, interface: Traffic, claimed: int = 0, **tcp: int) -> Traffic | None:
+        """Set the totals of the interface and of the connection, and return the new traffic."""
+        connection = self.stream.tcp
+        assert isinstance(connection, Mock)
+        connection.read.return_value = NEW_CONNECTION._replace(**tcp)
+        self._counters[self._name] = interface
+
+        self.links.update(connection, claimed)
+        ((_, traffic),) = self.links.count([self.stream], [])
+        return traffic
+
+
+def uploaded(size: int, segments: int) -> dict[str, int]:
+    return {"received": size, "segments_received": segments, "data_segments_received": segments}
+
+
+class TestPacketsThatTheInterfaceMisses:
+    @pytest.mark.parametrize("packets", [1, 4, 10])
+    def test_every_segment_has_a_header(self, counters: Counters, packets: int) -> None:
+        size = 10_000 + 66 * packets
+        interface = Traffic(size, size, packets, packets)
+
+        traffic = Wire(counters).count(
+            interface, sent=10_000, segments_sent=10, **uploaded(10_000, 10)
+        )
+
+        assert traffic == Traffic(10_660, 10_660, 10, 10)
+
+    @pytest.mark.parametrize(("name", "header"), [("eth0", 66), ("wg0", 52), ("fd00::1", 86)])
+    def test_the_header_depends_on_the_protocols(
+        self, counters: Counters, name: str, header: int
+    ) -> None:
+        interface = Traffic(0, 10_000 + header, 0, 1)
+
+        traffic = Wire(counters, name).count(interface, sent=10_000, segments_sent=10)
+
+        assert traffic == Traffic(0, 10_000 + 10 * header, 0, 10)
+
+    def test_keeps_the_tcp_options_that_only_the_interface_saw(self, counters: Counters) -> None:
+        traffic = Wire(counters).count(Traffic(10_078, 0, 1, 0), **uploaded(10_000, 10))
+
+        assert traffic == Traffic(10_672, 0, 10, 0)
+
+    def test_splits_a_large_packet_that_tcp_counts_as_one_segment(self, counters: Counters) -> None:
+        traffic = Wire(counters).count(Traffic(9_566, 0, 1, 0), **uploaded(9_500, 1))
+
+        assert traffic == Traffic(10_160, 0, 10, 0)
+
+    def test_counts_a_lost_packet(self, counters: Counters) -> None:
+        interface = Traffic(10_660, 0, 10, 0)
+
+        traffic = Wire(counters).count(interface, claimed=1000, **uploaded(10_000, 10))
+
+        assert traffic == Traffic(11_726, 0, 11, 0)
+
+    def test_counts_a_lost_packet_and_the_sack_options(self, counters: Counters) -> None:
+        interface = Traffic(10_660 + 120, 0, 10, 0)
+
+        traffic = Wire(counters).count(
+            interface, claimed=1000, segments_retransmitted=1, **uploaded(10_000, 10)
+        )
+
+        assert traffic == Traffic(11_726 + 120, 0, 11, 0)
+
+    def test_counts_a_needless_retransmission_once(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        interface = Traffic(11_726, 0, 11, 0)
+        tcp = uploaded(10_000, 11) | {"segments_retransmitted": 1, "segments_duplicated": 1}
+
+        assert wire.count(interface, **tcp) == interface
+        assert wire.count(interface, claimed=1000, **tcp) == Traffic(0, 0, 0, 0)
+
+    def test_counts_a_queued_packet_once(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        packet = Traffic(0, 1066, 0, 1)
+
+        assert wire.count(Traffic(0, 0, 0, 0), sent=1000, segments_sent=1) == packet
+        assert wire.count(packet, sent=1000, segments_sent=1) == Traffic(0, 0, 0, 0)
+
+    def test_follows_a_segment_counter_that_wraps_around(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        wire.count(Traffic(0, 0, 0, 0), segments_sent=2**32 - 1)
+
+        assert wire.count(Traffic(0, 0, 0, 0), segments_sent=2) == Traffic(0, 198, 0, 3)
+
+    def test_counts_a_connection_once_if_a_new_stream_reuses_it(self, counters: Counters) -> None:
+        wire = Wire(counters)
+        interface = Traffic(10_066, 0, 1, 0)
+        wire.count(interface, **uploaded(10_000, 10))
+
+        wire.links.add(wire.stream)
+
+        assert wire.count(interface, **uploaded(10_000, 10)) == Traffic(0, 0, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("addresses", "expected"),
+    [(["02:00:00:00:00:01"], True), (["00:00:00:00"], False), ([], False)],
+)
+def test_only_an_interface_with_a_mac_address_is_ethernet(
+    monkeypatch: pytest.MonkeyPatch, addresses: list[str], expected: bool
+) -> None:
+    entries = [Mock(family=psutil.AF_LINK, address=address) for address in addresses]
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: {"net0": entries})
+
+    assert interfaces._is_ethernet("net0") is expected
+
+
+@contextmanager
+def connection(host: str) -> Iterator[str]:
+    """A connection of this process with itself; yields the peer's name as in gRPC.
+
+    The name is the one at the accepting end: packets from the address of docker0 get that of
+    another interface even on this host.
+    """
+    with socket.create_server((host, 0)) as server:
+        with socket.create_connection(server.getsockname()):
+            with server.accept()[0] as accepted:
+                yield "ipv4:{}:{}".format(*accepted.getpeername())
+
+
+def own_addresses() -> set[str]:
+    """Loopback, and the address of the default route. Other interfaces may come and go."""
+    with socket.socket(type=socket.SOCK_DGRAM) as probe, suppress(OSError):
+        probe.connect(("192.0.2.1", 9))  # sends nothing
+        return {"127.0.0.1", probe.getsockname()[0]}
+    return {"127.0.0.1"}
+
+
+def test_a_peer_on_a_different_interface_of_this_host_is_local(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    addresses = {"eth0": "192.0.2.1", "docker0": "172.17.0.1"}
+    found = {name: [Mock(family=socket.AF_INET, address=each)] for name, each in addresses.items()}
+    monkeypatch.setattr(psutil, "net_if_addrs", lambda: found)
+
+    assert interfaces._find_interface("172.17.0.1", "192.0.2.1") is None
+    assert interfaces._find_interface("172.17.0.1", "172.17.0.2") == "docker0"
+
+
+# Packets to any address of this host take the loopback interface.
+@pytest.mark.parametrize("host", sorted(own_addresses()))
+def test_a_connection_within_this_host_has_no_interface(host: str) -> None:
+    with connection(host) as peer:
+        local = Stream((0,), write)
+        local.tcp = ConnectionIndex().find(peer)
+        links = counter_of(local)
+
+        assert local.tcp is not None
+        assert local.tcp.addresses == (host, peer.split(":")[1])
+        assert list(links.count([local], [])) == [((0,), None)]
+        local.tcp.close()

@@ -1,0 +1,489 @@
+"""When a round closes, is extended or skipped, or ends the run."""
+
+import math
+from typing import Any
+
+import pytest
+from support.coordinator_driver import Driver
+
+from comlad_server.coordinator import SILENCE_S, ReplyStatus, Tally, events
+
+
+def waiting_for_device_0(tolerate: int = 1, **keys: Any) -> Driver:
+    """A round in which four of five devices have replied at once."""
+    driver = Driver(tolerate=tolerate, **keys).open()
+    driver.reply(1, 2, 3, 4)
+    return driver
+
+
+def test_closes_with_the_last_reply() -> None:
+    driver = Driver(tolerate=1)
+
+    assert driver.play([1, 2, 3, 4, 5]) == 5
+    assert driver.actions(events.DeadlineMissed) == []
+
+
+def test_does_not_wait_for_a_device_that_is_not_connected() -> None:
+    assert Driver(tolerate=1, connected=range(4)).play([1] * 5) == 1
+
+
+class TestFixedDeadline:
+    def test_closes_a_round_with_enough_replies_despite_progress(self) -> None:
+        driver = waiting_for_device_0(deadline_s=25.0)
+
+        assert driver.work(0, 100, rate=5000, computes=True) == 25
+        assert driver.coordinator.fixed_end == 25
+        assert driver.actions(events.DeadlineMissed) == [events.DeadlineMissed(0, [0], 25, [(0,)])]
+        assert driver.close() == Tally((1, 2, 3, 4), 1)
+        assert driver.coordinator.fixed_end == math.inf
+
+    def test_applies_even_if_f_is_zero(self) -> None:
+        assert waiting_for_device_0(tolerate=0, deadline_s=5.0).proceeds_at() == 5
+
+    def test_runs_from_the_first_tick(self) -> None:
+        driver = waiting_for_device_0(deadline_s=5.0)
+
+        driver.now = 7  # the server was busy with the previous round
+
+        assert driver.proceeds_at() == 12
+
+    def test_does_not_await_a_device_that_joins_during_the_round(self) -> None:
+        driver = Driver(tolerate=1, deadline_s=5.0, connected=range(4)).open()
+
+        assert driver.join(4) == [events.Send([(4,)])]
+        assert driver.coordinator.awaited == {0, 1, 2, 3}
+
+
+class TestDefaultDeadline:
+    def test_waits_a_minute_for_a_silent_device(self) -> None:
+        driver = waiting_for_device_0()
+
+        assert driver.proceeds_at() == SILENCE_S
+        assert driver.coordinator.fixed_end == math.inf
+
+    def test_waits_for_a_whole_transfer_at_the_minimum_rate(self) -> None:
+        assert waiting_for_device_0().work(0, 300, rate=1000) == math.inf
+
+    def test_waits_while_all_devices_share_a_slow_server_link(self) -> None:
+        assert Driver(tolerate=1).open().work(0, 300, rate=200) == math.inf
+
+    def test_waits_through_repeated_outages(self) -> None:
+        driver = waiting_for_device_0()
+        for _ in range(5):
+            assert driver.work(0, 20, rate=4000) == math.inf
+            assert driver.work(0, 50) == math.inf
+
+    @pytest.mark.parametrize(("min_rate", "rate"), [(1000, 100), (50_000, 5000)])
+    def test_soon_drops_a_device_that_trickles(self, min_rate: float, rate: int) -> None:
+        driver = waiting_for_device_0(min_bytes_per_s=min_rate)
+
+        assert driver.work(0, 1000, rate=rate) == pytest.approx(SILENCE_S / 0.9, abs=0.2)
+
+    def test_gives_no_credit_for_a_fast_start(self) -> None:
+        driver = waiting_for_device_0()
+        driver.work(0, 3, rate=400_000)
+
+        assert driver.work(0, 1000) == 3 + SILENCE_S
+
+    def test_ignores_bytes_beyond_those_that_a_round_needs(self) -> None:
+        assert waiting_for_device_0().work(0, 1000, rate=1_000_000) == 4 + SILENCE_S
+
+    def test_waits_for_any_computation_until_half_have_replied(self) -> None:
+        driver = Driver(tolerate=2).open()
+        driver.reply(1, 2)  # attackers
+
+        assert driver.work(0, 1000, computes=True) == math.inf
+
+    @pytest.mark.parametrize("rejected", [0, 2])
+    def test_limits_a_computation_to_ten_times_the_median(self, rejected: int) -> None:
+        driver = Driver(tolerate=1).open()
+        for device in (1, 2, 3, 4):
+            driver.work(0, 10, computes=True)
+            if device <= rejected:
+                driver.reject(device)
+            else:
+                driver.reply(device)
+
+        assert driver.work(0, 1000, computes=True) == 10 * 30 + SILENCE_S
+
+    def test_limits_a_computation_if_the_others_have_left(self) -> None:
+        driver = Driver(tolerate=2, quorum=2).open()
+        driver.reply(1)
+        driver.leave(2, 3, 4)
+
+        assert driver.work(0, 1000, computes=True) == SILENCE_S
+
+    def test_limits_a_computation_if_the_others_reconnect_and_reply(self) -> None:
+        driver = Driver(tolerate=2, quorum=3).open()
+        driver.leave(2, 3, 4)
+        driver.wait(0)
+        driver.rejoin(2, 3, 4)
+        driver.reply(2, 3, 4)
+
+        assert driver.work(0, 1000, computes=True) == SILENCE_S
+
+    def test_waits_for_any_computation_after_all_have_reconnected(self) -> None:
+        driver = Driver(tolerate=2, quorum=3).open()
+        driver.leave(*range(5))
+        driver.wait(0)
+        driver.rejoin(*range(5))
+
+        assert driver.work(0, 1000, computes=True) == math.inf
+
+    def test_gives_no_further_time_for_joining_again(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(50)
+        driver.leave(0)
+        driver.join(0)
+
+        assert driver.proceeds_at() == SILENCE_S
+
+    def test_awaits_a_device_that_joins_during_the_round(self) -> None:
+        driver = Driver(tolerate=1, connected=range(4)).open()
+        driver.wait(5)
+        driver.join(4)
+        driver.reply(0, 1, 2, 3)
+
+        assert driver.proceeds_at() == 5 + SILENCE_S
+
+    def test_does_not_await_a_process_that_joins_again_after_a_part_of_its_reply(self) -> None:
+        driver = Driver(tolerate=1, connected=range(3))
+        driver.handle(events.Ready([(3, 4)]))
+        driver.open().handle(events.Accepted([3]))
+        driver.handle(events.Dismissed([3, 4]))
+
+        driver.handle(events.Ready([(3, 4)]))
+
+        assert driver.coordinator.awaited == {0, 1, 2}
+
+    def test_gives_the_rest_of_a_split_reply_ten_seconds(self) -> None:
+        driver = Driver(tolerate=1, connected=range(3))
+        driver.handle(events.Ready([(3, 4)]))
+        driver.open().reply(0, 1, 2)
+        driver.wait(5)
+
+        driver.handle(events.Accepted([3]))
+        driver.handle(events.Replied([(3, 4)]))
+
+        assert driver.cohort.status(4) is ReplyStatus.SILENT
+        assert driver.proceeds_at() == 15
+
+    def test_ends_soon_after_a_late_reply_has_fixed_the_median(self) -> None:
+        driver = Driver(9, tolerate=1).open()
+        driver.reply(1, 2, 3, 4)
+        driver.work(0, 70, computes=True)
+        driver.handle(events.Dismissed([8]))
+
+        assert driver.proceeds_at() == 71
+
+    def test_does_not_await_an_overdue_device_again_until_it_replies(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait()
+        driver.close()
+        driver.now += 10_000  # its excuse has ended
+
+        driver.open()
+        driver.leave(0)
+        driver.rejoin(1)
+        driver.handle(events.Ready([(0,)], resumes="reply"))
+        assert driver.coordinator.awaited == {1, 2, 3, 4}
+
+        driver.reply(0, 0, 1, 2, 3, 4)
+        driver.close()
+        assert 0 in driver.open().coordinator.awaited
+
+
+class TestWithoutToleratedAttackers:
+    def test_waits_for_a_connected_device_and_reports_the_wait(self) -> None:
+        driver = Driver()
+        driver.now = 7
+
+        assert driver.play([3600, 1, 1, 1, 1]) == 3600
+        assert driver.actions(events.StillWaiting)[:2] == [
+            events.StillWaiting(0, [0], 30),
+            events.StillWaiting(0, [0], 60),
+        ]
+        assert driver.actions(events.Delayed) == [events.Delayed([0], 3599, 1)]
+        assert len(driver.cohort.accepted) == 5
+
+    def test_does_not_apply_before_a_grace_period_is_known(self) -> None:
+        driver = Driver(2, tolerate=0, max_staleness=5)
+
+        assert driver.play([math.inf, 1]) == SILENCE_S
+
+    def test_does_not_wait_for_a_device_that_has_left(self) -> None:
+        driver = waiting_for_device_0(tolerate=0)
+        assert driver.wait(500) is None
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() <= 500 + SILENCE_S
+
+
+class TestAlwaysAwait:
+    @pytest.mark.parametrize(
+        "keys", [{}, {"deadline_s": 2.0}, {"grace": 1.5}, {"wait_budget": 0.0}]
+    )
+    def test_overrides_every_limit_for_the_listed_device_only(self, keys: dict[str, Any]) -> None:
+        driver = Driver(7, tolerate=1, always_await=[0], **keys)
+
+        for _ in range(2):
+            assert driver.play([900, math.inf, 1, 1, 1, 1, 1]) == 900
+            assert driver.cohort.missing == {1}
+
+    def test_gives_a_round_too_few_replies_while_the_device_is_absent(self) -> None:
+        driver = Driver(tolerate=1, always_await=[0], connected=[1, 2, 3, 4]).open()
+        driver.reply(1, 2, 3, 4)
+
+        assert "device 0 has not replied, and is in [devices] always_await" in str(driver.error())
+
+    def test_skips_such_a_round_on_request(self) -> None:
+        driver = waiting_for_device_0(always_await=[0], too_few="skip", deadline_s=5.0)
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 5
+        assert "always_await" in driver.too_few().reason
+
+    def test_accepts_that_the_device_declines(self) -> None:
+        driver = waiting_for_device_0(always_await=[0])
+
+        driver.decline(0)
+
+        assert driver.proceeds_at() == 0
+        assert driver.tally().devices == (1, 2, 3, 4)
+
+
+class TestDisconnectedDevice:
+    @pytest.mark.parametrize(("worked_s", "until"), [(0, 0), (1, 2), (5, 10), (200, 260)])
+    def test_is_awaited_as_long_as_it_has_worked(self, worked_s: int, until: float) -> None:
+        driver = Driver(tolerate=1)
+        driver.now = 1000
+        driver.open().reply(1, 2, 3, 4)
+        driver.work(0, worked_s, rate=2000)
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 1000 + until
+
+    def test_is_awaited_as_usual_after_its_return(self) -> None:
+        driver = waiting_for_device_0(deadline_s=40.0)
+        driver.wait(5)
+        driver.leave(0)
+        driver.wait(2)
+
+        driver.rejoin(0)
+
+        assert driver.proceeds_at() == 40
+
+    def test_is_not_awaited_after_an_empty_reply(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(5)
+        driver.handle(events.Replied([(0,)]))
+
+        driver.leave(0)
+
+        assert driver.proceeds_at() == 5
+
+    def test_is_not_awaited_after_a_dismissal(self) -> None:
+        driver = waiting_for_device_0()
+        driver.wait(5)
+
+        assert driver.handle(events.Dismissed([0])) == [events.Abandon((0,))]
+        assert driver.proceeds_at() == 5
+        assert driver.coordinator.absent() == [0]
+
+    @pytest.mark.parametrize(
+        ("keys", "closes_at"),
+        [({"tolerate": 1}, 40), ({"tolerate": 2}, 3), ({"tolerate": 1, "quorum": 3}, 3)],
+    )
+    def test_is_awaited_until_the_deadline_only_in_an_outage(
+        self, keys: dict[str, Any], closes_at: float
+    ) -> None:
+        driver = Driver(7, deadline_s=40.0, **keys).open()
+        for device in (0, 1):
+            driver.leave(device)
+            driver.wait(0)
+        driver.wait(3)
+        assert (0 in driver.coordinator.awaited) == (closes_at == 40)
+
+        driver.reply(2, 3, 4, 5, 6)
+
+        assert driver.proceeds_at() == closes_at
+
+
+class TestTooFewReplies:
+    def opened(self, **keys: Any) -> Driver:
+        """A round with f = 1 and only two replies."""
+        driver = Driver(tolerate=1, **keys).open()
+        driver.reply(0, 1)
+        return driver
+
+    @pytest.mark.parametrize(
+        ("keys", "deadlines"), [({"deadline_s": 5.0}, [5, 10, 15]), ({}, [60, 120, 180])]
+    )
+    def test_extend_the_round_and_then_stop_the_run(
+        self, keys: dict[str, Any], deadlines: list[float]
+    ) -> None:
+        driver = self.opened(repeats=2, **keys)
+
+        assert driver.error().error.code == "too-few-replies"
+        assert driver.times(events.DeadlineMissed) == deadlines
+        extensions = driver.actions(events.Extended)
+        assert [each.repeats_left for each in extensions] == [2, 1]
+        assert extensions[0].devices == [2, 3, 4]
+
+    def test_close_an_extended_round_as_soon_as_there_are_enough(self) -> None:
+        driver = self.opened(deadline_s=5.0)
+        driver.wait(7)
+
+        driver.reply(2)
+
+        assert driver.proceeds_at() == 7
+
+    def test_leave_the_late_devices_awaited_after_a_default_deadline(self) -> None:
+        driver = self.opened()
+        driver.wait(70)
+
+        driver.reply(2)
+
+        assert not any(exchange.has_timed_out for exchange in driver.coordinator.owed.values())
+        assert driver.proceeds_at() == 120
+
+    @pytest.mark.parametrize(
+        ("activity", "stops_at"), [({"rate": 1000}, 125), ({"computes": True}, 150)]
+    )
+    def test_use_up_no_repeats_while_a_missing_device_is_active(
+        self, activity: dict[str, Any], stops_at: float
+    ) -> None:
+        driver = self.opened(deadline_s=25.0, repeats=1)
+        for _ in range(10):
+            driver.work(2, 10, **activity)
+        assert not driver.actions(events.Stop)
+
+        driver.error()
+
+        assert driver.now == stops_at
+
+    def test_stop_the_run_at_the_first_deadline_on_request(self) -> None:
+        driver = self.opened(deadline_s=5.0, too_few="stop")
+
+        driver.error()
+
+        assert driver.now == 5
+
+    def test_stop_the_run_at_once_if_nobody_can_reply_any_more(self) -> None:
+        driver = self.opened(quorum=3)
+        driver.reject(2, 3, 4)
+
+        driver.error()
+
+        assert driver.now == 0
+        assert not driver.actions(events.DeadlineMissed)
+
+    @pytest.mark.parametrize("keys", [{"too_few": "skip"}, {"per_round": 5}])
+    @pytest.mark.parametrize(("deadline_s", "closes_at"), [(5.0, 5), (None, 10)])
+    def test_skip_a_round_no_earlier_than_its_deadline(
+        self, keys: dict[str, Any], deadline_s: float | None, closes_at: float
+    ) -> None:
+        deadline = {} if deadline_s is None else {"deadline_s": deadline_s}
+        driver = self.opened(quorum=3, **keys, **deadline)
+        driver.reject(2, 3, 4)
+
+        assert driver.proceeds_at() == closes_at
+        assert "quorum" in driver.too_few().reason
+
+    def test_extend_a_sampled_round_that_needs_a_slow_device(self) -> None:
+        """Otherwise one silent attacker could use up the rounds."""
+        driver = Driver(count=4, tolerate=1, per_round=4).open()
+        driver.reply(0, 1)
+
+        driver.work(2, 200, computes=True)
+        assert not driver.actions(events.MayClose)
+        driver.reply(2)
+
+        driver.proceeds_at()
+        assert driver.tally().devices == (0, 1, 2)
+
+    def test_skip_a_sampled_round_once_its_repeats_are_used_up(self) -> None:
+        driver = Driver(count=4, tolerate=1, per_round=4, repeats=2).open()
+        driver.reply(0, 1)
+
+        for _ in range(3):
+            driver.work(2, 200, computes=True)
+
+        assert driver.actions(events.MayClose)
+        assert len(driver.actions(events.Extended)) == 2
+        driver.too_few()
+
+    @pytest.mark.parametrize("computes", [False, True])
+    def test_an_attacker_cannot_hold_up_a_round_that_a_script_declines(
+        self, computes: bool
+    ) -> None:
+        driver = Driver(count=4, tolerate=1, repeats=2).open()
+        driver.reply(0, 1)
+        driver.decline(2)
+
+        for _ in range(3):
+            driver.work(3, 200, computes=computes)
+
+        assert driver.actions(events.MayClose)
+        assert len(driver.actions(events.Extended)) == 2
+        driver.too_few()
+
+    def test_skip_a_round_at_once_if_all_other_scripts_decline(self) -> None:
+        driver = self.opened()
+        driver.decline(2, 3)
+        assert driver.wait(1) is None
+
+        driver.decline(4)
+
+        assert driver.proceeds_at() == 1
+        driver.too_few()
+
+    def test_skip_a_round_that_only_the_last_script_declines(self) -> None:
+        driver = waiting_for_device_0(quorum=5)
+
+        driver.decline(0)
+
+        assert driver.proceeds_at() == 0
+        driver.too_few()
+
+    def test_pause_the_deadline_while_nobody_is_connected(self) -> None:
+        driver = self.opened(deadline_s=5.0, repeats=0)
+        driver.leave(*range(5))
+
+        assert driver.wait(1000) is None
+        assert driver.times(events.Waiting)[:3] == [0, 60, 120]
+        assert driver.actions(events.Waiting)[0] == events.Waiting([0, 1, 2, 3, 4])
+
+        driver.rejoin(2)
+        assert driver.wait(4) is None
+        driver.reply(2)
+        assert driver.proceeds_at() <= 1006
+        assert driver.close() == Tally((0, 1, 2), 1)
+
+    def test_restart_the_deadline_with_the_first_device_that_returns(self) -> None:
+        driver = self.opened(deadline_s=5.0, too_few="stop")
+        driver.leave(*range(5))
+        driver.wait(2)
+
+        driver.rejoin(2)
+        driver.error()
+
+        assert driver.now == 7
+
+
+def test_attackers_cannot_train_alone_while_the_honest_host_is_offline() -> None:
+    driver = Driver(10, tolerate=3)
+    driver.play([1] * 10)
+    driver.leave(*range(3, 10))
+    driver.open().reply(0, 1, 2)
+
+    assert driver.wait(300) is None
+    assert driver.actions(events.Extended)[-1].devices == [*range(3, 10)]
+
+    driver.join(*range(3, 10))
+    driver.reply(*range(3, 10))
+
+    assert driver.proceeds_at() == 301
+    assert driver.close() == Tally(tuple(range(10)), f=3)

@@ -1,0 +1,390 @@
+"""Which processes are sent a round, which replies count in it, and how a run continues."""
+
+import math
+from typing import Any
+
+import pytest
+from support.coordinator_driver import TRIM_ONE, Driver
+
+from comlad_server.coordinator import ReplyStatus, Tally, events
+
+
+class TestParticipants:
+    def test_are_all_devices_by_default_even_if_some_are_not_connected(self) -> None:
+        driver = Driver(connected=[1]).open()
+
+        assert (driver.cohort.participants, driver.cohort.missing) == (None, {0, 1, 2, 3, 4})
+        assert driver.actions(events.Send) == [events.Send([(1,)])]
+
+    def test_are_drawn_from_the_connected_devices(self) -> None:
+        driver = Driver(per_round=4, connected=[4, 0, 1, 3]).open()
+
+        assert driver.cohort.participants == (0, 1, 3, 4)
+        assert driver.join(2) == []
+        assert driver.cohort.status(2) is ReplyStatus.IDLE
+
+    def test_are_drawn_from_the_recorded_devices_in_a_replay(self) -> None:
+        coordinator = Driver(per_round=2).coordinator
+
+        assert coordinator.open(0, candidates=[3, 1]).participants == (1, 3)
+
+    def test_share_the_round_of_their_process(self) -> None:
+        driver = Driver(per_round=2, connected=())
+        everyone = (0, 1, 2, 3, 4)
+        driver.handle(events.Ready([everyone]))
+
+        driver.open()
+
+        assert driver.actions(events.Send) == [events.Send([everyone])]
+        assert driver.coordinator.owed[everyone].devices == driver.cohort.participants
+
+    @pytest.mark.parametrize(
+        ("keys", "connected", "event", "opens"),
+        [
+            ({}, 0, None, False),
+            ({}, 1, None, True),
+            ({"per_round": 4}, 2, None, False),
+            ({"per_round": 4}, 3, None, True),
+            ({"per_round": 4}, 3, events.Revoked(0, "revoked"), False),
+            ({"per_round": 4}, 3, events.Revoked(4, "revoked"), True),
+            ({"per_round": 4}, 3, events.Suspended(0), False),
+        ],
+    )
+    def test_must_be_enough_to_open_a_round(
+        self, keys: dict[str, Any], connected: int, event: events.Event | None, opens: bool
+    ) -> None:
+        driver = Driver(tolerate=1, aggregator=TRIM_ONE, **keys)
+        driver.play([1] * 5)
+        driver.leave(*range(connected, 5))
+        if event is not None:
+            driver.handle(event)
+
+        assert driver.proceeds_at(100) == (1 if opens else math.inf)
+        assert driver.times(events.Waiting) == ([] if opens else [1, 61])
+
+    def test_stop_the_run_if_bans_have_left_too_few(self) -> None:
+        driver = Driver(tolerate=1, per_round=4, aggregator=TRIM_ONE)
+        driver.play([1] * 5)
+
+        for device in (2, 3, 4):
+            driver.handle(events.Banned(device, "failed an audit", 0))
+        driver.handle(events.Dismissed([3, 4]))
+
+        assert "too few devices are left" in str(driver.error().error)
+
+    def test_are_named_if_their_suspension_pauses_the_run(self) -> None:
+        driver = Driver(tolerate=1, per_round=4)
+        driver.play([1] * 5)
+        for device in (0, 1, 2):
+            driver.handle(events.Suspended(device))
+
+        assert driver.proceeds_at(10) == math.inf
+        (waiting,) = driver.actions(events.Waiting)
+        assert waiting.devices == [0, 1, 2]
+        assert "suspended" in waiting.advice
+
+
+def without_device_4(**keys: Any) -> Driver:
+    """A run whose first round has closed while device 4 was still busy."""
+    driver = Driver(tolerate=1, **keys).open()
+    driver.reply(0, 1, 2, 3)
+    driver.close()
+    return driver
+
+
+class TestBusyProcess:
+    def test_is_sent_no_round_until_it_replies(self) -> None:
+        driver = without_device_4().open()
+        assert driver.cohort.sent == {0, 1, 2, 3}
+        assert driver.cohort.status(4) is ReplyStatus.UNSENT
+
+        assert driver.reply(4) == [events.Send([(4,)])]
+        assert driver.cohort.status(4) is ReplyStatus.BUSY
+        assert not driver.cohort.arrived
+
+    def test_is_sent_nothing_if_it_has_left_since_its_reply(self) -> None:
+        driver = without_device_4().open()
+        driver.leave(4)
+
+        assert driver.reply(4) == []
+
+    @pytest.mark.parametrize(("keys", "too_late"), [({}, {}), ({"grace": 2.0}, {4: 0})])
+    def test_is_recorded_as_too_late_only_with_a_grace_period(
+        self, keys: dict[str, Any], too_late: dict[int, int]
+    ) -> None:
+        driver = without_device_4(**keys).open()
+
+        driver.reply(4)
+
+        assert driver.cohort.too_late == too_late
+
+    def test_may_reply_between_rounds(self) -> None:
+        driver = without_device_4(max_staleness=2)
+
+        assert driver.handle(events.Replied([(0,), (4,)])) == []
+        assert driver.open().cohort.sent == {0, 1, 2, 3, 4}
+        assert not driver.cohort.earlier_rounds
+
+
+class TestAsynchronousReply:
+    def test_counts_in_a_later_round(self) -> None:
+        driver = without_device_4(max_staleness=1)
+        assert driver.coordinator.pending == driver.cohort.pending == {4: 0}
+
+        cohort = driver.open().cohort
+
+        assert driver.reply(4) == []
+        assert (cohort.accepted, cohort.arrived, cohort.too_late) == ({4}, {4}, {})
+        assert (cohort.round_of(4), cohort.round_of(3)) == (0, 1)
+
+    def test_expires_after_max_staleness_rounds(self) -> None:
+        driver = without_device_4(max_staleness=1)
+        driver.open().reply(0, 1, 2, 3)
+        driver.close()
+        assert not driver.coordinator.pending
+
+        driver.open().reply(4)
+
+        assert (driver.cohort.accepted, driver.cohort.too_late) == (set(), {4: 0})
+
+    def test_that_is_empty_is_followed_by_the_open_round(self) -> None:
+        driver = without_device_4(max_staleness=1).open()
+
+        assert driver.handle(events.Replied([(4,)])) == [events.Send([(4,)])]
+        assert driver.cohort.round_of(4) == 1
+
+    @pytest.mark.parametrize(
+        "event", [events.RolledBack(), events.ReplyLost((4,)), events.StalenessChanged(0)]
+    )
+    def test_may_lose_its_value_between_rounds(self, event: events.Event) -> None:
+        driver = without_device_4(max_staleness=3)
+
+        driver.handle(event)
+
+        assert not driver.open().cohort.earlier_rounds
+        assert driver.coordinator.owed[(4,)].is_expired
+
+    def test_is_not_expected_from_a_process_that_has_restarted(self) -> None:
+        driver = without_device_4(max_staleness=3)
+
+        assert driver.join(4) == [events.Abandon((4,))]
+        assert not driver.coordinator.pending
+
+    def test_keeps_its_device_out_of_the_draw(self) -> None:
+        driver = without_device_4(max_staleness=1, per_round=5).open()
+        assert driver.cohort.participants == (0, 1, 2, 3)
+        assert driver.cohort.devices == (0, 1, 2, 3, 4)
+        assert driver.cohort.uncounted == {0, 1, 2, 3}
+        driver.reply(0, 1, 2, 3)
+        driver.close()
+
+        assert driver.open().cohort.devices == (0, 1, 2, 3)
+
+    @pytest.mark.parametrize("event", [events.Replied([(4,)]), events.Joined((4,))])
+    def test_that_will_not_come_releases_a_device_that_was_not_drawn(
+        self, event: events.Event
+    ) -> None:
+        driver = without_device_4(max_staleness=1, per_round=5).open()
+        assert 4 in driver.coordinator.awaited
+
+        driver.handle(event)
+
+        assert driver.cohort.status(4) is ReplyStatus.IDLE
+        assert driver.coordinator.awaited == driver.cohort.missing == {0, 1, 2, 3}
+
+
+class TestCachedUpdate:
+    def test_expires_after_max_staleness_rounds(self) -> None:
+        driver = Driver(max_staleness=2)
+        driver.round = 5
+
+        assert driver.open(cached={0: 2, 1: 3, 2: 4}).cohort.cached == {1: 3, 2: 4}
+
+    def test_is_evicted_from_the_given_round_only(self) -> None:
+        driver = Driver(max_staleness=2)
+        cached = dict.fromkeys(range(3), 0)
+        driver.open(cached)
+
+        driver.handle(events.Evicted(0, round=0))
+        driver.handle(events.Evicted(1, round=1))
+
+        assert driver.cohort.counted == {1, 2}
+        driver.close()
+        assert driver.open(cached).cohort.counted == {0, 2}
+
+    @pytest.mark.parametrize("event", [events.Suspended(1), events.Excluded(1, "wrong")])
+    def test_of_a_suspended_or_excluded_device_is_dropped(self, event: events.Event) -> None:
+        driver = Driver(max_staleness=2).open(cached={0: 0, 1: 0})
+
+        driver.handle(event)
+
+        assert driver.cohort.cached == {0: 0}
+
+
+class TestReturningProcess:
+    def returning(self, **keys: Any) -> Driver:
+        driver = Driver(tolerate=1, **keys).open()
+        driver.leave(0)
+        assert driver.handle(events.Joined((0,), is_returning=True)) == [events.OfferResume((0,))]
+        return driver
+
+    @pytest.mark.parametrize("transfer", ["download", "reply"])
+    def test_continues_its_transfer(self, transfer: Any) -> None:
+        assert self.returning().handle(events.Ready([(0,)], transfer)) == [events.Resume((0,))]
+
+    def test_begins_again_if_it_refuses_the_offer(self) -> None:
+        actions = self.returning().handle(events.Ready([(0,)]))
+
+        assert actions == [events.Abandon((0,)), events.Send([(0,)])]
+
+    @pytest.mark.parametrize(
+        ("transfer", "actions"),
+        [
+            ("download", [events.Abandon((0,)), events.Send([(0,)])]),
+            ("reply", [events.Resume((0,))]),
+        ],
+    )
+    def test_continues_only_a_reply_if_the_round_has_closed_since_the_offer(
+        self, transfer: Any, actions: list[events.Action]
+    ) -> None:
+        driver = self.returning()
+        driver.close()
+        driver.open()
+
+        assert driver.handle(events.Ready([(0,)], transfer)) == actions
+
+    @pytest.mark.parametrize("is_open", [False, True])
+    def test_is_offered_no_round_that_has_closed(self, is_open: bool) -> None:
+        driver = without_device_4()
+        if is_open:
+            driver.open()
+
+        assert driver.handle(events.Joined((4,), is_returning=True)) == [events.Abandon((4,))]
+        assert driver.coordinator.absent() == [4]  # until it is ready
+
+    def test_is_offered_nothing_if_it_has_different_devices(self) -> None:
+        driver = Driver().open()
+
+        actions = driver.handle(events.Joined((0, 1), is_returning=True))
+
+        assert actions == [events.Abandon((0,)), events.Abandon((1,))]
+
+    @pytest.mark.parametrize("verdict", [events.Accepted([0]), events.Rejected(0, "invalid")])
+    def test_gets_no_second_attempt(self, verdict: events.Event) -> None:
+        driver = Driver().open()
+        driver.handle(verdict)
+
+        assert driver.handle(events.Joined((0,), is_returning=True)) == [events.Abandon((0,))]
+        assert driver.handle(events.Ready([(0,)])) == []
+
+    def test_is_sent_the_round_again_after_an_empty_reply(self) -> None:
+        driver = Driver().open()
+        driver.handle(events.Replied([(0,)]))
+
+        assert driver.join(0)[-1] == events.Send([(0,)])
+        assert driver.cohort.status(0) is ReplyStatus.BUSY
+
+
+class TestVerdicts:
+    def test_the_first_one_counts(self) -> None:
+        driver = Driver().open()
+        driver.reply(0)
+        driver.reject(1)
+
+        driver.handle(events.Rejected(0, "a duplicate"))
+        driver.handle(events.Accepted([1]))
+        driver.decline(0, 1)
+
+        assert (driver.cohort.accepted, driver.cohort.rejected) == ({0}, {1: "fault of 1"})
+
+    def test_a_retracted_update_is_validated_again(self) -> None:
+        driver = Driver().open()
+        driver.reply(0, 1)
+
+        driver.handle(events.Retracted([0, 1]))
+        driver.handle(events.Accepted([0]))
+
+        assert driver.cohort.expected == {1, 2, 3, 4}
+        assert driver.close() == Tally((0,), 0)
+
+    def test_a_discarded_update_is_missing_and_no_longer_awaited(self) -> None:
+        driver = Driver(tolerate=1).open()
+        driver.reply(1, 2, 3, 4)
+        driver.handle(events.Shortened(0, steps=3))
+
+        driver.handle(events.Discarded(0))
+
+        assert driver.proceeds_at() == 0
+        assert driver.close() == Tally((1, 2, 3, 4), f=1)
+        assert (driver.cohort.missing, driver.cohort.steps) == ({0}, {})
+
+    def test_are_recorded_with_shortened_steps_and_recovered_states(self) -> None:
+        driver = Driver().open()
+
+        driver.handle(events.Shortened(1, steps=3))
+        driver.handle(events.Recovered(2))
+
+        assert (driver.cohort.steps, driver.cohort.recovered) == ({1: 3}, {2})
+
+
+@pytest.mark.parametrize(
+    "keys", [{}, {"max_staleness": 3}, {"deadline_s": 4.0}, {"wait_budget": 0.5}, {"grace": 3.0}]
+)
+def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[str, Any]) -> None:
+    def run(*, restarts: bool) -> list[object]:
+        driver = Driver(7, tolerate=2, **keys)
+        outcomes: list[object] = []
+        for round in range(30):
+            seconds = [70, 9, 2, 2, 2, 1, 1] if round % 3 else [3] * 7
+            outcomes += [driver.play(seconds), driver.cohort.accepted, driver.cohort.sent]
+            if restarts:
+                driver.restart()
+        return [*outcomes, driver.log, driver.coordinator.delays()]
+
+    assert run(restarts=True) == run(restarts=False)
+
+
+def test_a_restored_exchange_keeps_its_progress() -> None:
+    driver = without_device_4(max_staleness=3).open()
+    driver.work(4, 20, rate=2000, computes=True)
+    driver.leave(4)
+    driver.close()
+    before = driver.coordinator.owed[(4,)]
+
+    driver.restart()
+
+    after = driver.coordinator.owed[(4,)]
+    assert after.reconnect_deadline == before.reconnect_deadline == 40
+    assert (after.progress.working_at, after.progress.transferred_at) == (20, 20)
+    for median_s in (0, math.inf):
+        assert after.times_out_at(median_s) == before.times_out_at(median_s)
+
+
+def test_keeps_the_last_time_for_an_event_without_one() -> None:
+    driver = Driver(tolerate=1, deadline_s=5.0)
+    driver.now = 3
+    driver.open()
+
+    driver.coordinator.handle(events.Tick())
+
+    assert driver.coordinator.next_wakeup() == 8
+
+
+def test_has_a_cohort_only_while_a_round_is_open() -> None:
+    driver = Driver().open()
+    assert driver.coordinator.cohort is driver.cohort
+    assert driver.coordinator.absent() == []
+
+    driver.close()
+
+    assert driver.coordinator.cohort is None
+    assert not driver.coordinator.awaited
+    assert driver.handle(events.Measured({})) == driver.handle(events.Working((9,))) == []
+
+
+def test_a_restored_coordinator_does_not_wait_for_all_devices() -> None:
+    driver = Driver(tolerate=1, connected=range(4))
+
+    driver.restart()
+
+    assert driver.proceeds_at() == 0

@@ -1,0 +1,119 @@
+"""When the first round of a new or a resumed run may open."""
+
+import math
+from typing import Any
+
+import pytest
+from support.coordinator_driver import Driver
+
+from comlad_server.coordinator import events
+
+
+def advice(driver: Driver) -> str:
+    return driver.actions(events.Waiting)[-1].advice
+
+
+class TestFirstStart:
+    def test_is_immediate_once_all_devices_are_connected(self) -> None:
+        driver = Driver(tolerate=1, connected=range(4))
+        assert driver.wait(3) is None
+
+        driver.join(4)
+
+        assert driver.proceeds_at() == 3
+        assert not driver.actions(events.Waiting)
+
+    def test_waits_for_all_devices_and_says_so(self) -> None:
+        driver = Driver(tolerate=1, connected=range(4))
+
+        assert driver.wait(1000) is None
+        assert driver.times(events.Waiting)[:3] == [10, 20, 30]
+        assert driver.actions(events.Waiting)[0].devices == [4]
+        assert "waits for all devices, unless [devices] quorum" in advice(driver)
+
+    def test_does_not_wait_for_an_excluded_device(self) -> None:
+        driver = Driver(tolerate=2, connected=range(4))
+        driver.handle(events.Revoked(3, "revoked"))
+        assert driver.wait(5) is None
+
+        driver.handle(events.Revoked(4, "revoked"))
+
+        assert driver.proceeds_at() == 5
+
+    @pytest.mark.parametrize(("keys", "seconds"), [({}, 10), ({"deadline_s": 3.0}, 3)])
+    def test_follows_a_quorum_after_one_deadline(self, keys: dict[str, Any], seconds: int) -> None:
+        driver = Driver(quorum=3, connected=range(2), **keys)
+        assert driver.wait(25) is None
+        assert driver.times(events.Waiting)[0] == seconds
+        assert advice(driver) == "the run starts once 3 devices are connected"
+
+        driver.join(2)
+
+        assert driver.proceeds_at() == 25 + seconds
+
+    def test_needs_the_quorum_without_interruption(self) -> None:
+        driver = Driver(quorum=3, connected=range(3))
+        driver.wait(8)
+        driver.leave(2)
+        driver.wait(1)
+        driver.join(2)
+
+        assert driver.proceeds_at() == 19
+        assert advice(driver) == "the run starts in at most 9 s"
+
+    def test_does_not_apply_to_later_rounds(self) -> None:
+        driver = Driver(tolerate=1)
+        driver.play([1] * 5)
+
+        driver.leave(4)
+
+        assert driver.proceeds_at() == 1
+
+
+class TestResume:
+    @pytest.mark.parametrize(
+        ("keys", "was_absent", "connected", "seconds"),
+        [
+            ({"tolerate": 2}, (), 7, 0),
+            ({"tolerate": 2}, (6,), 6, 10),
+            ({"tolerate": 2}, (0,), 6, 60),
+            ({"tolerate": 2}, (), 5, 60),
+            ({"tolerate": 2}, (), 4, math.inf),
+            ({"tolerate": 2}, (6,), 4, 60),
+            ({"tolerate": 0}, (), 6, 60),
+            ({"tolerate": 0}, (), 5, math.inf),
+            ({"tolerate": 2, "deadline_s": 20.0}, (), 5, 20),
+            ({"tolerate": 2, "deadline_s": 4.0}, (), 5, 10),
+            ({"tolerate": 2, "deadline_s": 4.0}, (6,), 6, 10),
+            ({"tolerate": 2, "quorum": 7}, (6,), 6, math.inf),
+            ({"tolerate": 1, "quorum": 3}, (), 3, 10),
+        ],
+    )
+    def test_starts_without_dead_devices(
+        self, keys: dict[str, Any], was_absent: tuple[int, ...], connected: int, seconds: float
+    ) -> None:
+        driver = Driver(7, connected=range(connected), was_absent=set(was_absent), **keys)
+
+        assert driver.proceeds_at(1000) == seconds
+
+    def test_counts_an_absent_and_excluded_device_once(self) -> None:
+        driver = Driver(7, tolerate=2, connected=range(5), was_absent={6})
+        driver.handle(events.Revoked(6, "revoked"))
+
+        assert driver.proceeds_at() == 60
+
+    def test_cannot_be_postponed_by_an_attacker_that_comes_and_goes(self) -> None:
+        driver = Driver(7, tolerate=2, connected=range(5), was_absent={6})
+        while driver.now < 1000 and driver.wait(4) is None:
+            if 5 in driver.coordinator.connected:
+                driver.leave(5)
+            else:
+                driver.join(5)
+
+        assert driver.now == 60
+
+    def test_names_the_setting_that_ends_the_wait(self) -> None:
+        driver = Driver(tolerate=1, connected=range(3), was_absent=set())
+
+        assert driver.wait(100) is None
+        assert advice(driver) == "to resume with fewer devices, set [devices] quorum"

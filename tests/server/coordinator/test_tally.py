@@ -1,0 +1,406 @@
+"""Whether the updates of a round suffice, and with which f and weights."""
+
+from collections.abc import Iterable
+from itertools import product
+from typing import Any
+
+import pytest
+from support.coordinator_driver import TRIM_ONE, Driver
+from support.samples import small
+
+from comlad.errors import ErrorCode, RoundError
+from comlad_server.coordinator import Tally, TallyPolicy, TooFew, events
+
+
+def five(**devices: Any) -> Driver:
+    """Five devices with f = 1, and a trimmed mean that needs three replies."""
+    return Driver(5, aggregator=TRIM_ONE, tolerate=1, **devices)
+
+
+def ten(**devices: Any) -> Driver:
+    """Ten devices with f = 3, and Multi-Krum, which needs 2f + 3 replies."""
+    return Driver(10, aggregator="multi-krum", tolerate=3, **devices)
+
+
+def replied(
+    driver: Driver, accepted: int, rejected: int = 0, code: ErrorCode = "invalid-value"
+) -> Driver:
+    """Open a round, accept the first missing replies, and reject the following ones."""
+    missing = sorted(driver.open().cohort.missing)
+    driver.reply(*missing[:accepted])
+    driver.reject(*missing[accepted:][:rejected], code=code)
+    return driver
+
+
+def shortfall(driver: Driver) -> RoundError | None:
+    """The error with which the open round ends the run; None if the round closes."""
+    decision = driver.wait()
+    assert decision is not None
+    return decision.error if isinstance(decision, events.Stop) else None
+
+
+class TestF:
+    def test_is_lowered_by_every_rejected_reply(self) -> None:
+        tallies = [replied(ten(), 10 - rejected, rejected).tally() for rejected in range(5)]
+
+        assert [tally.f for tally in tallies] == [3, 2, 1, 0, 0]
+
+    def test_is_not_lowered_by_missing_devices(self) -> None:
+        assert replied(ten(), 9).tally().f == 3
+        assert "8 of 10 devices replied" in str(shortfall(replied(ten(), 8)))
+
+    def test_is_lowered_by_every_missing_device_on_request(self) -> None:
+        tallies = [replied(ten(missing="fault"), count).tally() for count in (10, 9, 8, 7, 6)]
+
+        assert [tally.f for tally in tallies] == [3, 2, 1, 0, 0]
+
+    def test_is_lowered_only_once_by_a_rejected_or_banned_device_on_request(self) -> None:
+        assert replied(ten(missing="fault"), 8, 1).tally().f == 1
+
+        driver = ten(missing="fault")
+        driver.handle(events.Banned(0, "failed an audit", 0))
+        assert replied(driver, 8).tally().f == 1
+
+    def test_is_not_lowered_by_devices_that_were_not_drawn(self) -> None:
+        assert replied(ten(missing="fault", per_round=9), 9).tally().f == 3
+        assert replied(ten(missing="fault", per_round=9), 7, 1).tally().f == 1
+
+    def test_is_lowered_once_by_every_excluded_device(self) -> None:
+        driver = ten()
+        driver.handle(events.Banned(0, "failed an audit", 0))
+        driver.handle(events.Revoked(0, "revoked"))
+        driver.handle(events.Revoked(1, "revoked"))
+
+        assert replied(driver, 8).close() == Tally(tuple(range(2, 10)), 1)
+
+    def test_is_lowered_by_excluded_devices_that_were_not_drawn(self) -> None:
+        driver = ten(per_round=9)
+        driver.handle(events.Banned(4, "failed an audit", 0))
+        driver.round = 1
+
+        assert replied(driver, 9).tally().f == 2
+        assert not driver.cohort.rejected
+
+    def test_refers_to_the_participants_of_a_round(self) -> None:
+        assert replied(Driver(10, tolerate=3, per_round=5), 5).tally().f == 2
+        assert replied(Driver(10, tolerate=3, per_round=5), 4, 1).tally().f == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("aggregator", ["mean", "median"])
+def test_the_model_steps_only_if_the_attackers_are_a_minority(aggregator: str) -> None:
+    for accepted, rejected in product(range(8), range(4)):
+        if accepted + rejected > 7:
+            continue
+        driver = replied(Driver(7, aggregator=aggregator, tolerate=3), accepted, rejected)
+        has_majority = accepted > 2 * (3 - rejected)
+
+        assert (shortfall(driver) is None) == has_majority
+        assert isinstance(driver.close(), Tally) == has_majority
+
+
+class TestShortfall:
+    @pytest.mark.parametrize(("accepted", "rejected"), [(5, 0), (4, 0), (3, 0), (4, 1), (3, 2)])
+    def test_is_none_if_the_aggregator_has_enough_replies(
+        self, accepted: int, rejected: int
+    ) -> None:
+        assert shortfall(replied(five(), accepted, rejected)) is None
+
+    def test_states_the_size_of_a_majority(self) -> None:
+        error = shortfall(replied(Driver(7, tolerate=3), 2))
+
+        assert error is not None
+        assert error.code == "too-few-replies"
+        assert "round 0: 2 of 7 devices replied, but f = 3 requires 7 for an honest" in str(error)
+        assert "the missing devices (2, 3, 4, 5, 6)" in str(error)
+
+    def test_includes_the_counts_and_the_aggregators_reason(self) -> None:
+        reason = str(shortfall(replied(five(), 2, 3)))
+
+        assert "2 of 5 replies were accepted and 3 rejected" in reason
+        assert str(small().experiment.aggregator.shortfall(2, 0)) in reason
+
+    def test_says_if_no_device_replied(self) -> None:
+        assert "round 0: no device replied;" in str(shortfall(replied(five(), 0)))
+
+    def test_includes_the_first_rejection_but_no_exclusion(self) -> None:
+        driver = five()
+        driver.handle(events.Revoked(0, "revoked"))
+
+        reason = str(shortfall(replied(driver, 0, 4)))
+
+        assert "device 1: fault of 1" in reason
+        assert "revoked" not in reason
+
+    def test_enforces_the_quorum(self) -> None:
+        assert "the quorum is 4" in str(shortfall(replied(five(quorum=4), 3, 2)))
+        assert shortfall(replied(five(quorum=4), 4)) is None
+
+    @pytest.mark.parametrize(("accepted", "is_enough"), [(3, False), (4, True)])
+    def test_lowers_the_quorum_to_the_devices_that_are_not_excluded(
+        self, accepted: int, is_enough: bool
+    ) -> None:
+        driver = five(quorum=5)
+        driver.handle(events.Banned(0, "failed an audit", 0))
+
+        assert (shortfall(replied(driver, accepted)) is None) == is_enough
+
+    @pytest.mark.parametrize(("accepted", "is_enough"), [(2, False), (3, True)])
+    def test_requires_a_majority_even_for_a_decodable_code(
+        self, accepted: int, is_enough: bool
+    ) -> None:
+        driver = Driver(connected=())
+        coding = {"kind": "draco-cyclic", "load": 3}
+        driver.coordinator = small(coding=coding, compressor=None).coordinator()
+        driver.join(*range(5))
+
+        assert (shortfall(replied(driver, accepted)) is None) == is_enough
+
+    @pytest.mark.parametrize(
+        ("round", "not_finite", "code"),
+        [(1, 2, "diverged"), (1, 1, "too-few-replies"), (0, 5, "too-few-replies")],
+    )
+    def test_reports_divergence_if_an_honest_reply_is_not_finite_after_a_step(
+        self, round: int, not_finite: int, code: ErrorCode
+    ) -> None:
+        driver = five()
+        driver.round = round
+
+        error = shortfall(replied(driver, 0, not_finite, code="not-finite"))
+
+        assert error is not None
+        assert error.code == code
+
+    def test_does_not_mistake_malformed_replies_for_divergence(self) -> None:
+        driver = five()
+        driver.round = 1
+
+        error = shortfall(replied(driver, 0, 5))
+
+        assert error is not None
+        assert error.code == "too-few-replies"
+
+    @pytest.mark.parametrize(("action", "is_skipped"), [("skip", True), ("stop", False)])
+    def test_applies_to_a_closed_round_only_if_rounds_may_be_skipped(
+        self, action: str, is_skipped: bool
+    ) -> None:
+        assert isinstance(replied(five(quorum=4, too_few=action), 3).close(), TooFew) == is_skipped
+        assert replied(five(quorum=4, too_few=action), 0).close() == TooFew("no device replied")
+
+
+class TestCachedUpdates:
+    """Round 3 of an asynchronous run with seven devices and f = 2."""
+
+    def opened(
+        self, cached: Iterable[int], distrusted: tuple[int, ...] = (), **keys: Any
+    ) -> Driver:
+        driver = Driver(7, tolerate=2, max_staleness=2, **keys)
+        driver.round = 3
+        return driver.open(dict.fromkeys(cached, 2), distrusted)
+
+    def test_count_toward_the_majority(self) -> None:
+        driver = self.opened(cached=[5, 6])
+        driver.reply(0, 1, 2)
+
+        assert driver.proceeds_at() < 100
+        assert driver.close() == Tally((0, 1, 2, 5, 6), f=2)
+
+    def test_do_not_count_toward_the_quorum(self) -> None:
+        driver = self.opened(cached=range(7))
+        driver.reply(0, 1)
+
+        assert "the quorum is 3" in str(shortfall(driver))
+
+    def test_must_have_an_honest_majority(self) -> None:
+        driver = self.opened(cached=[6])
+        driver.reply(0, 1, 2)
+
+        reason = str(shortfall(driver))
+
+        assert "only 4 of 7 devices have a cached update" in reason
+        assert "per_round" not in reason
+
+    def test_are_not_awaited_from_devices_that_were_not_drawn(self) -> None:
+        driver = self.opened(cached=[], per_round=3, deadline_s=5.0, grace=1.0)
+        driver.reply(*driver.cohort.devices[:2])
+
+        assert driver.proceeds_at() == 0
+        assert "increase [devices] per_round" in driver.too_few().reason
+
+    def test_are_dropped_after_a_rejected_reply(self) -> None:
+        driver = self.opened(cached=range(7))
+        driver.reply(0, 1, 2)
+        driver.reject(3)
+
+        assert driver.close() == Tally((0, 1, 2, 4, 5, 6), f=1)
+
+    @pytest.mark.parametrize(("replying", "f"), [((0, 1, 2), 1), ((0, 1, 6), 2)])
+    def test_lower_f_from_a_rejected_reply_until_the_next_accepted_one(
+        self, replying: tuple[int, ...], f: int
+    ) -> None:
+        driver = self.opened(cached=range(6), distrusted=(6,))
+        driver.reply(*replying)
+
+        assert driver.tally().f == f
+
+    @pytest.mark.parametrize(
+        ("cached", "distrusted", "f"), [(7, (), 2), (6, (), 1), (6, (6,), 1), (5, (6,), 0)]
+    )
+    def test_that_are_missing_lower_f_on_request(
+        self, cached: int, distrusted: tuple[int, ...], f: int
+    ) -> None:
+        driver = self.opened(range(cached), distrusted, missing="fault")
+        driver.reply(0, 1, 2)
+
+        assert driver.tally().f == f
+
+
+SAMPLES = (30, 25, 20, 15, 10)
+
+
+def weighted(samples: Iterable[int] = SAMPLES, **keys: Any) -> Driver:
+    """Five devices with these claims. The largest one may be Byzantine."""
+    driver = Driver(is_weighted=True, tolerate=1, cap=1.0, **keys)
+    driver.handle(events.Claimed(dict(enumerate(samples))))
+    return driver
+
+
+def f_and_weights(driver: Driver) -> tuple[int, list[int] | None]:
+    _, f, weights = driver.tally()
+    return f, None if weights is None else weights.tolist()
+
+
+class TestWeights:
+    def test_are_unknown_before_the_first_claim(self) -> None:
+        assert weighted(samples=()).coordinator.weighting() is None
+
+    def test_are_the_latest_claimed_sample_counts(self) -> None:
+        driver = weighted((1, *SAMPLES[1:4]))
+        driver.handle(events.Claimed({0: 30, 4: 99}))
+        driver.handle(events.Claimed({4: 10}))
+
+        weighting = driver.coordinator.weighting()
+
+        assert weighting is not None
+        assert weighting.weights == dict(enumerate(SAMPLES))
+        assert f_and_weights(replied(driver, 5)) == (30, [*SAMPLES])
+
+    def test_of_an_accepted_update_cannot_be_changed(self) -> None:
+        driver = replied(weighted(), 4)
+
+        driver.handle(events.Claimed({0: 1, 4: 5}))
+
+        assert driver.coordinator.roster.samples == {0: 30, 1: 25, 2: 20, 3: 15, 4: 5}
+
+    def test_are_recomputed_only_after_a_new_claim(self) -> None:
+        driver = weighted(SAMPLES[:4])
+        first = driver.coordinator.weighting()
+
+        driver.handle(events.Claimed({0: 30}))
+        assert driver.coordinator.weighting() is first
+
+        driver.handle(events.Claimed({4: 10}))
+        assert driver.coordinator.weighting() is not first
+
+    def test_are_ignored_in_an_unweighted_run(self) -> None:
+        driver = five()
+        driver.handle(events.Claimed(dict(enumerate(SAMPLES))))
+
+        assert f_and_weights(replied(driver, 5)) == (1, None)
+        assert not driver.coordinator.roster.samples
+        assert driver.coordinator.weighting() is None
+
+    def test_of_a_missing_device_do_not_lower_f(self) -> None:
+        assert f_and_weights(replied(weighted(), 3)) == (30, [30, 25, 20])
+
+    def test_of_a_missing_device_lower_f_on_request(self) -> None:
+        assert f_and_weights(replied(weighted(missing="fault"), 3)) == (5, [30, 25, 20])
+
+    def test_of_a_rejected_device_lower_f(self) -> None:
+        assert f_and_weights(replied(weighted(), 4, 1)) == (20, [30, 25, 20, 15])
+
+    @pytest.mark.parametrize(("accepted", "f"), [(4, 20), (5, 30)])
+    def test_of_a_distrusted_device_lower_f(self, accepted: int, f: int) -> None:
+        driver = weighted(max_staleness=2).open(distrusted=[4])
+        driver.reply(*range(accepted))
+
+        assert driver.tally().f == f
+
+    def test_leave_no_attacker_after_a_ban(self) -> None:
+        driver = weighted()
+        driver.handle(events.Banned(4, "failed an audit", 0))
+
+        assert f_and_weights(replied(driver, 4)) == (0, [30, 25, 20, 15])
+
+    def test_forget_the_false_count_of_a_revoked_device(self) -> None:
+        driver = weighted((20, 20, 20, 20, 1000))
+        driver.handle(events.Revoked(4, "revoked"))
+
+        assert f_and_weights(replied(driver, 4)) == (0, [20] * 4)
+
+    def test_are_capped_so_that_one_claim_cannot_stop_the_run(self) -> None:
+        driver = Driver(is_weighted=True, tolerate=1)
+        driver.handle(events.Claimed({0: 300, 1: 300, 2: 300, 3: 300, 4: 1200}))
+
+        assert shortfall(replied(driver, 4)) is None
+
+    def test_are_capped_in_each_draw_so_that_silence_cannot_skip_the_round(self) -> None:
+        driver = Driver(20, is_weighted=True, tolerate=1, per_round=5, connected=range(5))
+        driver.handle(events.Claimed(dict.fromkeys(range(20), 300) | {4: 10**6}))
+
+        assert f_and_weights(replied(driver, 4)) == (400, [300] * 4)
+
+    def test_refer_to_the_participants_of_a_round(self) -> None:
+        driver = weighted((10, 10, 10, 10, 25), per_round=3, connected=[0, 1, 2])
+
+        assert f_and_weights(replied(driver, 3)) == (10, [10, 10, 10])
+
+    def test_of_an_unlucky_draw_skip_the_round_at_once(self) -> None:
+        driver = replied(weighted((10, 10, 10, 10, 25), per_round=3, connected=[0, 1, 4]), 3)
+
+        assert driver.proceeds_at() == 0
+        assert isinstance(driver.close(), TooFew)
+
+    @pytest.mark.parametrize("aggregator", ["mean", "median"])
+    @pytest.mark.parametrize(("last", "is_enough"), [(10, False), (11, True)])
+    def test_need_an_honest_majority(self, aggregator: str, last: int, is_enough: bool) -> None:
+        driver = replied(weighted((30, 20, last, 25, 25), aggregator=aggregator), 3)
+
+        assert (shortfall(driver) is None) == is_enough
+
+    def test_must_suffice_for_the_aggregator(self) -> None:
+        driver = replied(weighted([10] * 5, aggregator="krum"), 4)
+
+        assert "Krum" in str(shortfall(driver))
+
+    @pytest.mark.parametrize(
+        ("accepted", "samples"),
+        [(2, SAMPLES), (5, (100, 25, 20, 15, 10)), (5, [2**62] * 5), (4, [2**61] * 5)],
+        ids=["too few replies", "one device has the majority", "overflow", "barely overflows"],
+    )
+    def test_may_be_insufficient(self, accepted: int, samples: Iterable[int]) -> None:
+        driver = replied(weighted(samples), accepted)
+
+        assert shortfall(driver) is not None
+        assert isinstance(driver.close(), TooFew)
+
+
+@pytest.mark.parametrize(
+    ("declined", "too_few", "is_skipped"),
+    [
+        ((2, 3, 4), "repeat", True),
+        ((2, 3), "repeat", True),  # device 4 has crashed
+        ((2,), "repeat", False),  # it may be the attacker
+        ((0, 1), "repeat", False),  # they have replied after all
+        ((2, 3, 4), "stop", False),
+    ],
+)
+def test_skips_a_declined_round_only_if_waiting_is_futile(
+    declined: tuple[int, ...], too_few: str, is_skipped: bool
+) -> None:
+    driver = replied(five(quorum=5, too_few=too_few), 2)
+    policy = TallyPolicy(driver.coordinator.devices, small().method.aggregator)
+
+    driver.decline(*declined)
+
+    assert policy.may_skip(driver.cohort) == is_skipped

@@ -1,0 +1,391 @@
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from support.expected_errors import raises
+from support.reply_samples import round_to, sample_welcome
+from support.samples import first_plan, fresh_rng, repeatable, small
+
+from comlad.algorithms.compression import RandomSparsification
+from comlad.algorithms.estimators._error_feedback import Ef21
+from comlad.errors import MessageError
+from comlad.rounds import Assignment, LastAccepted, RoundPlan
+from comlad.rounds.stages import Downlink
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import ByteCount
+from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.messages import Broadcast
+
+COMMON = RandomSparsification(4, "common")
+
+
+def plan_of(
+    count: int, dimension: int, round: int = 3, number: int = 2**32 - 1, key: bytes = b""
+) -> RoundPlan:
+    rng = fresh_rng()
+    return RoundPlan(
+        round=round,
+        plan_id=number,
+        model=rng.normal(0, 1, dimension),
+        permutation=rng.permutation(count),
+        tasks=rng.permutation(count),
+        common_mask_key=key,
+    )
+
+
+def round_for(plan: RoundPlan, devices: list[int]) -> pb.Round:
+    return pb.TrainResponse.FromString(round_to(Broadcast(plan, Downlink()), devices)).round
+
+
+def decoded(round: pb.Round, count: int, dimension: int, **changes: Any) -> Assignment:
+    message = pb.TrainResponse(round=round).SerializeToString()
+    assignment = RoundDecoder(sample_welcome(count, dimension, **changes)).decode(message)
+    assert isinstance(assignment, Assignment)
+    return assignment
+
+
+def rejection_of(change: Any) -> tuple[str, str]:
+    round = round_for(first_plan(small()), [4, 1])
+    change(round)
+    with pytest.raises(MessageError) as caught:
+        decoded(round, 5, 6, devices=2)
+    return caught.value.code, caught.value.key
+
+
+@pytest.mark.long
+@settings(repeatable, max_examples=40)
+@given(
+    st.sampled_from([1, 2, 255, 256, 257, 65_536, 65_537]),
+    st.integers(0, 40),
+    st.integers(0, 2**32 - 1),
+    st.integers(0, 2**32 - 1),
+    st.data(),
+)
+def test_sends_each_process_its_assignment(
+    count: int, dimension: int, round: int, number: int, data: st.DataObject
+) -> None:
+    plan = plan_of(count, dimension, round, number)
+    devices = data.draw(st.lists(st.integers(0, count - 1), min_size=1, max_size=9, unique=True))
+
+    received = decoded(round_for(plan, devices), count, dimension, devices=len(devices))
+
+    assert (received.round, received.plan_id) == (round, number)
+    assert received.model.tobytes() == plan.model.tobytes()
+    assert np.array_equal(received.permutation, plan.permutation)  # type: ignore[arg-type]
+    assert received.tasks.tolist() == plan.tasks[devices].tolist()
+
+
+@pytest.mark.parametrize(("count", "width"), [(1, 1), (256, 1), (257, 2), (65_536, 2), (65_537, 4)])
+def test_encodes_subsets_in_the_fewest_bytes(count: int, width: int) -> None:
+    assert len(round_for(plan_of(count, 1), [0]).permutation) == count * width
+
+
+def test_sends_a_common_mask_key_to_all_devices() -> None:
+    plan = plan_of(5, 6, key=bytes(range(16)))
+
+    for devices in ([4, 1], [0]):
+        received = decoded(round_for(plan, devices), 5, 6, devices=len(devices), compressor=COMMON)
+        assert received.common_mask_key == plan.common_mask_key
+    assert decoded(round_for(plan_of(5, 6), [0]), 5, 6).common_mask_key == b""
+
+
+def test_encodes_a_strided_big_endian_model() -> None:
+    model = np.arange(12.0)[::2].astype(">f8")
+    plan = RoundPlan(0, 0, model, np.arange(1), np.arange(1))
+
+    assert decoded(round_for(plan, [0]), 1, 6).model.tolist() == [0, 2, 4, 6, 8, 10]
+
+
+class TestLastAccepted:
+    LAST_ACCEPTED = (
+        LastAccepted(),
+        LastAccepted(1, 2**32 - 1),
+        LastAccepted(127, 1),
+        LastAccepted(300),
+        LastAccepted(128, 7),
+    )
+    PLAN = replace(plan_of(5, 6, round=300), last_accepted=LAST_ACCEPTED, full_round=True)
+
+    @pytest.mark.parametrize("devices", [(0,), (4, 1), (3, 0, 2)])
+    def test_is_sent_for_each_slot(self, devices: tuple[int, ...]) -> None:
+        received = decoded(
+            round_for(self.PLAN, [*devices]), 5, 6, devices=len(devices), estimator=Ef21()
+        )
+
+        assert received.last_accepted == self.PLAN.assignment_for(devices).last_accepted
+        assert received.full_round
+
+    @pytest.mark.parametrize("full", [False, True])
+    def test_is_sent_with_full_round(self, full: bool) -> None:
+        plan = replace(self.PLAN, full_round=full)
+
+        assert decoded(round_for(plan, [2]), 5, 6, estimator=Ef21()).full_round == full
+
+    @pytest.mark.parametrize("last_accepted", [[], [0], [0, 1, 1], [301, 0], [0, 2**32 - 1]])
+    def test_must_be_an_earlier_round_for_each_device(self, last_accepted: list[int]) -> None:
+        round = round_for(self.PLAN, [4, 1])
+        round.last_accepted[:] = last_accepted
+
+        with pytest.raises(MessageError) as caught:
+            decoded(round, 5, 6, devices=2, estimator=Ef21())
+
+        assert caught.value.key == "Round.last_accepted"
+
+    @pytest.mark.parametrize("count", [0, 1, 3])
+    def test_must_have_a_checksum_for_each_device(self, count: int) -> None:
+        round = round_for(self.PLAN, [4, 1])
+        round.state_checksums[:] = [7] * count
+
+        with pytest.raises(MessageError) as caught:
+            decoded(round, 5, 6, devices=2, estimator=Ef21())
+
+        assert caught.value.key == "Round.state_checksums"
+
+    def test_is_rejected_with_a_short_message(self) -> None:
+        round = round_for(self.PLAN, [0])
+        round.last_accepted[:] = [1] * 10**5
+
+        with raises("wrong-size", "Round.last_accepted", MessageError) as caught:
+            decoded(round, 5, 6, estimator=Ef21())
+
+        assert len(str(caught.value)) < 200
+
+    def test_is_absent_for_stateless_estimators(self) -> None:
+        prepared = small()
+
+        round = round_for(first_plan(prepared), [4, 1])
+
+        fields = {field.name for field, _ in round.ListFields()}
+        assert fields == {"plan_id", "tasks", "permutation", "model_float64"}
+        assert decoded(round, 5, 6, devices=2).last_accepted is None
+
+
+class TestCountedBytes:
+    @pytest.mark.parametrize("devices", [(3,), (0,), (3, 1), (0, 129, 256, 299)])
+    def test_equal_the_size_of_the_message(self, devices: tuple[int, ...]) -> None:
+        broadcast = Broadcast(plan_of(300, 10), Downlink())
+        counted = ByteCount(300)
+
+        broadcast.count_simulated([devices], {}, counted)
+
+        size = len(round_to(broadcast, devices))
+        assert counted.totals()["down"]["message"] == size
+        assert counted.totals()["down"]["payload"] == 10 * 8 + 300 * 2
+
+    def test_of_a_common_mask_key_belong_to_the_stream(self) -> None:
+        broadcast = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink())
+        counted = ByteCount(300)
+
+        broadcast.count_simulated([(3, 1)], {}, counted)
+
+        assert counted.by_stream()[0]["down"]["payload"] == 10 * 8 + 300 * 2 + 16
+        assert counted.totals()["down"]["message"] == len(round_to(broadcast, (3, 1)))
+
+    def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
+        broadcast = Broadcast(plan_of(300, 10), Downlink())
+        counted = ByteCount(300)
+
+        broadcast.count_simulated([(3,)], {}, counted)
+
+        assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
+        assert counted.by_device()["down"]["payload"][3] == 680
+        assert counted.by_stream() == []
+
+    def test_of_tasks_belong_to_each_device(self) -> None:
+        plan = plan_of(20_000, 10)
+        devices = tuple(int(np.flatnonzero(plan.tasks == task)[0]) for task in (0, 127, 128, 16384))
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(20_000)
+
+        broadcast.count_simulated([devices], {}, counted)
+
+        own = counted.by_device()["down"]["message"]
+        assert [own[device] for device in devices] == [1, 1, 2, 3]
+        shared = len(round_to(broadcast, devices)) - 7
+        assert counted.by_stream()[0]["down"] == {"payload": 80 + 40_000, "message": shared}
+
+    def test_of_last_accepted_replies_belong_to_each_device(self) -> None:
+        rounds = [0, 1, 127, 128, 16383, 16384, 2**21, 2**28]
+        plan = replace(plan_of(8, 10, round=2**28), tasks=np.arange(8))
+        plan = replace(plan, last_accepted=tuple(LastAccepted(round, 2**31) for round in rounds))
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(8)
+
+        broadcast.count_simulated([tuple(range(8))], {}, counted)
+
+        # Of each device's bytes one is its task, and four are the checksum.
+        own = counted.by_device()["down"]["message"]
+        assert [size - 5 for size in own] == [1, 1, 1, 2, 2, 3, 4, 5]
+        size = len(round_to(broadcast, range(8)))
+        assert counted.totals()["down"]["message"] == size
+        assert counted.by_stream()[0]["down"]["message"] == size - sum(own)
+
+    def test_of_last_accepted_replies_belong_to_a_single_device(self) -> None:
+        plan = replace(plan_of(8, 10), last_accepted=(LastAccepted(2),) * 8)
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(8)
+
+        broadcast.count_simulated([(3,)], {}, counted)
+
+        assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
+        assert counted.by_device()["down"]["payload"][3] == 10 * 8 + 8
+
+    def test_of_devices_that_take_no_part_are_none(self) -> None:
+        keys = tuple(bytes([device]) * 16 for device in range(8))
+        plan = replace(plan_of(8, 10), participants=(1, 4, 6), mask_keys=keys)
+        broadcast = Broadcast(plan, Downlink())
+        counted = ByteCount(8)
+
+        broadcast.count_simulated([(0, 1, 6, 7)], {}, counted)
+
+        assert counted.by_device()["down"]["payload"] == [0, 16, 0, 0, 0, 0, 16, 0]
+        assert counted.totals()["down"]["message"] == len(round_to(broadcast, (0, 1, 6, 7)))
+        round = round_for(plan, [0, 1, 6, 7])
+        assert round.slots == [1, 2]
+        assert round.mask_keys == keys[1] + keys[6]
+
+    @pytest.mark.parametrize("devices", [1, 7, 300])
+    def test_are_within_the_bound_of_a_round(self, devices: int) -> None:
+        plan = replace(
+            plan_of(300, 10, round=2**32 - 1),
+            last_accepted=(LastAccepted(2**32 - 1, 2**32 - 1),) * 300,
+            mask_keys=(bytes(16),) * 300,
+            full_round=True,
+        )
+
+        size = len(round_to(Broadcast(plan, Downlink()), range(devices)))
+
+        assert size <= RoundDecoder(sample_welcome(300, 10, devices)).max_bytes
+
+
+class TestRejects:
+    @pytest.mark.parametrize("size", [0, 40, 47, 49, 56])
+    def test_a_model_of_a_different_dimension(self, size: int) -> None:
+        error = rejection_of(lambda round: setattr(round, "model_float64", bytes(size)))
+
+        assert error == ("wrong-size", "Round.model")
+
+    @pytest.mark.parametrize("permutation", [b"\0\1\2\3", b"\0\1\2\3\4\5"])
+    def test_a_permutation_of_a_different_length(self, permutation: bytes) -> None:
+        error = rejection_of(lambda round: setattr(round, "permutation", permutation))
+
+        assert error == ("wrong-size", "Round.permutation")
+
+    @pytest.mark.parametrize("permutation", [b"\0\1\2\3\3", b"\0\1\2\3\5", b"\0\1\2\3\xff"])
+    def test_a_permutation_with_a_missing_subset(self, permutation: bytes) -> None:
+        error = rejection_of(lambda round: setattr(round, "permutation", permutation))
+
+        assert error == ("invalid-value", "Round.permutation")
+
+    @pytest.mark.parametrize("slots", [[1, 0], [0, 0], [2], [0, 1], [0, 1, 2]])
+    def test_slots_that_are_not_some_of_the_devices(self, slots: list[int]) -> None:
+        error = rejection_of(lambda round: round.slots.extend(slots))
+
+        assert error == ("invalid-value", "Round.slots")
+
+    def test_a_task_for_a_device_that_does_not_participate(self) -> None:
+        error = rejection_of(lambda round: round.slots.append(1))
+
+        assert error == ("wrong-size", "Round.tasks")
+
+    def test_a_second_model(self) -> None:
+        plan = first_plan(small())
+        own = pb.Round(model_float32=bytes(24)).SerializeToString()
+        message = round_to(Broadcast(plan, Downlink()), [4, 1])
+        message = bytes([message[0], message[1] + len(own)]) + message[2:] + own
+
+        with raises("invalid-value", "Round.model", MessageError):
+            RoundDecoder(sample_welcome(5, 6, 2)).decode(message)
+
+    @pytest.mark.parametrize(
+        "response", [pb.TrainResponse(), pb.TrainResponse(welcome=pb.Welcome())]
+    )
+    def test_other_events(self, response: pb.TrainResponse) -> None:
+        with raises("unexpected", "event", MessageError):
+            RoundDecoder(sample_welcome(5, 6, 2)).decode(response.SerializeToString())
+
+    @pytest.mark.long
+    def test_a_message_that_was_cut_off(self) -> None:
+        message = round_to(Broadcast(first_plan(small()), Downlink()), [4, 1])
+
+        for size in range(1, len(message)):
+            with pytest.raises(MessageError):
+                RoundDecoder(sample_welcome(5, 6, 2)).decode(message[:size])
+
+    def test_a_huge_subset_index(self) -> None:
+        round = round_for(plan_of(65_537, 1), [0])
+        round.permutation = round.permutation[:-4] + b"\xff\xff\xff\xff"
+
+        with raises("invalid-value", "Round.permutation", MessageError):
+            decoded(round, 65_537, 1)
+
+    @pytest.mark.parametrize("key", [bytes(1), bytes(15), bytes(16)])
+    def test_an_unexpected_common_mask_key(self, key: bytes) -> None:
+        error = rejection_of(lambda round: setattr(round, "common_mask_key", key))
+
+        assert error == ("wrong-size", "Round.common_mask_key")
+
+    @pytest.mark.parametrize("key", [b"", bytes(15), bytes(17)])
+    def test_a_common_mask_key_of_a_different_length(self, key: bytes) -> None:
+        round = round_for(plan_of(5, 6, key=key), [0])
+
+        with raises("wrong-size", "Round.common_mask_key", MessageError):
+            decoded(round, 5, 6, compressor=COMMON)
+
+    @pytest.mark.parametrize("tasks", [[], [1], [1, 2, 3], [1, 5], [2**32 - 1, 0]])
+    def test_invalid_tasks(self, tasks: list[int]) -> None:
+        def change(round: pb.Round) -> None:
+            del round.tasks[:]
+            round.tasks.extend(tasks)
+
+        code = "invalid-value" if len(tasks) == 2 else "wrong-size"
+        assert rejection_of(change) == (code, "Round.tasks")
+
+
+@pytest.mark.parametrize(
+    ("downlink", "data"),
+    [
+        ({}, "1242 1a30" + "00" * 48 + "15558f8732 22050104030002 2a020403"),
+        (
+            {"permutation": "own", "dtype": "float32"},
+            "1229 3a18" + "00" * 24 + "15558f8732 2a020403 520401020002",
+        ),
+    ],
+)
+def test_encodes_a_round_as_recorded(downlink: dict[str, Any], data: str) -> None:
+    prepared = small(downlink=downlink)
+
+    message = round_to(Broadcast(first_plan(prepared), prepared.experiment.downlink), (4, 1))
+
+    assert message == bytes.fromhex(data)
+
+
+class TestFixedTasks:
+    FIXED = 'coding={load=2, tasks="fixed"}'
+
+    def test_need_no_permutation(self) -> None:
+        round = round_for(first_plan(small(self.FIXED)), [4, 1])
+
+        received = decoded(round, 5, 6, devices=2)
+
+        assert round.permutation == round.subsets == b""
+        assert np.array_equal(received.permutation, range(5))  # type: ignore[arg-type]
+
+    def test_send_it_on_request(self) -> None:
+        plan = first_plan(small(self.FIXED, "downlink.permutation=broadcast"))
+
+        assert round_for(plan, [4]).permutation == bytes(range(5))
+
+    def test_send_it_once_subsets_are_reassigned(self) -> None:
+        plan = replace(first_plan(small(self.FIXED)), permutation=np.array([0, 3, 2, 1, 4]))
+
+        assert round_for(plan, [4]).permutation == bytes([0, 3, 2, 1, 4])
+
+
+def test_sends_a_redrawn_permutation_even_if_it_is_the_identity() -> None:
+    plan = replace(first_plan(small()), permutation=np.arange(5), tasks=np.arange(5))
+
+    assert round_for(plan, [4]).permutation == bytes(range(5))

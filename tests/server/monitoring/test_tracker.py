@@ -1,0 +1,88 @@
+import pytest
+from support.run_events import Event, ready, round_event, tracker_after
+
+from comlad_server.records import RunState
+
+STARTED: Event = {"event": "started", "round": 0}
+WAITING_FOR_ALL: Event = {"event": "waiting", "devices": [0, 1, 2]}
+
+
+def gone(*devices: int) -> Event:
+    return {"event": "gone", "devices": list(devices)}
+
+
+@pytest.mark.parametrize(
+    ("events", "state"),
+    [
+        ([], RunState.WAITING),
+        ([STARTED], RunState.TRAINING),
+        ([STARTED, {"event": "waiting", "devices": [0]}], RunState.WAITING),
+        ([STARTED, {"event": "waiting", "devices": [0]}, round_event(0, 3)], RunState.TRAINING),
+        ([STARTED, WAITING_FOR_ALL, round_event(0, 3)], RunState.WAITING),
+        ([STARTED, {"event": "finished", "directory": "out"}], RunState.FINISHED),
+        ([{"event": "stopped", "reason": "SIGTERM", "resumable": True}], RunState.STOPPED),
+        ([{"event": "stopped", "reason": "diverged", "resumable": False}], RunState.FAILED),
+    ],
+)
+def test_knows_the_state_of_the_run(events: list[Event], state: RunState) -> None:
+    assert tracker_after(*events).status().state is state
+
+
+def test_has_a_reason_while_a_round_stays_open() -> None:
+    repeated = {"event": "repeated", "round": 4, "reason": "round 4: 2 replies", "left": 9}
+    tracker = tracker_after(STARTED, repeated)
+
+    assert tracker.status().reason == "round 4: 2 replies; the round stays open"
+
+    tracker.observe(round_event(4, 3))
+
+    assert tracker.status().reason == ""
+
+
+def test_counts_rejected_and_closed_connections() -> None:
+    cut_off = {"event": "cut_off", "devices": [1], "reason": "too many stray messages"}
+    stranger = {"event": "stranger", "reason": "ipv4:10.0.0.9:1: no message"}
+
+    status = tracker_after(stranger, cut_off, stranger).status()
+
+    assert (status.faults["stranger"], status.faults["cut_off"]) == (2, 1)
+    assert status.devices[1].reason == "too many stray messages"
+
+
+def test_says_which_devices_have_a_revoked_key() -> None:
+    revoked = {"event": "revoked", "devices": [1], "reason": "the key of device 1 was revoked"}
+
+    status = tracker_after(ready(0, 1), revoked, gone(1)).status()
+
+    assert [each.reason for each in status.devices] == ["", "the key of device 1 was revoked", ""]
+
+
+def test_knows_which_devices_are_connected_or_late() -> None:
+    late = {"event": "late", "round": 1, "devices": [0, 2]}
+
+    tracker = tracker_after(ready(0, 1), round_event(0, 3, missing=[2]), late)
+
+    devices = tracker.status().devices
+    assert [device.connected for device in devices] == [True, True, False]
+    assert [device.late for device in devices] == [True, False, False]
+    assert [device.last_round for device in devices] == [0, 0, None]
+    assert devices[0].peer == "ipv6:[::1]:4711"
+
+    tracker.observe(gone(0))
+
+    left = tracker.status().devices[0]
+    assert (left.connected, left.late, left.peer) == (False, False, "ipv6:[::1]:4711")
+
+
+def test_measures_the_speed_of_the_last_seconds() -> None:
+    now = 0.0
+    tracker = tracker_after(STARTED, clock=lambda: now)
+    assert tracker.status().rounds_per_second is None
+
+    for number in range(100):
+        now += 1.0 if number < 50 else 0.5
+        tracker.observe(round_event(number, 3))
+
+    assert tracker.status().rounds_per_second == pytest.approx(2, rel=0.1)
+    now += 1000
+    assert tracker.status().rounds_per_second == pytest.approx(0, abs=0.1)

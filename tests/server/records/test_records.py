@@ -1,0 +1,120 @@
+"""Records of rounds and the summary of a run, as made and as written to files."""
+
+import hashlib
+import json
+import math
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+from support.run_events import CLAIMED, round_event
+from support.samples import small
+
+from comlad.experiment import read_experiment
+from comlad.rounds import ServerState
+from comlad_server.records import RoundRecord, measure_replies
+from comlad_server.rounds import Outcome
+from comlad_server.session import ClosedRound, Session
+from comlad_server.setup import PreparedRun
+
+
+def record(model: float = 0.5) -> RoundRecord:
+    """The record of a round that leads to a model with this value in each coordinate."""
+    session = Session(small())
+    state = ServerState(1, np.full(6, model))
+    outcome = Outcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
+    return session.record(ClosedRound(session.open_round(), state, outcome, samples={}, absent=[]))
+
+
+class TestRoundRecord:
+    def test_describes_the_round_before_the_state(self) -> None:
+        line = record().to_json()
+
+        assert line["round"] == 0
+        assert line["loss"] == small().objective.loss(np.full(6, 0.5))
+        assert line["update_norm"] == pytest.approx(0.5 * math.sqrt(6))
+        assert not line.keys() & {"skipped", "suspects", "stray", "recovered", "streams", "replies"}
+
+    def test_is_read_back_as_it_was_written(self) -> None:
+        line = round_event(0, 5, claimed=CLAIMED)["record"].to_json()
+        line |= {"missing": [2, 4], "rejected": {"0": "a"}, "stray": [[2, "b"]], "recovered": [1]}
+        line |= {"skipped": "no device replied", "suspects": [1, 3], "decode_failed": True}
+        line |= {"accuracy": 0.5, "replies": {"distance": [None, 0.5, None, None, None]}}
+
+        assert RoundRecord.from_json(line).to_json() == line
+
+    def test_has_a_key_for_all_other_metrics(self) -> None:
+        metrics = {"loss": None, "recall": 0.5}
+        written = replace(record(), metrics=metrics)
+
+        line = written.to_json()
+
+        assert (line["loss"], line["metrics"]) == (None, {"recall": 0.5})
+        assert RoundRecord.from_json(line).metrics == metrics
+
+    def test_replaces_numbers_that_are_not_finite_by_none(self) -> None:
+        written = record(1e308)
+
+        assert written.metrics == {"loss": None}
+        assert written.update_norm is None
+
+
+def test_measures_accepted_replies_only() -> None:
+    distances = {0: 0.5, 1: math.inf, 2: math.nan}
+    seconds = {(1, 2): 0.25, (3,): 0.5, (0,): 0.125}
+
+    assert measure_replies(5, {0, 1, 2}, Outcome(distances=distances), seconds) == {
+        "distance": [0.5, None, None, None, None],
+        "seconds": [0.125, 0.25, 0.25, None, None],
+    }
+    assert measure_replies(5, {0, 1, 2}, Outcome(), {}) == {}
+
+
+def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:
+    session = Session(prepared)
+    for each in records:
+        session.add(each)
+    return session.summary("inprocess", 0.0, {})
+
+
+class TestSummary:
+    def test_of_a_run_without_rounds(self) -> None:
+        prepared = small()
+        model = np.zeros(6)
+
+        summary = summary_of(prepared)
+
+        assert summary["rounds"] == 0
+        assert summary["loss"]["initial"] == summary["loss"]["final"] > 0
+        assert summary["model_sha256"] == hashlib.sha256(model.astype("<f8").tobytes()).hexdigest()
+        assert read_experiment(summary["experiment"]) == prepared.experiment
+        assert json.loads(json.dumps(summary, allow_nan=False)) == summary
+
+    def test_adds_up_streams_and_overhead(self) -> None:
+        framing = {way: {"messages": 1, "frames": 2, "packets": 3} for way in ("up", "down")}
+        stream = {"devices": [0, 1], "up": {"message": 10}, "down": {}}
+        own = {"payload": 1, "message": 2, "tcp": 12, "link": 32}
+        event = round_event(0, 5, own, framing=framing, streams=[stream])
+
+        summary = summary_of(small(), event["record"], event["record"])
+
+        assert summary["streams"] == [stream | {"up": {"message": 20}}]
+        keys = ("grpc_prefix", "http2_frames", "rest", "packets", "packet_headers")
+        assert [summary["overhead"]["up"][key] for key in keys] == [10, 36, 54, 6, 200]
+
+    def test_has_the_size_of_estimator_states(self) -> None:
+        tracked = small(estimator={"kind": "byz-vr-dm21"}, compressor={"kind": "top-k", "keep": 2})
+
+        assert summary_of(tracked)["memory"] == {
+            "server": {"vectors": 1, "bytes": 5 * 1 * 6 * 8},
+            "device": {"vectors": 4, "bytes": 4 * 6 * 8},
+        }
+        assert "memory" not in summary_of(small())
+
+    def test_says_which_devices_were_configured_as_byzantine(self) -> None:
+        fixed = small("devices.byzantine=[4, 1]")
+        redrawn = small("devices.redraw=true")
+
+        assert summary_of(fixed)["configured_byzantine"] == [1, 4]
+        assert not summary_of(redrawn).keys() & {"configured_byzantine", "byzantine"}

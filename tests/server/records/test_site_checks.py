@@ -1,0 +1,229 @@
+"""The measurements of the sites' updates, and the warnings about them."""
+
+import json
+from typing import Any
+
+import pytest
+from support.run_events import round_event
+
+from comlad.rounds import Devices
+from comlad_server.records import SiteTable, Totals
+
+Line = dict[str, Any]
+EVEN = [0.2] * 5
+IGNORING = [0.25, 0.25, 0.25, 0.25, 0.0]
+
+
+def measured(norm: list[Any] | None = None, **measures: list[Any]) -> Line:
+    norm = norm or [1.0] * 5
+    missing = [device for device, value in enumerate(norm) if value is None]
+    return {"replies": {"norm": norm, "distance": norm, **measures}, "missing": missing}
+
+
+def table_of(
+    lines: list[Line], experiment: Any = None, *, restarts: bool = False, **devices: Any
+) -> SiteTable:
+    totals = Totals(5)
+    for number, line in enumerate(lines):
+        totals.add(round_event(number, 5, **line)["record"])
+        if restarts:
+            totals = Totals.from_json(totals.to_json())
+    return SiteTable(totals, Devices(count=5, **devices), seed=0, experiment=experiment or {})
+
+
+def concerns(lines: list[Line], experiment: Any = None, **devices: Any) -> dict[int, str]:
+    rows = table_of(lines, experiment, **devices).rows
+    return {row.device: row.concern for row in rows if row.concern}
+
+
+def with_samples(line: Line, *counts: int) -> Line:
+    by_device = {str(device): count for device, count in enumerate(counts)}
+    return line | {"claimed": {"samples": by_device}, "weights": by_device}
+
+
+class TestColumns:
+    def test_norms_are_relative_to_each_round_and_recent(self) -> None:
+        lines = [measured([1, 1, 1, 1, 3])] * 30 + [measured([0.1, 0.1, 0.1, 0.2, 0.05])] * 6
+
+        rows = table_of(lines).rows
+
+        assert [row.norm for row in rows] == [row.distance for row in rows] == [1, 1, 1, 2, 0.5]
+
+    def test_a_measured_influence_stands_for_the_steps_since_the_last_one(self) -> None:
+        without_last = measured([1, 1, 1, 1, None], influence=[0.25] * 4 + [None])
+        lines = [measured(influence=EVEN), {}, {"skipped": "too few"}, {}, without_last]
+
+        influences = [row.influence for row in table_of(lines).rows]
+
+        assert influences == pytest.approx([0.2375] * 4 + [0.05])
+
+    def test_influence_is_unknown_unless_it_was_measured(self) -> None:
+        assert {row.influence for row in table_of([measured()] * 9).rows} == {None}
+
+    def test_survive_a_restart(self) -> None:
+        line = measured([1, 2, 3, 4, 50], influence=IGNORING, alignment=EVEN, agreement=EVEN)
+        lines = [line, {}, {}] * 8
+
+        assert table_of(lines, restarts=True).rows == table_of(lines).rows
+
+    def test_leave_out_the_rounds_before_a_rollback(self) -> None:
+        search = {"round": 1, "devices": [4], "recomputed": 1, "found": True}
+        rollback = {"rollback": search | {"restored": 0, "discarded": 2}}
+        lines = [measured(influence=[0, 0, 0, 0, 1]), rollback, measured(influence=IGNORING)]
+
+        assert [row.influence for row in table_of(lines).rows] == IGNORING
+
+    @pytest.mark.parametrize(
+        "norm", [[0] * 5, [0, 0, 0, 1, 1], [1e-300] * 4 + [1e308], [1e308] * 5]
+    )
+    def test_stay_finite(self, norm: list[float]) -> None:
+        table = table_of([measured(norm, influence=EVEN)] * 9)
+
+        json.dumps([row.to_json() for row in table.rows], allow_nan=False)
+
+
+class TestNorms:
+    def test_name_the_site_and_the_ratio(self) -> None:
+        table = table_of([measured([0, 1, 1, 1, 6])] * 3, names=("", "", "", "", "Quito"))
+
+        assert [warning.partition(";")[0] for warning in table.warnings()] == [
+            "check device 0: its updates are zero",
+            "check device 4 (Quito): its updates are 6.0 times as large as the median",
+        ]
+
+    def test_follow_the_latest_updates(self) -> None:
+        broken = [measured([1, 1, 1, 1, 6])] * 6
+
+        assert concerns([measured()] * 50 + broken) == {4: "large"}
+        assert concerns([measured()] + broken + [measured()] * 6) == {}
+
+    def test_remember_a_huge_first_update_unless_it_was_stale(self) -> None:
+        first = measured([1, 1, 1, 1, 50])
+        later = [measured()] * 20
+
+        assert concerns([first, *later]) == {4: "large"}
+        assert concerns([first | {"staleness": {"4": 3}}, *later]) == {}
+
+    def test_allow_for_the_number_of_samples(self) -> None:
+        line = measured([0.01, 1, 1, 1, 30])
+
+        assert concerns([with_samples(line, 10, 1000, 1000, 1000, 30_000)] * 5) == {}
+        assert concerns([with_samples(line, *[1000] * 5)] * 5) == {0: "small", 4: "large"}
+
+    def test_allow_for_scripts_of_unknown_size(self) -> None:
+        scripts = {"problem": {"kind": "external"}}
+        line = measured([1, 1, 1, 5, 7])
+
+        assert concerns([line] * 5, scripts) == {4: "large"}
+        assert concerns([with_samples(line, *[9] * 5)] * 5, scripts) == {3: "large", 4: "large"}
+
+    def test_allow_for_a_site_that_converges_more_slowly(self) -> None:
+        assert concerns([measured()] + [measured([0.01] * 4 + [0.1])] * 9) == {}
+        assert concerns([measured()] + [measured([0.01] * 4 + [0.5])] * 9) == {4: "large"}
+
+    def test_are_not_judged_if_they_mean_nothing(self) -> None:
+        lines = [measured([1, 1, 1, 1, 6])] * 5
+
+        assert concerns(lines, {"privacy": {"epsilon": 1.0}}) == {}
+        assert concerns(lines, {"aggregator": {"kind": "fltrust", "trusted": 4}}) == {}
+        assert concerns(lines, retired=(4,)) == {}
+
+
+@pytest.mark.parametrize(
+    ("losses", "round", "expected"),
+    [
+        ([2.3, 2.2, 2.4, 2.3, 7.0], 0, {4: "loss"}),
+        ([2.3, 2.2, 2.4, 2.3, 7.0], 5, {}),
+        ([0.5, 1.2, 2.3, 4.0, 7.0], 0, {}),  # all sites differ
+        ([-1.0, 2.2, 2.4, 2.3, 7.0], 0, {}),
+    ],
+)
+def test_an_initial_loss_must_stand_out(losses: list[float], round: int, expected: Any) -> None:
+    reports = {str(i): {"round": round, "metrics": {"loss": x}} for i, x in enumerate(losses)}
+
+    assert concerns([measured() | {"claimed": {"reports": reports}}]) == expected
+
+
+class TestDirections:
+    AGREEMENT = (0.3, 0.2, 0.1, 0.3, -0.2)
+
+    def line(self, alignment: float) -> Line:
+        return measured(agreement=list(self.AGREEMENT), alignment=[0.5] * 4 + [alignment])
+
+    def test_name_a_site_that_disagrees_unless_the_aggregate_follows_it(self) -> None:
+        assert concerns([self.line(alignment=0.1)] * 10) == {4: "opposed"}
+        assert concerns([self.line(alignment=0.4)] * 10) == {}
+
+    def test_count_only_many_early_rounds(self) -> None:
+        assert concerns([self.line(alignment=0.1)] * 9) == {}
+        assert concerns([{}] * 20 + [self.line(alignment=0.1)] * 20) == {}
+
+    def with_losses(self, line: Line, *later: float) -> list[Line]:
+        """Eleven such lines, in which the sites' losses change from 2 to the later ones."""
+
+        def reporting(round: int, losses: Any) -> Line:
+            metrics = [{"round": round, "metrics": {"loss": loss}} for loss in losses]
+            reports = {str(device): report for device, report in enumerate(metrics)}
+            return line | {"claimed": {"reports": reports}}
+
+        return [reporting(0, [2.0] * 5), *[line] * 9, reporting(10, later)]
+
+    def test_spare_a_site_whose_data_the_model_learns(self) -> None:
+        line = self.line(alignment=0.1)
+
+        assert concerns(self.with_losses(line, 1, 1, 1, 1, 0.9)) == {}
+        assert concerns(self.with_losses(line, 1, 1, 1, 1, 1.1)) == {4: "opposed"}
+
+    def test_name_a_site_whose_loss_alone_has_risen(self) -> None:
+        line = self.line(alignment=0.4)
+        risen = self.with_losses(line, 1, 1, 1, 1, 4)
+
+        (warning,) = table_of(risen, restarts=True).warnings()
+        assert warning.startswith("check device 4: its loss rose from 2 to 4")
+        assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
+        assert concerns(risen, {"coding": {"load": 3, "tasks": "redrawn"}}) == {}
+
+    def test_name_an_agreeing_site_only_if_its_loss_and_its_updates_are_large(self) -> None:
+        ordinary = self.line(alignment=0.4)
+        large = ordinary | {"replies": ordinary["replies"] | {"norm": [3, 1, 1, 1, 1]}}
+
+        assert concerns(self.with_losses(large, 9, 1, 1, 1, 1)) == {0: "worse"}
+        assert concerns(self.with_losses(large, 4, 1, 1, 1, 1)) == {}
+        assert concerns(self.with_losses(ordinary, 9, 1, 1, 1, 1)) == {}
+
+
+class TestIgnoredSites:
+    def test_are_named_with_their_influence(self) -> None:
+        (warning,) = table_of([measured(influence=IGNORING)] * 9).warnings()
+
+        assert "almost ignored device 4" in warning
+        assert warning.endswith("influence 0.0% instead of 20.0%")
+
+    def test_exclude_small_and_rarely_sampled_sites(self) -> None:
+        small = with_samples(measured(influence=[0.2475] * 4 + [0.01]), 99, 99, 99, 99, 4)
+        absent = measured([1, 1, 1, 1, None], influence=[0.25] * 4 + [None])
+
+        assert concerns([small] * 9) == {}
+        assert concerns([measured(influence=EVEN)] * 6 + [absent] * 90) == {}
+
+    def test_exclude_sites_whose_larger_updates_are_only_scaled_down(self) -> None:
+        line = measured([1, 1, 1, 1, 3.5], influence=[0.23] * 4 + [0.08])
+
+        assert concerns([line] * 9) == {}
+
+    def test_exclude_sites_that_a_huge_update_drowns_out(self) -> None:
+        line = measured([1, 1, 1, 1, 996], influence=[0.001] * 4 + [0.996])
+
+        assert concerns([line] * 9) == {4: "large"}
+
+    def test_exclude_sites_that_may_have_been_unlucky(self) -> None:
+        picks = [measured(influence=[float(i == pick) for i in range(5)]) for pick in range(4)]
+
+        assert concerns(picks * 2) == {}
+        assert concerns(picks * 7) == {4: "ignored"}
+
+    def test_exclude_attackers_and_shared_data(self) -> None:
+        lines = [measured(influence=IGNORING)] * 9
+
+        assert concerns(lines, byzantine=(4,)) == {}
+        assert concerns(lines, {"coding": {"load": 1, "tasks": "redrawn"}}) == {}

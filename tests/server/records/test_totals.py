@@ -1,0 +1,75 @@
+import math
+
+import pytest
+from support.run_events import CLAIMED, Event, round_event
+
+from comlad_server.records import Totals
+
+FAULTY = [
+    round_event(0, 3, missing=[0], rejected={"1": "bad"}, stray=[[1, "twice"]], claimed=CLAIMED),
+    round_event(1, 3, participants=[0, 2], stray=[[0, "late"], [0, "twice"]], loss=None),
+    round_event(2, 3, participants=[1, 2], missing=[1], evaluated=False),
+]
+TCP = {"payload": 1, "message": 2, "tcp": 3}
+NO_TCP = {"payload": 1, "message": 2}
+NO_DEVICE = {"payload": 0, "message": 0}
+
+
+def totals_of(*events: Event) -> Totals:
+    totals = Totals(3)
+    for event in events:
+        totals = Totals.from_json(totals.to_json())  # as if the run were resumed
+        totals.add(event["record"])
+    return totals
+
+
+def test_counts_each_reply_as_one_kind() -> None:
+    totals = totals_of(*FAULTY)
+
+    assert totals.replies["accepted"] == [1, 0, 3]
+    assert totals.faults == {"missing": 2, "rejected": 1, "stray": 3}
+    assert totals.last_accepted == [1, None, 2]
+    assert totals.reasons == ["twice", "bad", ""]
+
+
+def test_keeps_metrics_and_claims_until_there_are_newer_ones() -> None:
+    totals = totals_of(*FAULTY)
+
+    assert (totals.rounds, totals.evaluated, totals.metrics) == (3, 2, {"loss": None})
+    assert [claims.get("metrics", {}).get("loss") for claims in totals.claimed] == [
+        None,
+        None,
+        0.25,
+    ]
+
+
+def test_a_row_has_the_replies_of_its_round_and_the_bytes_since_the_start() -> None:
+    row = totals_of(*FAULTY[:2]).row(FAULTY[1]["record"])
+
+    assert math.isnan(row["loss"])
+    assert (row["accepted"], row["missing"], row["rejected"], row["stray"]) == (2, 0, 0, 2)
+    assert (row["rounds"], row["up_message_bytes"], row["seconds"]) == (2, 720, 0.2)
+
+
+def test_keeps_the_measurements_of_the_last_accepted_reply() -> None:
+    first = round_event(0, 3, replies={"distance": [1.0, 2.0, None]})  # one vector overflowed
+    second = round_event(1, 3, replies={"distance": [None, None, 6.0]}, missing=[1])
+
+    assert totals_of(first, second, round_event(2, 3)).measured["distance"] == [None, 2.0, 6.0]
+
+
+@pytest.mark.parametrize(
+    ("rounds", "expected"),
+    [
+        ([TCP, NO_TCP, TCP], {"payload": 3, "message": 6}),
+        ([NO_TCP, TCP], {"payload": 2, "message": 4}),
+        ([NO_DEVICE, TCP, NO_DEVICE, TCP], {"payload": 2, "message": 4, "tcp": 6}),
+    ],
+)
+def test_has_the_layers_that_were_counted_in_all_rounds_with_messages(
+    rounds: list[dict[str, int]], expected: dict[str, int]
+) -> None:
+    totals = totals_of(*(round_event(t, 3, own) for t, own in enumerate(rounds)))
+
+    assert totals.bytes["up"] == {layer: 3 * count for layer, count in expected.items()}
+    assert totals.device_bytes["up"] == {layer: [count] * 3 for layer, count in expected.items()}

@@ -1,0 +1,257 @@
+"""The validation of replies, one at a time and in batches."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import (
+    GOOD,
+    accepted_vectors,
+    first_plan,
+    initial_state,
+    kept_indices,
+    payloads_for,
+    replies_to,
+    small,
+    sparse_payload,
+    uncompressed,
+)
+
+from comlad.algorithms.compression import COMPRESSORS, Attachments, Buffer, Payload
+from comlad.errors import MessageError, Status
+from comlad.rounds import LastAccepted, ServerState
+from comlad_server.coordinator import events
+from comlad_server.rounds import Replies, RoundHook, plan_round
+from comlad_server.setup import PreparedRun
+
+
+def first_replies(prepared: PreparedRun) -> Replies:
+    return replies_to(prepared, first_plan(prepared))
+
+
+def replies_read_by(read: Callable[..., Payload]) -> Replies:
+    """The replies to a method whose custom compressor has this `read`."""
+    prepared = small()
+    compressor = cast("Any", SimpleNamespace(read=read))
+    method = replace(prepared.method, compressor=compressor)
+    return Replies(method, first_plan(prepared), first_replies(prepared).coordinator)
+
+
+@pytest.mark.parametrize("participants", [None, (0, 2, 3, 4)])
+@pytest.mark.parametrize("arrived", [(4, 0, 3, 2), (4, 2)])
+def test_rows_are_in_the_order_of_ids(
+    participants: tuple[int, ...] | None, arrived: tuple[int, ...]
+) -> None:
+    prepared = uncompressed()
+    replies = replies_to(prepared, replace(first_plan(prepared), participants=participants))
+
+    for device in arrived:
+        replies.accept(device, np.full(6, float(device)).tobytes(), b"")
+
+    assert replies.collector.take(sorted(arrived)).tolist() == [[i] * 6 for i in sorted(arrived)]
+
+
+@pytest.mark.parametrize("indices", [[0, 0, 0], [2, 1, 3], [-1, 0, 1], [0, 1, 6], [0, 1], None])
+def test_checks_the_indices_of_a_custom_compressor(indices: list[int] | None) -> None:
+    read = Payload(np.ones(3), b"", None if indices is None else np.array(indices))
+    replies = replies_read_by(lambda *_: read)
+
+    with pytest.raises(MessageError):
+        replies.accept(0, b"", b"")
+
+
+def test_values_must_be_finite_in_the_type_of_the_aggregator() -> None:
+    prepared = uncompressed()
+    vars(prepared.method)["dtype"] = np.dtype(np.float32)  # as for a neural network
+    replies = first_replies(prepared)
+
+    replies.accept(0, np.full(6, 3e38).tobytes(), b"")
+    with raises("not-finite", "values", MessageError):
+        replies.accept(1, np.full(6, 4e38).tobytes(), b"")
+
+
+def test_values_are_at_the_coordinates_that_the_server_chose_for_the_device() -> None:
+    prepared = small("compressor.index=seeded")
+    replies = first_replies(prepared)
+
+    for device in range(5):
+        replies.accept(device, GOOD.value_bytes, b"")
+
+    chosen = [kept_indices(payload) for payload in payloads_for(prepared, replies.plan)]
+    assert [np.flatnonzero(row).tolist() for row in accepted_vectors(replies).values()] == chosen
+    assert chosen != [chosen[0]] * 5
+
+
+def test_sparse_replies_are_stored_with_short_indices() -> None:
+    dimension = 200_000
+    problem = {"kind": "quadratic", "dimension": dimension}
+    replies = first_replies(small("compressor.keep=0.1", problem=problem))
+    sent = sparse_payload(
+        dimension, np.arange(0, dimension, 10), np.ones(dimension // 10, np.float32)
+    )
+
+    replies.accept(3, sent.value_bytes, sent.index_bytes)
+
+    (stored,) = replies.collector.take([3])
+    assert stored.indices.dtype == np.int32
+    assert (stored.indices == sent.indices).all()
+
+
+class TestReplies:
+    def test_are_accepted_rejected_or_missing(self) -> None:
+        replies = first_replies(small())
+
+        replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
+        replies.reject(1, MessageError("malformed"))
+
+        assert replies.cohort.accepted == {3}
+        assert replies.cohort.rejected == {1: "malformed"}
+        assert replies.cohort.missing == {0, 2, 4}
+        assert replies.cohort.all_replied({1, 3})
+        assert not replies.cohort.all_replied({0, 1})
+        assert replies.cohort.any_replied({0, 1})
+        assert not replies.cohort.any_replied({0, 2})
+
+    def test_cannot_be_replaced_by_a_second_one(self) -> None:
+        replies = first_replies(small())
+        replies.accept(3, GOOD.value_bytes, GOOD.index_bytes)
+        replies.reject(1, MessageError("malformed"))
+
+        for device in (1, 3):
+            with pytest.raises(MessageError) as caught:
+                replies.accept(device, GOOD.value_bytes, GOOD.index_bytes)
+            assert (caught.value.code, caught.value.status) == ("unexpected", Status.ALREADY_EXISTS)
+            replies.reject(device, MessageError("again"))
+        assert replies.cohort.rejected == {1: "malformed"}
+        assert replies.stray == [(1, "again"), (3, "again")]
+
+
+def part(device: int, value: float = 1.0) -> tuple[int, bytes, bytes]:
+    """A well-formed reply for `small()` with four equal values."""
+    return device, np.full(4, value, np.float32).tobytes(), GOOD.index_bytes
+
+
+def statuses(errors: dict[int, Exception]) -> list[tuple[int, Status]]:
+    return [(i, error.status) for i, error in errors.items() if isinstance(error, MessageError)]
+
+
+def first_values(replies: Replies) -> dict[int, float]:
+    return {device: vector[0] for device, vector in accepted_vectors(replies).items()}
+
+
+class TestBatches:
+    @pytest.mark.parametrize("block", [6, 12, 2**20])  # one, two or all replies at a time
+    def test_accept_the_valid_replies_among_hostile_ones(
+        self, block: int, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr("comlad_server.rounds._replies._BLOCK_VALUES", block)
+        prepared = small("devices.count=8")
+        plan = replace(first_plan(prepared), participants=tuple(range(7)))
+        replies = replies_to(prepared, plan)
+        batch = [
+            part(4, 4),
+            part(1, np.nan),
+            part(4, 9),  # a duplicate of a valid reply
+            (2, b"short", GOOD.index_bytes),
+            part(1),  # a second attempt
+            part(7),  # not a participant
+            part(0, 2),
+            (3, GOOD.value_bytes, b"\xff"),
+            part(5, 5),
+        ]
+
+        errors = replies.accept_all(batch)
+
+        invalid = Status.INVALID_ARGUMENT
+        duplicate = Status.ALREADY_EXISTS
+        assert statuses(errors) == [
+            (1, invalid),
+            (2, duplicate),
+            (3, invalid),
+            (4, duplicate),
+            (5, Status.FAILED_PRECONDITION),
+            (7, invalid),
+        ]
+        for position, error in errors.items():
+            assert isinstance(error, MessageError)
+            replies.reject(batch[position][0], error)
+        cohort = replies.cohort
+        assert (sorted(cohort.rejected), cohort.missing, cohort.not_finite_count) == (
+            [1, 2, 3],
+            {6},
+            1,
+        )
+        assert [device for device, _ in replies.stray] == [4, 1, 7]
+        assert first_values(replies) == {0: 2, 4: 4, 5: 5}
+
+    def test_ignore_one_reply_of_an_excluded_device(self) -> None:
+        replies = first_replies(small())
+        replies.coordinator.handle(events.Excluded(2, "banned"))
+
+        errors = replies.accept_all([part(2), part(0), part(2)])
+
+        assert statuses(errors) == [(2, Status.ALREADY_EXISTS)]
+        assert first_values(replies) == {0: 1}
+
+    def test_may_mix_compressed_and_uncompressed_replies(self) -> None:
+        prepared = small(estimator={"kind": "ef21", "start": "warm"})
+        state = replace(initial_state(prepared), round=1, last_accepted={1: LastAccepted(1)})
+        replies = replies_to(prepared, plan_round(prepared.method, state))
+        whole = np.full(6, 7, np.float32).tobytes()
+
+        errors = replies.accept_all([(0, whole, b""), part(1), (2, whole, b""), part(3)])
+
+        assert statuses(errors) == [(3, Status.INVALID_ARGUMENT)]
+        assert first_values(replies) == {0: 7, 1: 1, 2: 7}
+
+    def test_survive_a_bug_in_a_custom_compressor(self) -> None:
+        compressor = small().method.compressor
+        bug = ZeroDivisionError()
+
+        def read(values: bytes, *others: Any) -> Payload:
+            if not any(values):
+                raise bug
+            return compressor.read(values, *others)
+
+        replies = replies_read_by(read)
+
+        assert replies.accept_all([part(0), part(1, 0), part(2)]) == {1: bug}
+        assert first_values(replies) == {0: 1, 2: 1}
+
+    def test_give_no_second_attempt_after_a_hook_has_rejected_a_reply(self) -> None:
+        class Signed(RoundHook):
+            def received(
+                self, device: int, values: Buffer, indices: bytes, attached: Attachments
+            ) -> None:
+                if attached.commitment != b"!":
+                    raise MessageError("the reply is not signed")
+
+        prepared = small()
+        signed = Attachments(commitment=b"!")
+        coordinator = first_replies(prepared).coordinator
+        replies = Replies(prepared.method, first_plan(prepared), coordinator, [Signed()])
+
+        errors = replies.accept_all([part(0), part(0), part(1)], [Attachments(), signed, signed])
+
+        assert statuses(errors) == [(0, Status.INVALID_ARGUMENT), (1, Status.ALREADY_EXISTS)]
+        assert first_values(replies) == {1: 1}
+
+
+@pytest.mark.parametrize("kind", COMPRESSORS.builtin)
+def test_the_replies_of_a_diverged_run_are_rejected_as_not_finite(kind: str) -> None:
+    """The coordinator diagnoses divergence from this code."""
+    required = {"qsgd": {"levels": 4}}.get(kind, {})
+    keep = {"keep": 4} if hasattr(COMPRESSORS.lookup(kind), "kept_count") else {}
+    prepared = small(compressor={"kind": kind} | required | keep)
+    plan = plan_round(prepared.method, ServerState(1, np.full(6, 1e308)))
+    payloads = enumerate(payloads_for(prepared, plan))
+
+    errors = replies_to(prepared, plan).accept_all(
+        [(device, payload.value_bytes, payload.index_bytes) for device, payload in payloads]
+    )
+
+    assert [getattr(error, "code", None) for error in errors.values()] == ["not-finite"] * 5

@@ -1,0 +1,58 @@
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.samples import small
+
+from comlad import save_initial
+from comlad.experiment import read_experiment
+from comlad_device.storage import _needs as device_needs
+from comlad_server._options import ServerOptions
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup.needs import estimate_needs, resource_warnings
+
+DIMENSION = 2000
+MODEL_BYTES = 8 * DIMENSION
+
+
+def experiment(**tables: Any) -> PreparedRun:
+    problem = {"kind": "quadratic", "dimension": DIMENSION}
+    return small("rounds=2", **{"problem": problem, "compressor": None} | tables)
+
+
+def test_counts_the_optimizer_and_the_downlink_in_a_checkpoint() -> None:
+    prepared = experiment(step={"kind": "adam", "learning_rate": 0.1}, downlink={"bits": 8})
+
+    needs = estimate_needs(prepared)
+
+    assert needs.checkpoint == 4 * MODEL_BYTES
+    assert needs.replies == prepared.method.device_count * MODEL_BYTES
+
+
+def test_counts_the_candidates_of_validated_weights(tmp_path: Path) -> None:
+    save_initial({"weight": np.zeros(DIMENSION)}, tmp_path / "initial.safetensors")
+    (tmp_path / "zero.py").write_text("def loss(model): return 0")
+    problem = {"kind": "external", "initial": "initial.safetensors", "validation": "zero.py:loss"}
+    tables = {"rounds": 1, "devices": {"count": 3}, "problem": problem}
+
+    def memory(preset: str) -> int:
+        prepared = prepare(read_experiment(tables | {"preset": preset}, tmp_path))
+        return estimate_needs(prepared).memory
+
+    assert memory("validated-fedavg") - memory("fedavg") == 5 * MODEL_BYTES
+
+
+def test_both_sides_warn_if_memory_is_short(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = experiment()
+    options = ServerOptions(listen="127.0.0.1:0", out=tmp_path)
+    monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 3 * MODEL_BYTES)
+
+    [on_server] = resource_warnings(prepared, options, spools=False)
+    [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)
+
+    assert "--spool" in on_server
+    assert resource_warnings(prepared, options, spools=True) == []
+    assert "raise the memory limit" in on_device

@@ -1,0 +1,164 @@
+"""An experiment with an attack or a key that has no effect runs, but with a warning."""
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+from support.attack_samples import ATTACKS_TO_TRY
+from support.samples import name_of, tables
+
+from comlad.errors import ConfigError
+from comlad.experiment import read_experiment
+from comlad.problems import SoftmaxRegression
+from comlad.problems.datasets import Data, Samples
+from comlad_server.setup import experiment_warnings
+
+# Attacks whose last parameter makes them ineffective.
+WITHOUT_EFFECT: list[dict[str, Any]] = [
+    {"kind": "alie", "z": 0.0},
+    {"kind": "ipm", "epsilon": -1.0},
+    {"kind": "foe", "tau": 0.0},
+    {"kind": "gaussian", "around": "own", "deviation": 0.0},
+    {"kind": "sign-flip", "factor": 1.0},
+    {"kind": "sign-flip", "target": "mean", "factor": 1.0},
+    {"kind": "partial-corruption", "factor": 1.0},
+    {"kind": "quantizer-range", "factor": 1.0},
+    {"kind": "crash", "since": 3},
+    {"kind": "straggler", "delay": 3},
+    {"kind": "replay", "delay": 4},
+    {"kind": "opt-alie", "f": 0},
+    {"kind": "opt-ipm", "evaluations": 1},
+]
+
+
+def warnings_of(*assignments: str, **changes: Any) -> list[str]:
+    return experiment_warnings(read_experiment(tables(*assignments, aggregator=None, **changes)))
+
+
+@pytest.mark.parametrize("attack", WITHOUT_EFFECT)
+def test_says_why_an_attack_has_no_effect(attack: dict[str, Any]) -> None:
+    key, value = [*attack.items()][-1]
+
+    (warning,) = warnings_of(attack=attack)
+
+    assert attack["kind"] in warning
+    assert f"{key} = {value:g}" in warning
+
+
+def test_says_which_z_alie_derives_and_what_to_set() -> None:
+    (warning,) = warnings_of(devices={"count": 12, "byzantine": 2}, attack={"kind": "alie"})
+
+    assert "z = 0" in warning
+    assert "z = 1.5" in warning
+
+
+def test_says_that_an_attack_needs_byzantine_devices() -> None:
+    (warning,) = warnings_of("devices.byzantine=0")
+
+    assert "byzantine = 0" in warning
+
+
+@pytest.mark.parametrize(
+    "attack", [a for a in ATTACKS_TO_TRY if a.get("since") != 10**6], ids=name_of
+)
+def test_is_silent_about_attacks_with_an_effect(attack: dict[str, Any]) -> None:
+    assert warnings_of(devices={"count": 11, "byzantine": 2}, attack=attack) == []
+
+
+def test_is_silent_without_an_attack() -> None:
+    assert warnings_of("devices.byzantine=0", attack=None) == []
+
+
+def test_says_how_often_too_many_byzantine_devices_take_part() -> None:
+    (warning,) = warnings_of(
+        devices={"count": 100, "byzantine": 30, "per_round": 20}, attack={"kind": "sign-flip"}
+    )
+
+    assert "more than 9" in warning
+    assert " 33 " in warning
+
+
+def test_judges_an_attack_on_all_cached_updates() -> None:
+    devices = {"count": 20, "per_round": 5, "max_staleness": 2, "byzantine": 4}
+    experiment = read_experiment(tables(devices=devices, attack={"kind": "alie"}))
+
+    assert not any("no effect" in warning for warning in experiment_warnings(experiment))
+
+
+@pytest.mark.parametrize("split", [None, "iid", "label", "dirichlet", "similarity"])
+@pytest.mark.parametrize(("key", "needed"), [("alpha", "dirichlet"), ("similarity", "similarity")])
+def test_says_which_split_a_key_needs(key: str, needed: str, split: str | None) -> None:
+    problem = {"kind": "softmax-regression", key: 0.1} | ({"split": split} if split else {})
+
+    warnings = warnings_of(problem=problem)
+
+    expected = f'[problem] {key} has no effect unless you set problem.split = "{needed}"'
+    assert warnings == ([] if split == needed else [expected])
+
+
+@pytest.mark.parametrize("setting", [{"alpha": 0.1}, {"similarity": 0.1}, {"data_seed": 1}])
+def test_says_that_federated_data_is_not_split(setting: dict[str, float]) -> None:
+    problem = {"kind": "softmax-regression", "data": "devices", "test": "digits", **setting}
+
+    (warning,) = warnings_of(problem=problem, coding=None)
+
+    assert f'{next(iter(setting))} has no effect with data = "devices"' in warning
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnSplit(SoftmaxRegression):
+    def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
+        dirichlet = SoftmaxRegression(split="dirichlet", alpha=self.alpha)
+        return dirichlet.split_into(subsets, seed, samples)
+
+
+def test_does_not_judge_the_keys_of_a_custom_split() -> None:
+    experiment = replace(read_experiment(tables(aggregator=None)), problem=OwnSplit(alpha=0.1))
+
+    assert not experiment_warnings(experiment)
+
+
+def defended(rule: str, **devices: Any) -> dict[str, Any]:
+    return tables(aggregator={"kind": rule}, attack=None, devices=devices)
+
+
+@pytest.mark.parametrize(
+    ("rule", "devices", "key"),
+    [
+        ("bulyan", {"count": 7, "tolerate": 1}, "[aggregator]"),
+        ("bulyan", {"count": 8, "tolerate": 1}, None),
+        ("bulyan", {"count": 7, "tolerate": 1, "missing": "fault"}, None),
+        ("bulyan", {"count": 20, "tolerate": 1, "per_round": 7}, "[aggregator]"),
+        ("trimmed-mean", {"count": 7, "tolerate": 1}, None),
+        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 6}, "[devices] per_round"),
+        ("trimmed-mean", {"count": 20, "tolerate": 2, "per_round": 7}, None),
+    ],
+)
+def test_warns_if_silent_attackers_can_stall_a_run_with_more_than_3f_devices(
+    rule: str, devices: dict[str, Any], key: str | None
+) -> None:
+    warnings = experiment_warnings(read_experiment(defended(rule, **devices)))
+
+    assert len(warnings) == (key is not None)
+    assert all(key and each.startswith(key) and "attackers" in each for each in warnings)
+
+
+@pytest.mark.parametrize(
+    ("rule", "devices", "enough"),
+    [
+        ("mean", {"count": 4, "per_round": 1}, {"per_round": 2}),
+        ("mean", {"count": 4, "quorum": 4}, {"quorum": 3}),
+        ("mean", {"count": 2, "always_await": [0, 1]}, {"always_await": [0]}),
+        ("median", {"count": 3, "tolerate": 1}, {"count": 4}),
+        ("median", {"count": 3, "tolerate": 1}, {"missing": "fault"}),
+        ("median", {"count": 3, "tolerate": 1}, {"max_staleness": 5}),
+        ("bulyan", {"count": 7, "tolerate": 1}, {"count": 8}),
+    ],
+)
+def test_refuses_a_waiting_budget_if_rounds_need_all_replies(
+    rule: str, devices: dict[str, Any], enough: dict[str, Any]
+) -> None:
+    with pytest.raises(ConfigError, match="wait_budget has no effect"):
+        read_experiment(defended(rule, wait_budget=1, **devices))
+
+    read_experiment(defended(rule, wait_budget=1, **devices | enough))

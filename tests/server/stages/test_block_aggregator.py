@@ -1,0 +1,211 @@
+"""Long vectors are aggregated in blocks of columns, with the same result as a matrix."""
+
+import tracemalloc
+from typing import Any
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import (
+    first_plan,
+    fresh_rng,
+    initial_state,
+    replies_to,
+    small,
+    with_dense_aggregator,
+)
+from support.simulated_rounds import simulate
+
+from comlad.algorithms.aggregation import Aggregation, Context, Rows
+from comlad.errors import MessageError
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.rounds import close_round, plan_round
+from comlad_server.setup import PreparedRun
+
+NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
+
+
+def experiment(dimension: int, **tables: Any) -> PreparedRun:
+    problem = {"kind": "quadratic", "dimension": dimension}
+    return small("rounds=2", **{"problem": problem, "compressor": None, "aggregator": NNM} | tables)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize(
+    ("rule", "before", "weights"),
+    [
+        ("mean", [], None),
+        ("trimmed-mean", [{"kind": "nnm"}], None),
+        ("trimmed-mean", [{"kind": "nnm"}], [1, 3, 2, 2, 1]),
+        ("median", [{"kind": "bucketing"}], None),
+        ("meamed", [{"kind": "arc"}], None),
+        ("phocas", [], [1, 3, 2, 2, 1]),
+        ("mean-of-senders", [{"kind": "clipping", "limit": "median"}], None),
+    ],
+)
+def test_rows_give_the_aggregate_of_their_matrix(
+    rule: str, before: list[Any], weights: Any, dtype: Any
+) -> None:
+    matrix = fresh_rng().normal(size=(5, 110_001)).astype(dtype)
+    matrix[0, ::3], matrix[1] = 0, 1e30 * matrix[1]
+    matrix.flags.writeable = False
+    kept = np.flatnonzero(matrix[0]).astype(np.int32)
+    vectors = [(kept, matrix[0, kept]), *((None, row) for row in matrix[1:])]
+    aggregation = Aggregation.of({"kind": rule, "before": before})
+    width = matrix.shape[1]
+    context = Context(1, fresh_rng, weights=weights and np.array(weights))
+
+    found = aggregation.aggregate_lazy_rows(
+        Rows(vectors, width, matrix.dtype), context, np.empty(width)
+    )
+
+    assert aggregation.accepts_lazy_rows
+    np.testing.assert_allclose(found, aggregation(matrix, context), atol=100 * np.finfo(dtype).eps)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("rule", ["trimmed-mean", "median", "meamed", "phocas", "mean"])
+@pytest.mark.parametrize("spread", [0.0, 3.0])  # many distinct neighborhoods, or few
+@pytest.mark.parametrize(
+    ("n", "f"), [(2, 0), (6, 1), (13, 3), pytest.param(40, 9, marks=pytest.mark.long)]
+)
+def test_mixed_rows_give_the_aggregate_of_their_matrix(
+    n: int, f: int, spread: float, rule: str
+) -> None:
+    rng = fresh_rng(n)
+    matrix = rng.normal(size=(n, 45_001)) * (1 + spread * rng.random((n, 1)))
+    rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
+    aggregation = Aggregation.of(NNM | {"kind": rule})
+    context = Context(f, fresh_rng)
+
+    found = aggregation.aggregate_lazy_rows(rows, context, np.empty(matrix.shape[1]))
+
+    np.testing.assert_allclose(found, aggregation(matrix, context), atol=1e-13)
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        {"step": {"learning_rate": 0.1, "momentum": 0.9, "nesterov": True, "weight_decay": 0.1}},
+        {"step": {"kind": "adam", "learning_rate": 0.1}, "estimator": {"kind": "momentum"}},
+        {"compressor": {"kind": "random-sparsification", "keep": 0.3}},
+    ],
+)
+def test_a_run_is_bit_identical_to_one_with_a_matrix(
+    tables: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run(prepared: PreparedRun) -> list[Any]:
+        return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
+
+    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    prepared = experiment(1000, **tables)
+
+    assert run(prepared) == run(with_dense_aggregator(prepared))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("rule", ["mean", "median"])  # the latter is zero everywhere
+@pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "round-robin"])
+def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
+    kind: str, rule: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run() -> tuple[list[Any], list[Any]]:
+        prepared = experiment(
+            2000,
+            compressor={"kind": kind, "keep": 10},
+            estimator={"kind": "plain", "biased": True},
+            aggregator={"kind": rule},
+            downlink={"bits": 2},
+            evaluation={"distances": 1},
+        )
+        simulation = Simulation(prepared)
+        exact = []
+        close = []
+        for _ in range(6):
+            record = simulation.record(closed := simulation.run_round())
+            sent = closed.state.sent
+            assert sent is not None
+            exact.append((closed.state.model.tobytes(), sent.model.tobytes(), sent.id))
+            close += [record.update_norm, *closed.outcome.distances.values()]
+        return exact, close
+
+    exact, close = run()
+    monkeypatch.setattr("comlad_server.stages._sparse._BLOCK_WIDTH", 500)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.delattr("comlad_server.stages.RoundAggregator._empty_aggregate")
+
+    assert [*run()] == [exact, pytest.approx(close)]
+
+
+@pytest.mark.long
+def test_a_round_allocates_only_the_new_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.algorithms.aggregation._blocks.available_cores", lambda: 1)
+    prepared = experiment(2**21)
+    state = initial_state(prepared)
+    values = np.ones(2**21).tobytes()
+    tracemalloc.start()
+    try:
+        replies = replies_to(prepared, plan_round(prepared.method, state))
+        for device in range(5):
+            replies.accept(device, values, b"")
+        after, _ = close_round(state, replies, replies.coordinator.close())
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+    assert (after.model < 0).all()
+    assert peak < 1.75 * len(values)
+
+
+def test_rejects_nan_at_the_end_of_a_long_vector() -> None:
+    prepared = experiment(2**20 + 1)
+    replies = replies_to(prepared, first_plan(prepared))
+
+    with raises("not-finite", "values", MessageError) as caught:
+        replies.accept(0, np.append(np.zeros(2**20), np.nan).tobytes(), b"")
+
+    assert str(2**20) in str(caught.value)
+
+
+@pytest.mark.parametrize("sparsifier", [[], [{"kind": "round-robin", "keep": 0.3}]])
+def test_compressed_replies_give_the_model_of_decoded_ones(
+    sparsifier: list[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run() -> tuple[bool, list[bytes]]:
+        prepared = experiment(
+            2000,
+            compressor=[*sparsifier, {"kind": "chunk-quantization", "chunk": 16}],
+            estimator={"kind": "plain", "biased": True},
+            aggregator=NNM if sparsifier else {"kind": "trimmed-mean"},
+            downlink={"bits": 2},
+        )
+        models = [state.model.tobytes() for state, _ in simulate(prepared)]
+        return prepared.method.aggregator.accepts_encoded_values, models
+
+    was_encoded, expected = run()
+    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
+
+    assert not was_encoded
+    assert run() == (True, expected)
+
+
+def test_rows_with_32_bit_indices_can_be_read_beyond_their_range() -> None:
+    indices = np.array([2**31 - 1], np.int32)
+    rows = Rows([(indices, np.ones(1))], 2**33, np.dtype(np.float64))
+
+    assert rows[:, 2**31 - 1 : 2**31 + 1].tolist() == [[1, 0]]
+    assert rows[:, 2**32 : 2**32 + 2].tolist() == [[0, 0]]
+
+
+def test_rows_can_have_the_bits_of_their_matrix() -> None:
+    matrix = fresh_rng().standard_normal((10, 70_001), np.float32)
+    rows = Rows([(None, row) for row in matrix], matrix.shape[1], matrix.dtype)
+    aggregation = Aggregation.of(NNM)
+    context = Context(2, fresh_rng)
+
+    out = np.empty(matrix.shape[1])
+    found = aggregation.aggregate_lazy_rows(rows, context, out, rounds_like_array=True)
+
+    assert np.array_equal(found, aggregation(matrix, context))

@@ -1,0 +1,325 @@
+import json
+import zipfile
+from collections.abc import Callable
+from dataclasses import replace
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.expected_errors import raises
+from support.samples import fresh_rng, small
+
+from comlad.problems import Data
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.checkpoint_files import read_checkpoint, write_checkpoint
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.storage.result_files import Results
+
+PREPARED = small("rounds=100")
+
+
+def session_after(rounds: int, prepared: PreparedRun = PREPARED) -> Session:
+    session = Session(prepared)
+    for _ in range(rounds):
+        session.record(session.close_round(session.open_round()))
+    return session
+
+
+def save(out: Path, *rounds: int, prepared: PreparedRun = PREPARED) -> list[Path]:
+    """The checkpoints of one run after so many rounds."""
+    out.mkdir(exist_ok=True)
+    checkpoints = Checkpoints(out, prepared, 1)
+    return [
+        checkpoints.save(Checkpoint(session_after(count, prepared).snapshot(), 0, {"seconds": 2}))
+        for count in rounds
+    ]
+
+
+def find(out: Path, path: Path | None = None, prepared: PreparedRun = PREPARED) -> Checkpoint:
+    found = find_checkpoint(out, prepared, path)
+    assert found is not None
+    return found
+
+
+def error_of(out: Path, path: Path | None = None, prepared: PreparedRun = PREPARED) -> str:
+    with raises("unreadable" if prepared is PREPARED else "mismatch") as caught:
+        find(out, path, prepared)
+    message = str(caught.value)
+    assert "\n" not in message
+    return message
+
+
+def names(out: Path) -> list[str]:
+    return sorted(path.name for path in (out / "checkpoints").iterdir())
+
+
+class TestCheckpoints:
+    def test_reads_what_was_saved(self, tmp_path: Path) -> None:
+        (path,) = save(tmp_path, 3)
+
+        found = find(tmp_path)
+
+        saved = session_after(3).snapshot()
+        assert found.path == path
+        assert found.totals == {"seconds": 2}
+        assert found.snapshot.round == 3
+        assert found.snapshot.summary == json.loads(json.dumps(saved.summary))
+        assert found.snapshot.arrays.keys() == saved.arrays.keys()
+        assert found.snapshot.arrays["model"].tobytes() == saved.arrays["model"].tobytes()
+
+    def test_finds_none_in_a_new_directory(self, tmp_path: Path) -> None:
+        assert find_checkpoint(tmp_path / "new", PREPARED) is None
+
+    def test_keeps_two_and_finds_the_newest(self, tmp_path: Path) -> None:
+        save(tmp_path, 1, 2, 10, 9)
+
+        assert names(tmp_path) == ["round-0000000009.npz", "round-0000000010.npz"]
+        assert find(tmp_path).snapshot.round == 10
+
+    def test_ignores_the_draft_of_a_program_that_was_killed(self, tmp_path: Path) -> None:
+        (path,) = save(tmp_path, 2)
+        path.with_name("round-0000000009.draft").write_bytes(path.read_bytes()[:100])
+
+        assert find(tmp_path).snapshot.round == 2
+        save(tmp_path, 9)
+        assert find(tmp_path).snapshot.round == 9
+        assert names(tmp_path) == ["round-0000000002.npz", "round-0000000009.npz"]
+
+    def test_keeps_the_last_one_if_the_next_cannot_be_written(self, tmp_path: Path) -> None:
+        save(tmp_path, 2)
+        (tmp_path / "checkpoints" / "round-0000000003.draft").mkdir()
+
+        with pytest.raises(OSError, match=r"round-0000000003\.draft"):
+            save(tmp_path, 3)
+
+        assert find(tmp_path).snapshot.round == 2
+
+    def test_numpy_can_read_a_checkpoint(self, tmp_path: Path) -> None:
+        (path,) = save(tmp_path, 2)
+
+        with np.load(path) as arrays:
+            assert arrays["model"].shape == (6,)
+
+    def test_one_is_due_every_k_rounds_and_at_the_end(self, tmp_path: Path) -> None:
+        checkpoints = Checkpoints(tmp_path, PREPARED, 3)
+
+        assert [checkpoints.due(rounds) for rounds in range(5)] == [False] * 3 + [True] * 2
+        assert not checkpoints.due(0, at_the_end=True)
+        checkpoints.save(Checkpoint(session_after(4).snapshot(), 0))
+        assert [checkpoints.due(rounds) for rounds in (4, 5, 6)] == [False, False, True]
+        assert not checkpoints.due(4, at_the_end=True)
+        assert checkpoints.due(5, at_the_end=True)
+        assert not Checkpoints(tmp_path, PREPARED, 0).due(9, at_the_end=True)
+
+    @pytest.mark.parametrize("start", [3, 4, 5])
+    def test_the_schedule_does_not_depend_on_a_restart(self, tmp_path: Path, start: int) -> None:
+        checkpoints = Checkpoints(tmp_path, PREPARED, 3, start)
+
+        assert next(filter(checkpoints.due, range(start + 1, 10))) == 6
+
+
+def flipped(data: bytes, place: int) -> bytes:
+    return data[:place] + bytes([data[place] ^ 0x10]) + data[place + 1 :]
+
+
+class TestDamagedCheckpoint:
+    def damaged(self, out: Path, change: Callable[[bytes], bytes]) -> str:
+        older, newer = save(out, 2, 4)
+        newer.write_bytes(change(newer.read_bytes()))
+
+        message = error_of(out)
+
+        assert str(newer) in message
+        assert message.endswith(f"--resume-from {older}")
+        assert find(out, older).snapshot.round == 2
+        return message
+
+    @pytest.mark.parametrize("part", [0.0, 0.01, 0.3, 0.5, 0.9, 0.99])
+    def test_is_rejected_with_the_name_of_an_older_one(self, tmp_path: Path, part: float) -> None:
+        message = self.damaged(tmp_path, lambda data: data[: int(part * len(data))])
+
+        assert "SHA-256" in message
+
+    def test_is_rejected_with_more_or_other_bytes(self, tmp_path: Path) -> None:
+        self.damaged(tmp_path, lambda data: data + b"\0")
+        # Some file systems leave such a hole after a power cut.
+        self.damaged(tmp_path, lambda data: data[:100] + bytes(400) + data[500:])
+
+    @pytest.mark.long
+    def test_is_rejected_whichever_byte_has_changed(self, tmp_path: Path) -> None:
+        """An .npz alone has no checksum for some bytes of its headers."""
+        (path,) = save(tmp_path, 2)
+        data = path.read_bytes()
+        bad = tmp_path / "bad.npz"
+
+        for place in {*range(0, len(data), 5), *range(len(data) - 40, len(data))}:
+            bad.write_bytes(flipped(data, place))
+            assert str(bad) in error_of(tmp_path, bad)
+
+    def test_is_rejected_without_a_hint_if_there_is_no_other(self, tmp_path: Path) -> None:
+        (path,) = save(tmp_path, 2)
+        path.write_bytes(b"")
+
+        assert "--resume-from" not in error_of(tmp_path)
+
+
+class TestUnsuitableCheckpoint:
+    def test_of_another_experiment_is_rejected(self, tmp_path: Path) -> None:
+        _, newer = save(tmp_path, 2, 4)
+
+        message = error_of(tmp_path, prepared=small("rounds=100", "seed=2"))
+
+        # The older one cannot be used either, and is not named.
+        assert str(newer) in message
+        assert "seed = 1" in message
+        assert "--resume-from" not in message
+
+    def test_of_more_rounds_with_a_schedule_over_all_rounds_names_it(self, tmp_path: Path) -> None:
+        save(tmp_path, 2, prepared=small("rounds=20", "step.cosine=true"))
+
+        message = error_of(tmp_path, prepared=small("rounds=40", "step.cosine=true"))
+
+        assert "[step] cosine = 20" in message
+        assert "--start-from" in message
+        with raises("conflict", "step.cosine"):  # the added rounds would have a rate of 0
+            small("rounds=40", "step.cosine=20")
+
+    def test_of_other_data_is_rejected(self, tmp_path: Path) -> None:
+        save(tmp_path, 2)
+        features = PREPARED.data.train["features"]
+        data = Data({**PREPARED.data.train, "features": features[::-1]})
+
+        message = error_of(tmp_path, prepared=replace(PREPARED, data=data))
+
+        assert "data" in message
+
+    def test_of_another_text_of_a_python_file_is_rejected(self, tmp_path: Path) -> None:
+        code = tmp_path / "my_rule.py"
+        text = "from comlad.algorithms.aggregation import Mean\nclass Rule(Mean): pass\n"
+        aggregator = {"kind": f"{code}:Rule"}
+        code.write_text(text)
+        save(tmp_path, 1, prepared=small(aggregator=aggregator))
+
+        code.write_text(text + "# changed\n")
+
+        message = error_of(tmp_path, prepared=small(aggregator=aggregator))
+        assert str(code) in message
+
+    def test_with_more_rounds_than_the_experiment_is_rejected(self, tmp_path: Path) -> None:
+        save(tmp_path, 4)
+
+        message = error_of(tmp_path, prepared=small("rounds=3"))
+
+        assert "4 rounds" in message
+        assert find(tmp_path, prepared=small("rounds=4")).snapshot.round == 4
+        assert find(tmp_path, prepared=small("rounds=1000")).snapshot.round == 4
+
+    def test_in_another_format_is_rejected(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr("comlad_server.storage.checkpoint_files._FORMAT_VERSION", 99)
+            save(tmp_path, 2)
+
+        assert "format 99" in error_of(tmp_path)
+
+    @pytest.mark.parametrize("content", [b"", b"PK\3\4", b"\x93NUMPY", b"{}", bytes(4096)])
+    def test_that_is_another_file_is_rejected(self, tmp_path: Path, content: bytes) -> None:
+        path = tmp_path / "picture.npz"
+        path.write_bytes(content)
+
+        assert str(path) in error_of(tmp_path, path)
+
+    def test_that_does_not_exist_or_is_a_directory_is_rejected(self, tmp_path: Path) -> None:
+        assert "no.npz" in error_of(tmp_path, tmp_path / "no.npz")
+        assert str(tmp_path) in error_of(tmp_path, tmp_path)
+
+    def test_cannot_run_code_when_it_is_read(self, tmp_path: Path) -> None:
+        trap = Trap(tmp_path / "sprung")
+        path = tmp_path / "trap.npz"
+        with path.open("wb") as file:
+            np.savez(file, header=np.array([trap], object), model=np.zeros(6))
+        with_digest(path)
+
+        message = error_of(tmp_path, path)
+
+        assert "allow_pickle" in message
+        assert not trap.path.exists()
+
+    @pytest.mark.parametrize("header", [b"", b"[]", b"{}", b"\xff", b"[" * 10_000, b'{"format":1}'])
+    def test_with_an_invalid_header_is_rejected(self, tmp_path: Path, header: bytes) -> None:
+        path = tmp_path / "odd.npz"
+        with path.open("wb") as file:
+            np.savez(file, header=np.frombuffer(header, np.uint8))
+        with_digest(path)
+
+        assert str(path) in error_of(tmp_path, path)
+
+    def test_that_is_another_archive_is_rejected(self, tmp_path: Path) -> None:
+        path = tmp_path / "archive.npz"
+        with zipfile.ZipFile(path, "w") as archive:
+            archive.writestr("header.npy", fresh_rng().bytes(100))
+        with_digest(path)
+
+        assert str(path) in error_of(tmp_path, path)
+
+
+class Trap:
+    """Unpickled, it leaves a file."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (Path.touch, (self.path,))
+
+
+def with_digest(path: Path) -> None:
+    data = path.read_bytes()
+    path.write_bytes(data + sha256(data).digest())
+
+
+class TestALargeModel:
+    @pytest.fixture(autouse=True)
+    def every_model_is_large(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr("comlad_server.storage.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
+
+    def run(self, out: Path, rounds: int) -> bytes:
+        prepared = small(f"rounds={rounds}", "step.momentum=0.5")
+        resumed = find_checkpoint(out, prepared)
+        with Results(out, prepared.experiment, resumed) as results:
+            run_inprocess(prepared, results, RunSettings(checkpoint_every=1))
+        return (out / "model.npy").read_bytes()
+
+    def test_is_on_the_disk_once_after_a_run_which_can_be_continued(self, tmp_path: Path) -> None:
+        self.run(tmp_path, 3)
+
+        assert names(tmp_path) == ["round-0000000003.npy", "round-0000000003.npz"]
+        assert (tmp_path / "model.npy").samefile(tmp_path / "checkpoints" / names(tmp_path)[0])
+        assert self.run(tmp_path, 5) == self.run(tmp_path / "at once", 5)
+
+    def test_must_be_that_of_its_checkpoint(self, tmp_path: Path) -> None:
+        older, newer = save(tmp_path, 1, 2)
+
+        np.save(newer.with_suffix(".npy"), np.ones(PREPARED.method.width))
+        assert "round-0000000002.npy" in error_of(tmp_path)
+        newer.with_suffix(".npy").unlink()
+        assert str(newer.with_suffix(".npy")) in error_of(tmp_path)
+        assert error_of(tmp_path).endswith(f"--resume-from {older}")
+
+
+def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
+    monkeypatch.setattr("comlad_server.storage.checkpoint_files._SEPARATE_MODEL_BYTES", 8000)
+    model = np.arange(70_001, dtype=np.float32)
+    path = tmp_path / "round-0000000001.npz"
+
+    write_checkpoint(path, {"experiment": {}}, {"model": model, "downlink/model": -model})
+    _, arrays = read_checkpoint(path)
+
+    assert np.array_equal(arrays["model"], model)
+    assert np.array_equal(arrays["downlink/model"], -model)

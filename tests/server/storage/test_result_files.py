@@ -1,0 +1,186 @@
+import json
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from support.expected_errors import raises
+from support.samples import small
+
+from comlad_server.records import Participation, RoundRecord
+from comlad_server.session import Session
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.storage.result_files import Results
+
+PREPARED = small("rounds=100")
+EXPERIMENT = PREPARED.experiment
+
+
+def interrupted_run(out: Path, *saved: int, rounds: int) -> None:
+    """Write the files of a run that was killed, with checkpoints after `saved` rounds."""
+    session = Session(PREPARED)
+    checkpoints = Checkpoints(out, PREPARED, 1)
+    with Results(out, EXPERIMENT) as results:
+        for _ in range(rounds):
+            results.add_round(session.record(session.close_round(session.open_round())))
+            if results.rounds in saved:
+                checkpoints.save(Checkpoint(session.snapshot(), results.rounds_bytes()))
+
+
+def resume(out: Path, path: Path | None = None) -> Results:
+    return Results(out, EXPERIMENT, find_checkpoint(out, PREPARED, path))
+
+
+def lines(out: Path) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in (out / "rounds.jsonl").read_text().splitlines()]
+
+
+def checkpoint(out: Path, rounds: int) -> Path:
+    return out / "checkpoints" / f"round-{rounds:010}.npz"
+
+
+RECORD = RoundRecord(3, 0.1, Participation(), {}, {}, {"loss": 0.5})
+
+
+class TestResumedRun:
+    def test_keeps_the_rounds_up_to_the_checkpoint(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 3, rounds=5)
+        kept = (tmp_path / "rounds.jsonl").read_bytes().splitlines()[:3]
+
+        with resume(tmp_path) as results:
+            assert (results.rounds, results.repeated_rounds) == (3, 2)
+            results.add_round(RECORD)
+
+        assert (tmp_path / "rounds.jsonl").read_bytes().splitlines() == [
+            *kept,
+            json.dumps(RECORD.to_json()).encode(),
+        ]
+
+    def test_removes_half_a_line(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 3, rounds=3)
+        with (tmp_path / "rounds.jsonl").open("a") as file:
+            file.write('{"round": 3, "los')
+
+        with resume(tmp_path) as results:
+            assert results.repeated_rounds == 0
+
+        assert len(lines(tmp_path)) == 3
+
+    def test_needs_all_rounds_up_to_the_checkpoint(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 1, 3, rounds=3)
+        file = tmp_path / "rounds.jsonl"
+        size = file.stat().st_size
+        with file.open("r+b") as opened:
+            opened.truncate(size - 1)
+
+        with raises("mismatch") as caught:
+            resume(tmp_path)
+
+        assert f"--resume-from {checkpoint(tmp_path, 1)}" in str(caught.value)
+        with resume(tmp_path, checkpoint(tmp_path, 1)) as results:
+            assert results.rounds == 1
+
+    def test_removes_newer_checkpoints(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 2, 4, rounds=5)
+        damaged = checkpoint(tmp_path, 4)
+        damaged.write_bytes(damaged.read_bytes()[:-1])
+
+        resume(tmp_path, checkpoint(tmp_path, 2)).close()
+
+        with resume(tmp_path) as results:
+            assert results.rounds == len(lines(tmp_path)) == 2
+
+    def test_removes_drafts(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 2, rounds=5)
+        draft = checkpoint(tmp_path, 5).with_suffix(".draft")
+        draft.write_bytes(b"half")
+
+        resume(tmp_path).close()
+
+        assert not draft.exists()
+
+    def test_removes_the_summary_and_the_model(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 2, rounds=2)
+        with resume(tmp_path) as results:
+            results.finish_run(PREPARED, Session(PREPARED), {"rounds": 2})
+
+        resume(tmp_path).close()
+
+        assert not (tmp_path / "summary.json").exists()
+        assert not (tmp_path / "model.npy").exists()
+
+
+def test_overwriting_starts_with_empty_results(tmp_path: Path) -> None:
+    interrupted_run(tmp_path, 2, rounds=3)
+
+    Results(tmp_path, EXPERIMENT, overwrite=True).close()
+
+    assert lines(tmp_path) == []
+    assert find_checkpoint(tmp_path, PREPARED) is None
+
+
+class TestDirectory:
+    def test_belongs_to_one_run_at_a_time(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 2, rounds=2)
+        before = (tmp_path / "rounds.jsonl").read_bytes()
+
+        with resume(tmp_path):
+            for start in (resume, lambda out: Results(out, EXPERIMENT)):
+                with raises("unavailable", "--out"):
+                    start(tmp_path)
+            assert (tmp_path / "rounds.jsonl").read_bytes() == before
+            assert checkpoint(tmp_path, 2).exists()
+
+        resume(tmp_path).close()
+
+    def test_must_be_writable(self, tmp_path: Path) -> None:
+        (tmp_path / "file").write_text("")
+
+        with raises("unwritable", "--out"):
+            Results(tmp_path / "file", EXPERIMENT)
+
+
+def write(path: Path, text: str = "unrelated") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+@pytest.mark.parametrize("name", ["resnet.pt", "best.npz", "round-1.draft", "devices/phone/a.npy"])
+def test_ignores_and_keeps_unrelated_checkpoints(tmp_path: Path, name: str) -> None:
+    unrelated = write(tmp_path / "checkpoints" / name)
+    interrupted_run(tmp_path, 2, rounds=3)
+    state = write(tmp_path / "checkpoints/devices/0123456789abcdef/history.json")
+
+    resume(tmp_path).close()
+    Results(tmp_path, EXPERIMENT, overwrite=True).close()
+
+    assert unrelated.read_text() == "unrelated"
+    assert not state.parent.exists()
+    assert not checkpoint(tmp_path, 2).exists()
+
+
+@pytest.mark.parametrize("saved", [(), (2,)])
+def test_suggests_resuming_only_from_a_checkpoint(tmp_path: Path, saved: tuple[int, ...]) -> None:
+    interrupted_run(tmp_path, *saved, rounds=3)
+    write(tmp_path / "checkpoints/best.npz")
+
+    with raises("exists", "--out") as caught:
+        Results(tmp_path, EXPERIMENT)
+
+    assert ("--resume" in str(caught.value)) == bool(saved)
+
+
+def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
+    network = Mock(export=lambda _, draft: write(draft / "nested/weights.bin", "weights"))
+    prepared = Mock(experiment=EXPERIMENT, data=PREPARED.data, objective=network)
+    with Results(tmp_path, EXPERIMENT) as results:
+        results.finish_run(prepared, Session(PREPARED), {"rounds": 2})
+    notes = write(tmp_path / "fine-tuned/notes.md")
+
+    with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+        assert list(notes.parent.iterdir()) == [notes]
+        results.finish_run(prepared, Session(PREPARED), {"rounds": 2})
+
+    assert (tmp_path / "fine-tuned/nested/weights.bin").exists()
+    assert (tmp_path / "fine-tuned.orig-1/notes.md").read_text() == "unrelated"

@@ -1,0 +1,1 @@
+"""Helpers that many tests share: samples, fakes, and drivers for real processes."""

@@ -1,0 +1,37 @@
+"""Run the commands of a page in a shortened copy of examples/."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+__all__ = ["EXAMPLES", "copy_examples", "run_script"]
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+
+
+def copy_examples(clone: Path, rounds: int | None = None) -> Path:
+    """Copy the examples to `clone`/examples. With `rounds`, studies also get a single seed."""
+    generated = shutil.ignore_patterns("out", "data", "keys", "node_modules", "*.csv", "*.jsonl")
+    copy = shutil.copytree(EXAMPLES, clone / "examples", ignore=generated)
+    (clone / "proto").symlink_to(EXAMPLES.parent / "proto")
+    for file in copy.glob("*/*.toml") if rounds else ():
+        text = re.sub(r"(?m)^rounds = \d+$", f"rounds = {rounds}", file.read_text("utf-8"))
+        file.write_text(re.sub(r"(?m)^seeds = \d+$", "seeds = 1", text), "utf-8")
+    return copy
+
+
+def run_script(script: str, directory: Path) -> str:
+    """Run shell commands with comlad on the path, and return their output."""
+    done = subprocess.run(
+        ["bash", "-euc", script],
+        cwd=directory,
+        env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout

@@ -1,0 +1,211 @@
+"""A server and its devices in one thread of this process, connected over loopback.
+
+This is the fast way to test the protocol. Tests of signals, memory and command lines need real
+processes, which `cluster` starts.
+"""
+
+import asyncio
+from collections.abc import Coroutine, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any
+
+from uvloop import new_event_loop
+
+from comlad.errors import RoundError
+from comlad.experiment import ExternalAttack, code_directories, read_experiment, secrets_of
+from comlad.rounds import process_groups
+from comlad.system.tls import PeerIdentity, read_keys
+from comlad_device._client import Client
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_server._options import ServerOptions
+from comlad_server._server import serve
+from comlad_server.records import RoundRecord
+from comlad_server.setup import PreparedRun, prepare
+from support.cluster import PATIENCE_S, summary_in, wait_until
+from support.expected_errors import raises
+
+__all__ = ["LoopbackServer", "loopback_server", "run_on_loopback"]
+
+
+class LoopbackServer:
+    """A server that trains an experiment with the devices that connect.
+
+    Args:
+        prepared: The experiment.
+        out: Directory of the results.
+        loop: Runs the server and its devices.
+        resume: Whether to continue the run in `out` from its last checkpoint.
+        listen: HOST:PORT.
+        keys: Directory of the server's and the devices' TLS keys; None disables TLS.
+        checkpoint_every: Rounds between two checkpoints; by default there is one at the end.
+        others: Further fields of `ServerOptions`.
+    """
+
+    def __init__(
+        self,
+        prepared: PreparedRun,
+        out: Path,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        resume: bool = False,
+        listen: str = "127.0.0.1:0",
+        keys: Path | None = None,
+        checkpoint_every: int = 10**6,
+        **others: Any,
+    ) -> None:
+        self.out = out
+        self.events: list[dict[str, Any]] = []
+        self._prepared = prepared
+        self._loop = loop
+        self._keys = keys
+        self._addresses: SimpleQueue[str] = SimpleQueue()
+        self._stop = loop.create_future()
+        options = ServerOptions(
+            listen, out, checkpoint_every=checkpoint_every, resume=resume, keys=keys, **others
+        )
+        self._run = self._start(serve(prepared, options, self._observe, self._stop))
+        self._run.add_done_callback(lambda _: self._addresses.put(""))  # if it cannot listen
+        self.address = self._addresses.get(timeout=PATIENCE_S)
+
+    def finish(self) -> dict[str, Any]:
+        """Wait until the run is over, and return its summary.
+
+        Raises:
+            RoundError: The run failed.
+        """
+        self._run.result(PATIENCE_S)
+        return self.summary()
+
+    def stop(self) -> dict[str, Any]:
+        """Stop a run before its last round, and return its summary."""
+        self._loop.call_soon_threadsafe(self._stop.set_result, "stopped")
+        with raises("stopped", error=RoundError):
+            self._run.result(PATIENCE_S)
+        return self.summary()
+
+    def summary(self) -> dict[str, Any]:
+        """The contents of summary.json."""
+        return summary_in(self.out)
+
+    def rounds(self) -> list[RoundRecord]:
+        """The records of the rounds that this server has closed."""
+        return [event["record"] for event in self.events if event["event"] == "round"]
+
+    def count(self, event: str) -> int:
+        """Number of events of a kind so far."""
+        return sum(each["event"] == event for each in self.events)
+
+    def wait_for_rounds(self, count: int) -> None:
+        """Wait until `count` more rounds have closed."""
+        goal = self.count("round") + count
+        wait_until(lambda: self.count("round") >= goal, f"{count} more rounds")
+
+    def wait_for_reply(self, device: int) -> None:
+        """Wait until a round closes that has accepted a reply of the device."""
+        start = len(self.rounds())
+
+        def has_replied() -> bool:
+            return any(
+                device in each.accepted(self._prepared.experiment.devices.count)
+                for each in (record.participation for record in self.rounds()[start:])
+            )
+
+        wait_until(has_replied, f"a reply of device {device}")
+
+    def connect(
+        self, group: Iterable[int], keys: Path | None = None, address: str = ""
+    ) -> Future[int]:
+        """Start a client, optionally with its own keys or route; it returns the round count."""
+        client = self._client(tuple(group), keys or self._keys)
+        client.server = address or self.address
+        return self.run(client)
+
+    def run(self, client: Client) -> Future[int]:
+        """Start a client with custom settings."""
+        return self._start(client.run())
+
+    @contextmanager
+    def devices(self, *groups: Iterable[int]) -> Iterator[None]:
+        """Device clients, one for each group of ids; they disconnect when the block ends.
+
+        A client runs the experiment's attack if the first device of its group is Byzantine.
+        """
+        clients = [self.connect(group) for group in groups]
+        try:
+            yield
+        finally:
+            for client in clients:
+                if not client.cancel():
+                    client.result()
+
+    def _start(self, coroutine: Coroutine[Any, Any, Any]) -> Future[Any]:
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+    def _observe(self, event: dict[str, Any]) -> None:
+        self.events.append(event)
+        if event["event"] == "listening":
+            self._addresses.put(event["address"])
+
+    def _client(self, group: tuple[int, ...], keys: Path | None) -> Client:
+        experiment = self._prepared.experiment
+        code = tuple(code_directories(experiment))
+        data = self._prepared.device_source or None
+        if keys is not None and group:
+            keys = read_keys(keys, PeerIdentity.of_devices(group)).directory
+        client = Client(
+            self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
+        )
+        if self._prepared.held_out_by_device.keys() & {*group}:
+            client.reports = True
+            client.final = FinalModelRequest()
+        _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
+        if group[:1] in byzantine:
+            assert not isinstance(experiment.attack, ExternalAttack)
+            client.attack = experiment.attack
+            client.attack_options = experiment.attack_options
+            client.secrets = secrets_of(experiment)
+        return client
+
+
+@contextmanager
+def loopback_server(
+    experiment: dict[str, Any] | PreparedRun, directory: Path, **options: Any
+) -> Iterator[LoopbackServer]:
+    """A server for an experiment, which is stopped when the block ends."""
+    with _event_loop() as loop:
+        if not isinstance(experiment, PreparedRun):
+            experiment = prepare(read_experiment(experiment))
+        yield LoopbackServer(experiment, directory / "out", loop, **options)
+
+
+def run_on_loopback(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
+    """Run an experiment with a client for each group of devices, and return its summary."""
+    experiment = prepared.experiment
+    honest, byzantine = process_groups(experiment.devices, experiment.seed, per_process)
+    with _event_loop() as loop:
+        server = LoopbackServer(prepared, out, loop)
+        with server.devices(*honest, *byzantine):
+            return server.finish()
+
+
+@contextmanager
+def _event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    """An event loop in a thread; its tasks are cancelled when the block ends."""
+    runner = asyncio.Runner(loop_factory=new_event_loop)
+    end = asyncio.Event()
+
+    def run() -> None:
+        with runner:
+            runner.run(end.wait())
+
+    loop = runner.get_loop()
+    thread = Thread(target=run)
+    with ExitStack() as stack:
+        stack.callback(thread.join)
+        stack.callback(loop.call_soon_threadsafe, end.set)
+        thread.start()
+        yield loop

@@ -1,0 +1,72 @@
+"""Compare a networked run with the in-process run of the same experiment."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from comlad.experiment import read_experiment
+from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.records import read_participation
+from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.result_files import Results
+from support.loopback import run_on_loopback
+
+__all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
+
+# The keys in the results that depend on the connections or on time.
+_NETWORK_KEYS = {
+    *("engine", "overhead", "setup", "transport", "tcp", "link"),
+    *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
+    "build",  # names PyTorch if an earlier test of this process has imported it
+}
+
+
+def compare_engines(prepared: PreparedRun, directory: Path, per_process: int) -> dict[str, Any]:
+    """Run an experiment over loopback and in process, and return the summary if they agree."""
+    networked = run_on_loopback(prepared, directory / "networked", per_process)
+    run_simulated(prepared, directory / "simulated", per_process)
+    assert_same_run(directory / "networked", directory / "simulated")
+    return networked
+
+
+def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
+    """Run an experiment in this process, and return its summary."""
+    with Results(out, prepared.experiment, overwrite=True) as results:
+        return run_inprocess(prepared, results, RunSettings(per_process=per_process))
+
+
+def assert_same_run(networked: Path, simulated: Path) -> None:
+    """Assert that two result directories have the same model, records and message bytes."""
+    for file in ("summary.json", "rounds.jsonl"):
+        ours, theirs = (_comparable_lines(out / file) for out in (networked, simulated))
+        assert ours == theirs
+
+
+def replay(tables: dict[str, Any], out: Path, rounds: int) -> str:
+    """Digest of the model of an in-process run with the participation of the run in `out`."""
+    prepared = prepare(read_experiment(tables | {"rounds": rounds}))
+    with (out / "rounds.jsonl").open() as lines:
+        participation = read_participation(lines, prepared.experiment.devices.count, rounds)
+    with Results(out.parent / "replayed", prepared.experiment, overwrite=True) as results:
+        settings = RunSettings(participation=participation)
+        model: str = run_inprocess(prepared, results, settings)["model_sha256"]
+    return model
+
+
+def _comparable_lines(file: Path) -> list[Any]:
+    text = file.read_text("utf-8")
+    documents = text.splitlines() if file.suffix == ".jsonl" else [text]
+    comparable = [_without_network_keys(json.loads(document)) for document in documents]
+    for document in comparable:
+        if not document.get("replies"):  # a decoded round records only their timing
+            document.pop("replies", None)
+    return comparable
+
+
+def _without_network_keys(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_without_network_keys(each) for each in value]
+    if isinstance(value, dict):
+        kept = value.keys() - _NETWORK_KEYS
+        return {key: _without_network_keys(each) for key, each in value.items() if key in kept}
+    return value

@@ -1,0 +1,63 @@
+"""Replies to a plan as bytes, and the Welcome that a device process receives."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from comlad.algorithms.coding import Cyclic
+from comlad.algorithms.compression import Payload
+from comlad.rounds import Assignment, RoundPlan
+from comlad.wire import (
+    ByteCount,
+    Welcome,
+    decode_welcome,
+    encode_dataset,
+    parse_response,
+    reply_messages,
+)
+from comlad.wire._replies import encode_reply
+from comlad_server.messages import Broadcast, encode_welcome
+from comlad_server.setup import PreparedRun
+from support.samples import small
+
+
+def reply_to(plan: RoundPlan | Assignment, payloads: Sequence[Payload | None]) -> bytes:
+    """The reply of a process with a device for each payload."""
+    return b"".join(encode_reply(plan, enumerate(payloads)))
+
+
+def chunked_reply_to(plan: RoundPlan, payloads: Sequence[Payload | None]) -> Iterator[bytes]:
+    """The reply of `reply_to`, split into messages."""
+    return reply_messages(plan.assignment_for([0] * len(payloads)), payloads)
+
+
+def messages_to(
+    broadcast: Broadcast, devices: Sequence[int], last_sent: int | None = None
+) -> Iterator[tuple[bytes, bool]]:
+    """The messages of a round for a process, each with whether it is the last one."""
+    return broadcast.messages(tuple(devices), last_sent, lambda: ByteCount(max(devices) + 1))
+
+
+def round_to(broadcast: Broadcast, devices: Sequence[int], last_sent: int | None = None) -> bytes:
+    """The same round as one message of any size."""
+    sent = [message for message, _ in messages_to(broadcast, devices, last_sent)]
+    return sent[0] if len(sent) == 1 else b"".join(parse_response(m).chunk.data for m in sent)
+
+
+def welcome_to(prepared: PreparedRun, devices: Sequence[int]) -> Welcome:
+    """The Welcome that the process of these devices receives."""
+    data = encode_welcome(prepared, devices, encode_dataset(prepared.data.train).digest())
+    return decode_welcome(parse_response(data).welcome)
+
+
+def sample_welcome(device_count: int, dimension: int, devices: int = 1, **changes: Any) -> Welcome:
+    """A Welcome with these numbers; by default stateless and without compression."""
+    small_welcome = welcome_to(small(compressor={"kind": "identity"}), (0,))
+    return replace(
+        small_welcome,
+        device_count=device_count,
+        dimension=dimension,
+        devices=tuple(range(devices)),
+        coding=Cyclic(min(2, device_count)),
+        **changes,
+    )
