@@ -242,7 +242,8 @@ $(VENV)-flower/.nvflare: $(VENV)-flower/.installed
 # The oldest supported versions, to simulate other hosts. PyTorch 2.4.1 needs Python 3.11 or 3.12.
 $(VENV)-oldest/.numpy:
 	$(PYTHON) -m venv $(VENV)-oldest
-	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile protobuf scikit-learn tomli-w xxhash \
+	$(VENV)-oldest/bin/python -m pip install --quiet --no-compile \
+	  msgspec protobuf psutil scikit-learn tomli-w xxhash \
 	  "numpy==1.26.0; python_version < '3.13'" "numpy==2.1.0; python_version == '3.13'" \
 	  "numpy==2.3.2; python_version == '3.14'" "numpy==2.5.2; python_version == '3.15'"
 	@touch $@
