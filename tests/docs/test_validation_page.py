@@ -24,7 +24,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     comlad.save_initial(scoring_script.new_model(), "initial.safetensors")
     script = Path(scoring_script.__file__).read_text("utf-8")
     Path("train.py").write_text(script)
-    Path("validation.py").write_text("from scoring_script import validation_error as loss")
+    Path("validation.py").write_text("from scripts.scoring_script import validation_error as loss")
 
 
 def warnings_of(tables: dict[str, Any]) -> list[str]:
