@@ -1,4 +1,4 @@
-"""The [audit] table, and the random draw of the replies to audit."""
+"""The [audit] table and its defaults. `comlad_server.audit` performs the audits."""
 
 from dataclasses import dataclass, replace
 from typing import Any

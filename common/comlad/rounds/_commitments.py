@@ -1,4 +1,4 @@
-"""The evidence for an audit: raw replies, and the devices' commitments to their private states.
+"""The devices' half of audits: commitments to their private states.
 
 A device's private state is the part that the server has no copy of, such as momenta or errors. Each
 reply contains the SHA-256 of that state before and after the round, and an audited device uploads

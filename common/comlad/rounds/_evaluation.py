@@ -1,11 +1,4 @@
-"""The evaluation of a model: its schedule, the server's metrics, and the devices' site metrics.
-
-A *site metric* is a metric that a device computes on its own data and reports to the server. With
-up to f attackers, the server drops the f lowest and f highest reports, and averages the rest.
-
-If all honest devices report a metric, f attackers can neither veto it nor move it out of the range
-of the honest reports. They cannot invent a metric either.
-"""
+"""The [evaluation] table, which schedules evaluations, and a device's report of its metrics."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

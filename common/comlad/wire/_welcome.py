@@ -1,4 +1,4 @@
-"""Encode and decode the Welcome message: the settings that a device process needs."""
+"""Decode and validate the Welcome message: the settings that a device process needs."""
 
 import json
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,4 @@
-"""Replies: encode them on a device; bound their size, receive and count them on the server.
+"""Receive the devices' replies: bound their size, decode them, and count their bytes.
 
 `Inbox` passes each device's update on to `Replies`. If a message is invalid, `Inbox` answers with a
 Rejection rather than raising an exception, so that one device cannot disturb the others.

@@ -1,4 +1,11 @@
-"""The metrics of a model: the server's own, and those combined from the devices' reports."""
+"""The metrics of a model: the server's own, and those combined from the devices' reports.
+
+A *site metric* is a metric that a device computes on its own data and reports to the server. With
+up to f attackers, the server drops the f lowest and f highest reports, and averages the rest.
+
+If all honest devices report a metric, f attackers can neither veto it nor move it out of the range
+of the honest reports. They cannot invent a metric either.
+"""
 
 import math
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""`Method`: the stages of a round, and properties that depend on several stages.
+"""`DeviceMethod`: the stages that run on a device, and properties that depend on several of them.
 
 In a *full round*, devices use all their samples instead of a minibatch. A *mask* is a set of
 coordinates that a sparsifier keeps; server and device both derive it from a short *mask key*.
