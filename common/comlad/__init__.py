@@ -1,8 +1,11 @@
 """Byzantine-robust, communication-efficient distributed training.
 
 This package is the library that the server and the devices share. To read the source, start with
-`comlad.experiment`, which describes a run, and `comlad.rounds`, which is the devices' half of a
-round. `comlad_server` has the other half.
+`algorithms/com_lad.py` and `algorithms/byz_dm21.py`, which show each paper's algorithm on one page.
+Then read `comlad.experiment`, which describes a run, and `comlad.rounds`, which is the devices'
+half of a round. `comlad_server` has the other half.
+
+docs/guides/python-api.md lists the public imports. Everything else is internal.
 
 Examples:
     result = comlad.run("digits.toml", {"step.learning_rate": 0.1})
