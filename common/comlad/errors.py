@@ -1,12 +1,15 @@
-"""The exceptions that comlad raises, and their error codes.
+"""The exceptions that comlad raises, the warnings that it logs, and their codes.
 
-The message of an error is for people and may change. Programs and tests use its `code` and `key`.
+The text of an error or a warning is for people and may change. Programs and tests use its `code`,
+and the `key` of an error or the `devices` of a warning.
 """
 
+import logging
 import traceback
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import Literal
+from typing import Any, Literal
 
 ErrorCode = Literal[
     # Settings, options and files.
@@ -98,6 +101,50 @@ class AttackError(ComladError):
 
     def __init__(self, device_id: int, reason: str) -> None:
         super().__init__(f"device {device_id} failed: {reason}")
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A warning: a problem that does not stop the program.
+
+    Attributes:
+        code: The stable name of the problem, such as "loss-rose". It is a kebab-case literal at the
+            only place that creates the notice.
+        text: The problem and, if possible, the fix.
+        devices: The IDs of the devices that the warning is about; empty if it names none.
+    """
+
+    code: str
+    text: str
+    devices: tuple[int, ...] = ()
+
+    def __str__(self) -> str:
+        return self.text
+
+    def with_prefix(self, prefix: str) -> "Notice":
+        """Return a copy whose text starts with `prefix`, such as "round 3: "."""
+        return replace(self, text=prefix + self.text)
+
+    def to_json(self) -> dict[str, Any]:
+        return {"code": self.code, "text": self.text, "devices": list(self.devices)}
+
+    @classmethod
+    def from_json(cls, table: Mapping[str, Any]) -> "Notice":
+        return cls(table["code"], table["text"], tuple(table["devices"]))
+
+
+def log_notice(
+    logger: logging.Logger, notice: Notice, extra: Mapping[str, object] | None = None
+) -> None:
+    """Log a warning. Every warning of every comlad program goes through this function.
+
+    The log record has the notice's text as its message, and the attribute `code`. It also has
+    `devices` if the notice names any, and the attributes in `extra`.
+    """
+    fields = {**(extra or {}), "code": notice.code}
+    if notice.devices:
+        fields["devices"] = list(notice.devices)
+    logger.warning("%s", notice.text, extra=fields, stacklevel=2)
 
 
 def describe_exception(error: Exception) -> str:

@@ -14,7 +14,7 @@ import tomli_w
 
 from comlad.algorithms.attacks import Filter
 from comlad.config import format_ids, is_reference, read_toml, require, unreadable_file_error
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import (
     Experiment,
     describe_default_defense,
@@ -67,7 +67,11 @@ class Deployment:
 
         self.experiment.check_compatibility("kubernetes")
         if self.experiment.network is not None:
-            logger.warning("the manifests omit [network]; use comlad run to emulate its links")
+            notice = Notice(
+                "manifests-omit-network",
+                "the manifests omit [network]; use comlad run to emulate its links",
+            )
+            log_notice(logger, notice)
 
         has_script = self.experiment.uses_scripts
         needs_data = is_on_devices(self.experiment.problem)

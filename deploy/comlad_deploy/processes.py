@@ -21,7 +21,7 @@ from typing import Any
 
 from comlad.algorithms.attacks import Filter
 from comlad.config import format_ids, require
-from comlad.errors import ComladError, ConfigError
+from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
 from comlad.rounds import Devices, process_groups
 from comlad.system.files import write_file
@@ -325,9 +325,12 @@ class _Cluster:
                 cut_off += device.ids
             else:
                 fix = "if its script needs more time, see devices.always_await and final_wait_s"
-                logger.warning(
-                    "stopping %s, which has not finished; %s", _describe_devices(device.ids), fix
+                notice = Notice(
+                    "unfinished-process-stopped",
+                    f"stopping {_describe_devices(device.ids)}, which has not finished; {fix}",
+                    devices=tuple(device.ids),
                 )
+                log_notice(logger, notice)
         if cut_off:
             raise ProcessError(
                 f"{_describe_devices(tuple(cut_off))} had not finished with the final model when "
@@ -357,13 +360,26 @@ class _Cluster:
         async for event in self._events:
             match event:
                 case {"event": "waiting", "devices": ids} if ids:
-                    logger.warning("still waiting for %s to connect", _describe_devices(ids))
+                    notice = Notice(
+                        "processes-not-connected",
+                        f"still waiting for {_describe_devices(ids)} to connect",
+                        devices=tuple(ids),
+                    )
+                    log_notice(logger, notice)
                     continue
                 case {"event": "paused", "round": round, "devices": ids}:
-                    logger.warning("round %d is paused for %s", round, _describe_devices(ids))
+                    notice = Notice(
+                        "processes-paused",
+                        f"round {round} is paused for {_describe_devices(ids)}",
+                        devices=tuple(ids),
+                    )
+                    log_notice(logger, notice)
                 case {"event": "downloading", "mb": sent, "of_mb": total}:
                     if sent < total:  # otherwise the devices are only loading their model
-                        logger.warning("sending the dataset: %.2f of %.2f MB", sent, total)
+                        notice = Notice(
+                            "sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB"
+                        )
+                        log_notice(logger, notice)
                     continue
                 case {"event": "started"}:
                     self._has_started = True
@@ -528,7 +544,11 @@ def _external_commands(
     arguments = list(attack.command)
     fleet = prepared.fleet
     if fleet and any(fleet.computers[ids[0]].seconds for ids in byzantine):
-        logger.warning("[network] compute_s does not slow down the [attack] command")
+        notice = Notice(
+            "attack-command-not-slowed",
+            "[network] compute_s does not slow down the [attack] command",
+        )
+        log_notice(logger, notice)
     return [_DeviceCommand(ids, arguments) for ids in byzantine]
 
 

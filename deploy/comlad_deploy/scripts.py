@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from typing import cast
 
 from comlad.algorithms.estimators import Vector
-from comlad.errors import RoundError
+from comlad.errors import Notice, RoundError, log_notice
 from comlad.experiment import Experiment
 from comlad.rng import device_key
 from comlad.rounds import Devices
@@ -18,6 +18,7 @@ from comlad.system.filters import program_search_path
 from comlad.system.watchdog import watchdog
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script import RunFacts
+from comlad_server.events import event_notice
 from comlad_server.records import describe_versions
 from comlad_server.setup import PreparedRun
 from comlad_server.side_process import process_environment
@@ -81,7 +82,10 @@ class ScriptFailures:
             return False
 
         if is_new:
-            logger.warning("%s; the run continues without this device", reason)
+            notice = Notice(
+                "local-script-failed", f"{reason}; the run continues without this device"
+            )
+            log_notice(logger, notice)
         return True
 
 
@@ -129,7 +133,7 @@ def running_scripts(
                 script.welcome(stage, device, key, facts)
         stage.scripts.update(scripts)
         if warning := describe_versions(stage.script_versions(), experiment.devices):
-            logger.warning("%s", warning)
+            log_notice(logger, event_notice({"event": "versions_differ", "reason": warning}))
 
         yield
 
@@ -197,7 +201,12 @@ class _Script(ScriptProcess):
         self._check_signals()
         if self._channel is None and time.monotonic() > self._warn_at:
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
-            logger.warning("still waiting for device %d to call comlad.join", self._device)
+            notice = Notice(
+                "script-not-joined",
+                f"still waiting for device {self._device} to call comlad.join",
+                devices=(self._device,),
+            )
+            log_notice(logger, notice)
 
     def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
         try:

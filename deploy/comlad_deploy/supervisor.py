@@ -6,6 +6,7 @@ from pathlib import Path
 from subprocess import DEVNULL
 from tempfile import TemporaryDirectory
 
+from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment
 from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
@@ -59,4 +60,4 @@ async def _restart_if_killed(command: list[str]) -> None:
             if not was_killed or restarts == _MAX_RESTARTS:
                 raise ProcessError(failure)
             restarts += 1
-            logger.warning("%s; resuming its run", failure)
+            log_notice(logger, Notice("server-restarted", f"{failure}; resuming its run"))

@@ -18,7 +18,7 @@ from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import Attack
 from comlad.config import format_ids
-from comlad.errors import ConfigError, MessageError, Status
+from comlad.errors import ConfigError, MessageError, Notice, Status, log_notice
 from comlad.experiment import HeldOutEvaluator
 from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import (
@@ -83,10 +83,6 @@ logger = logging.getLogger(__name__)
 # A process that already has the final model tries for this long to reach the server again, to
 # confirm that it has received the model.
 _CONFIRM_TIMEOUT_S = 30.0
-_LOST_SCRIPT_STATE_WARNING = (
-    "device %d has lost its state after round %d, so its script continues from a fresh state; "
-    "restarts must use the same --state directory, and the same state= and keep_local"
-)
 
 
 class _Joined(NamedTuple):
@@ -203,7 +199,10 @@ class Client:
             except NoServerError:
                 if self.final is None or self.final.rounds is None:
                     raise
-                logger.warning("received the final model, but could not confirm it")
+                notice = Notice(
+                    "final-model-unconfirmed", "received the final model, but could not confirm it"
+                )
+                log_notice(logger, notice)
                 rounds = self.final.rounds
             finally:
                 await self._pending.discard()  # its computation uses the ledger and the files
@@ -263,7 +262,11 @@ class Client:
         try:
             connector.call_once("ReportFailure", request)
         except (ConfigError, NoServerError) as error:
-            logger.warning("could not tell the server that the script has failed: %s", error)
+            notice = Notice(
+                "failure-not-reported",
+                f"could not tell the server that the script has failed: {error}",
+            )
+            log_notice(logger, notice)
 
     async def _train_until_over(self) -> int:
         connector = self.connector(self.server, self.keys, self.connect_timeout_s)
@@ -424,7 +427,7 @@ class Client:
 
         next_round = offer.rounds if accepted is None else accepted.next_round
         if next_round and self.script.lacks_state(state):
-            logger.warning(_LOST_SCRIPT_STATE_WARNING, device, next_round - 1)
+            log_notice(logger, _lost_script_state(device, next_round - 1))
             await report_lost_final_state(stream, device)
 
     async def _upload_state(self, stream: TrainStream, request: pb.StateRequest) -> None:
@@ -487,8 +490,12 @@ class Client:
         ids = format_ids(welcome.devices)
         logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
         if self.secrets is not None and not self.secrets.may_attack(welcome.devices):
-            message = "devices %s will not attack; add them to [devices] byzantine in --experiment"
-            logger.warning(message, ids)
+            notice = Notice(
+                "devices-will-not-attack",
+                f"devices {ids} will not attack; add them to [devices] byzantine in --experiment",
+                devices=tuple(welcome.devices),
+            )
+            log_notice(logger, notice)
 
         if columns_without_scales(welcome.problem):
             # The server answers the `Ready` message with the scales of these columns.
@@ -597,7 +604,11 @@ class Client:
         """Start a fresh script without leaving the round; raises `error` if that is impossible."""
         if self.start_script is None:
             raise error
-        logger.warning("starting a fresh script, because the resumed run has changed")
+        notice = Notice(
+            "script-replaced-after-resume",
+            "starting a fresh script, because the resumed run has changed",
+        )
+        log_notice(logger, notice)
         assert self._joined is not None
         stage = self._joined.group.method.local
         assert isinstance(stage, ScriptUpdate)
@@ -647,7 +658,7 @@ class Client:
             accepted = assignment.last_accepted[slot]
             history.recover(device, accepted, state)
             if self.script is not None:
-                logger.warning(_LOST_SCRIPT_STATE_WARNING, device, accepted.next_round - 1)
+                log_notice(logger, _lost_script_state(device, accepted.next_round - 1))
 
         states, _ = history.states_before(assignment, group.devices, group.method.state)
         return states
@@ -743,3 +754,13 @@ def _with_evaluator(group: DeviceGroup, welcome: Welcome, own_data: OwnData) -> 
     evaluator = HeldOutEvaluator(welcome.problem, own_data.held_out, welcome.evaluation_every)
     local = replace(group.method.local, evaluator=evaluator)
     return replace(group, method=replace(group.method, local=local))
+
+
+def _lost_script_state(device: int, round: int) -> Notice:
+    return Notice(
+        "script-state-lost",
+        f"device {device} has lost its state after round {round}, so its script continues from a "
+        "fresh state; restarts must use the same --state directory, and the same state= and "
+        "keep_local",
+        devices=(device,),
+    )

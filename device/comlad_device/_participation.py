@@ -16,7 +16,7 @@ from time import monotonic
 from typing import Any
 
 from comlad.algorithms.attacks import closing_attack
-from comlad.errors import AttackError, ConfigError, describe_exception
+from comlad.errors import AttackError, ConfigError, Notice, describe_exception, log_notice
 from comlad_device._client import Client
 from comlad_device.connection.reconnect import NoServerError, ServerRefusedError
 from comlad_device.launcher.launcher import ScriptLauncher
@@ -117,7 +117,11 @@ async def _recover(
     logger.debug("failed", exc_info=error)
     reason = describe_failure(error, client.server)
     if isinstance(error, RunReplacedError):
-        logger.warning("the server has started a different run; replacing the script")
+        notice = Notice(
+            "script-replaced-for-new-run",
+            "the server has started a different run; replacing the script",
+        )
+        log_notice(logger, notice)
     else:
         logger.error("%s; trying again in %g s", reason, pause_s, extra={"reason": reason})
     await asyncio.to_thread(scripts.stop, reason)

@@ -26,7 +26,7 @@ from comlad.config import (
     require_packages,
     unknown_name_error,
 )
-from comlad.errors import ConfigError, RoundError
+from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import (
     changed_tables,
     describe_default_defense,
@@ -45,7 +45,9 @@ from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
 from comlad_lab.results import data_frame
 from comlad_server.records import RunReader, check_skipped_rounds, metrics_from_json
+from comlad_server.records.notices import notices_from_json
 from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
     from pandas import DataFrame
@@ -153,8 +155,8 @@ def run(
         finished = FinishedRun(directory, prepared.describe_data(), classes)
 
     check_skipped_rounds(finished.summary)
-    for warning in finished.summary.get("warnings", ()):
-        logger.warning("%s", warning)
+    for warning in notices_from_json(finished.summary):
+        log_notice(logger, warning)
     return finished
 
 
@@ -242,6 +244,8 @@ class FinishedRun:
             for a neural network.
         buffers: The model's B buffer values, such as BatchNorm statistics; shape (B,), B ≥ 0.
         summary: The contents of summary.json.
+        notices: The warnings about the run's settings, sample weights and result, in this order.
+            Each has a stable `code`, a `text` and `devices`.
     """
 
     def __init__(self, directory: Path, data: str | None, classes: ClassCounts | None) -> None:
@@ -257,6 +261,11 @@ class FinishedRun:
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self.summary: dict[str, Any] = reader.final_summary()
+        self.notices: list[Notice] = [
+            *read_start_facts(directory).notices,
+            *notices_from_json(self.summary.get("weights", {})),
+            *notices_from_json(self.summary),
+        ]
 
         self.site_metrics: dict[int, dict[str, Any]] = {}
         for device, claims in enumerate(reader.totals.claimed):

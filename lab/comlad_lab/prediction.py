@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
 from comlad.config import error_context, load_references, read_toml, require_packages
-from comlad.errors import ConfigError, describe_exception
+from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
 from comlad.problems.datasets import (
     Encoding,
@@ -112,7 +112,7 @@ class Model:
         arrays = self.problem.encoded(encoding, features, true_labels)
         outputs = self._outputs(arrays["features"])
         for warning in self._warnings(features, arrays["features"]):
-            logger.warning("%s", warning)
+            log_notice(logger, warning)
 
         metrics = {}
         recall = {}
@@ -193,13 +193,16 @@ class Model:
             raise ConfigError("the run diverged, so the outputs are not finite", code="diverged")
         return outputs
 
-    def _warnings(self, features: NDArray[Any], inputs: NDArray[Any]) -> Iterator[str]:
+    def _warnings(self, features: NDArray[Any], inputs: NDArray[Any]) -> Iterator[Notice]:
         """Yield warnings if the samples seem to have different units than the training data.
 
         `features` has the raw values, and `inputs` has the same samples after encoding.
         """
         if far := far_columns(self.encoding, features):
-            yield f"{far}: the values are far outside the training range; check the units"
+            yield Notice(
+                "inputs-outside-training-range",
+                f"{far}: the values are far outside the training range; check the units",
+            )
         if self.largest:
             largest = largest_magnitude(inputs)
             factor = largest / self.largest
@@ -207,9 +210,10 @@ class Model:
             is_too_large = factor > _MAX_RANGE_RATIO
             is_too_small = are_images and factor < 1 / _MAX_RANGE_RATIO
             if is_too_large or is_too_small:
-                yield (
-                    f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in training; "
-                    "use the same range (only uint8 images are divided by 255)"
+                yield Notice(
+                    "input-range-differs",
+                    f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in "
+                    "training; use the same range (only uint8 images are divided by 255)",
                 )
 
 

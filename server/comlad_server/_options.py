@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from comlad.config import OptionParser, add_change_options, check_address, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.addresses import loopback_problem
 from comlad.system.grpc_settings import (
     KEEPALIVE_S,
@@ -180,4 +180,4 @@ def cannot_listen(option: str, address: str) -> ConfigError:
 def warn_if_unreachable(option: str, address: str) -> None:
     """Warn if the address that `option` names is a loopback address by accident."""
     if problem := loopback_problem(option, address):
-        logger.warning("%s", problem)
+        log_notice(logger, Notice("loopback-address", problem))

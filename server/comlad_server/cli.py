@@ -11,7 +11,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.arrays.memory import spool_to
-from comlad.errors import ConfigError, RoundError, describe_exception
+from comlad.errors import ConfigError, Notice, RoundError, describe_exception, log_notice
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
@@ -29,7 +29,7 @@ from comlad.system.files import writing
 from comlad.system.grpc_settings import configure_grpc
 from comlad.system.logs import report_error, start_logging
 from comlad_server._options import ServerOptions, option_parser
-from comlad_server.setup import PreparedRun, prepare, run_warnings
+from comlad_server.setup import PreparedRun, prepare
 from comlad_server.setup.needs import resource_warnings
 
 try:
@@ -72,7 +72,7 @@ def main(arguments: list[str] | None = None) -> None:
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
         _configure_memory(prepared, options.spool)
         for warning in resource_warnings(prepared, server_options, spools=bool(options.spool)):
-            logger.warning("%s", warning)
+            log_notice(logger, warning)
 
         printer = event_printer(options.json, json_log=options.log_format == "json")
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -121,25 +121,33 @@ def _without_unused_command(experiment: Experiment) -> Experiment:
     """Remove devices.command from the results, unless the program that started us also runs it."""
     if experiment.devices.command is None or "COMLAD_STARTS_SCRIPTS" in os.environ:
         return experiment
-    logger.warning(
+    notice = Notice(
+        "server-ignores-command",
         "comlad-server neither runs nor records devices.command, because each site starts its own "
-        "script; use [script] to send settings to the scripts"
+        "script; use [script] to send settings to the scripts",
     )
+    log_notice(logger, notice)
     devices = replace(experiment.devices, command=None, directory=None)
     return replace(experiment, devices=devices)
 
 
 def _log_experiment(prepared: PreparedRun) -> None:
-    for warning in run_warnings(prepared):
-        logger.warning("%s", warning)
+    for warning in prepared.warnings:
+        log_notice(logger, warning)
     if prepared.experiment.network is not None and "COMLAD_EMULATED" not in os.environ:
-        logger.warning("comlad-server ignores [network]; use comlad run to emulate its links")
+        notice = Notice(
+            "server-ignores-network",
+            "comlad-server ignores [network]; use comlad run to emulate its links",
+        )
+        log_notice(logger, notice)
     has_attack_command = isinstance(prepared.experiment.attack, ExternalAttack)
     if has_attack_command and "COMLAD_STARTS_SCRIPTS" not in os.environ:
-        logger.warning(
+        notice = Notice(
+            "server-ignores-attack-command",
             "comlad-server does not run [attack] command; start the attacker yourself, or use "
-            "comlad run"
+            "comlad run",
         )
+        log_notice(logger, notice)
 
     # Like the device table, the default defense is shown regardless of --log-level.
     defense_logger = logger.getChild("defense")
@@ -148,9 +156,10 @@ def _log_experiment(prepared: PreparedRun) -> None:
     for line in prepared.describe():
         if line == defense:
             defense_logger.info("%s", line)
+        elif line.endswith(SIMULATED):
+            log_notice(logger, Notice("server-simulates-privacy", line))
         else:
-            level = logging.WARNING if line.endswith(SIMULATED) else logging.INFO
-            logger.log(level, "%s", line)
+            logger.info("%s", line)
 
 
 def _configure_memory(prepared: PreparedRun, spool: Path | None) -> None:

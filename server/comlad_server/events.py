@@ -1,7 +1,7 @@
 """The events of a run, and their text on stdout and in the log.
 
 An event is a dict with its name under "event"; docs/guides/monitoring.md lists the names. With
---log-format json, each log line also contains the event's fields.
+--log-format json, each log line also contains the event's fields, and a warning has its `code`.
 
 A "stranger" event reports a connection that was rejected before it joined the run. A "stray" event
 reports a reply that the open round does not expect, such as a reply to an earlier round.
@@ -15,10 +15,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from comlad.errors import join_names
+from comlad.errors import Notice, join_names, log_notice
 from comlad.system.printable import printable
 from comlad.system.tls import EXPIRY_WARNING_S
 from comlad_server.records import (
@@ -91,36 +92,62 @@ _INFO_TEMPLATES = _STDOUT_TEMPLATES | {
     "told": "told {devices} that the run is over",
 }
 _WARNING_TEMPLATES = {
-    "waiting": "waiting for {devices}",
-    "arithmetic_mismatch": "{devices}: floating-point results differ from the server's ({build}); "
-    "{effect}",
-    "not_ready": "{devices} at {peer} disconnected during setup; see the device log for the reason",
-    "site_failed": "{sites} reports a failure: {reason}",
-    "version_changed": "{sites} has changed its script version from {previous} to {version}",
-    "versions_differ": "{reason}",
-    "gone": "{devices} disconnected",
-    "replaced": "{devices} reconnected; closed the old connection",
-    "lost_state": "device {device} lost its state, which the server cannot fully restore; the "
-    "results may differ from those of an uninterrupted run",
-    "late": "round {round}: {devices} missed the deadline",
-    "rejected": "rejected reply of device {device}: {reason}",
-    "cut_off": "cut off {devices}: {reason}",
-    "revoked": "closed the connection of {devices}: {reason}",
-    "caught": "{reason}",
-    "reinstated": "device {device} is reinstated: it sent the state that it owed since round "
-    "{round}, and passed the audit",
-    "searching": "recomputing the earlier updates of {devices}",
-    "rollback": "{reason}",
+    "waiting": Notice("waiting-for-devices", "waiting for {devices}"),
+    "arithmetic_mismatch": Notice(
+        "arithmetic-mismatch",
+        "{devices}: floating-point results differ from the server's ({build}); {effect}",
+    ),
+    "not_ready": Notice(
+        "disconnected-during-setup",
+        "{devices} at {peer} disconnected during setup; see the device log for the reason",
+    ),
+    "site_failed": Notice("script-failed", "{sites} reports a failure: {reason}"),
+    "version_changed": Notice(
+        "script-version-changed",
+        "{sites} has changed its script version from {previous} to {version}",
+    ),
+    "versions_differ": Notice("script-versions-differ", "{reason}"),
+    "gone": Notice("device-disconnected", "{devices} disconnected"),
+    "replaced": Notice("connection-replaced", "{devices} reconnected; closed the old connection"),
+    "lost_state": Notice(
+        "device-state-lost",
+        "device {device} lost its state, which the server cannot fully restore; the "
+        "results may differ from those of an uninterrupted run",
+    ),
+    "late": Notice("deadline-missed", "round {round}: {devices} missed the deadline"),
+    "rejected": Notice("reply-rejected", "rejected reply of device {device}: {reason}"),
+    "cut_off": Notice("device-cut-off", "cut off {devices}: {reason}"),
+    "revoked": Notice(
+        "revoked-device-disconnected", "closed the connection of {devices}: {reason}"
+    ),
+    "caught": Notice("audit-failed", "{reason}"),
+    "reinstated": Notice(
+        "device-reinstated",
+        "device {device} is reinstated: it sent the state that it owed since round "
+        "{round}, and passed the audit",
+    ),
+    "searching": Notice("auditing-earlier-updates", "recomputing the earlier updates of {devices}"),
+    "rollback": Notice("rollback", "{reason}"),
     # The round cannot be completed with the replies that it has.
-    "repeated": "{reason}; the round stays open for {devices}",
-    "paused": "round {round} is paused, and has waited {seconds:,.0f} s for {devices}: {reason}",
-    "warning": "{reason}",
-    "undelivered": "{devices} did not confirm the final model; a slow device gets more time with "
-    "[devices] always_await and final_wait_s",
-    "stopping": "stopping: {reason}",
-    "stopped": "the run ended early: {reason}",
-    "already_finished": "the run in {directory} has already finished; keeping its results",
-    "staying": "waiting up to {seconds:g} s (--stay) to tell {devices} that the run is over",
+    "repeated": Notice("round-extended", "{reason}; the round stays open for {devices}"),
+    "paused": Notice(
+        "round-paused",
+        "round {round} is paused, and has waited {seconds:,.0f} s for {devices}: {reason}",
+    ),
+    "undelivered": Notice(
+        "final-model-undelivered",
+        "{devices} did not confirm the final model; a slow device gets more time with "
+        "[devices] always_await and final_wait_s",
+    ),
+    "stopping": Notice("stopping", "stopping: {reason}"),
+    "stopped": Notice("run-ended-early", "the run ended early: {reason}"),
+    "already_finished": Notice(
+        "already-finished", "the run in {directory} has already finished; keeping its results"
+    ),
+    "staying": Notice(
+        "waiting-to-tell-devices",
+        "waiting up to {seconds:g} s (--stay) to tell {devices} that the run is over",
+    ),
 }
 # This template replaces that of a "late" event if the experiment sets no deadline.
 _DEFAULT_DEADLINE_TEMPLATE = (
@@ -132,12 +159,32 @@ _DEFAULT_DEADLINE_TEMPLATE = (
 _ERROR_TEMPLATES = {
     "no_checkpoint": "could not write the checkpoint after {round} rounds: {reason}"
 }
-# The log level and the template of each event.
-_LOG_TEMPLATES = {
-    **{kind: (logging.INFO, text) for kind, text in _INFO_TEMPLATES.items()},
-    **{kind: (logging.WARNING, text) for kind, text in _WARNING_TEMPLATES.items()},
-    **{kind: (logging.ERROR, text) for kind, text in _ERROR_TEMPLATES.items()},
-}
+# The events that are logged as a single line. A "warning" event has its own code and text.
+_LOGGED_EVENTS = {*_INFO_TEMPLATES, *_WARNING_TEMPLATES, *_ERROR_TEMPLATES, "warning"}
+
+
+def warning_event(notice: Notice) -> Event:
+    """The "warning" event that reports a notice."""
+    event: Event = {"event": "warning", "code": notice.code, "reason": notice.text}
+    if notice.devices:
+        event["devices"] = list(notice.devices)
+    return event
+
+
+def event_notice(event: Event) -> Notice:
+    """The notice of an event that the server logs as a warning.
+
+    The in-process engine uses it too, so that an incident has the same code in both engines.
+    """
+    devices = (event["device"],) if "device" in event else tuple(event.get("devices", ()))
+    if event["event"] == "warning":
+        return Notice.from_json({**event, "text": event["reason"], "devices": devices})
+
+    template = _WARNING_TEMPLATES[event["event"]]
+    # Only a "late" event of a run without a deadline says how long the round waited.
+    has_default_deadline = "waited_s" in event
+    text = _DEFAULT_DEADLINE_TEMPLATE if has_default_deadline else template.text
+    return replace(template, text=_format_log_line(text, event), devices=devices)
 
 
 def fan_out(observers: Iterable[Observer]) -> Observer:
@@ -262,10 +309,11 @@ class EventLog:
             case "certificates":
                 self._log_expiring(event["expires"])
             case "waiting" if len(event["devices"]) == self._device_count:
-                logger.warning("no device is connected; waiting", extra=event)
+                notice = Notice("no-device-connected", "no device is connected; waiting")
+                log_notice(logger, notice, extra=event)
             case kind if kind in _LIMITED_EVENTS:
                 self._log_site_event(event)
-            case kind if kind in _LOG_TEMPLATES:
+            case kind if kind in _LOGGED_EVENTS:
                 _log_with_template(event)
 
     def _hide_downloading(self, event: Event) -> Event:
@@ -303,7 +351,8 @@ class EventLog:
 
         if record.skipped is not None:
             fields = {"event": "skipped", "round": number, "reason": record.skipped}
-            logger.warning("round %d skipped: %s", number, record.skipped, extra=fields)
+            notice = Notice("round-skipped", f"round {number} skipped: {record.skipped}")
+            log_notice(logger, notice, extra=fields)
 
     def _describe_partial_coverage(self, record: RoundRecord) -> str:
         """Say how many sites a round's site metrics cover; empty if they cover all sites."""
@@ -333,13 +382,12 @@ class EventLog:
         if lines > _MAX_STRAY_LINES:
             return
 
-        level, template = _LOG_TEMPLATES[kind]
-        text = _format_event(template, event)
+        suffix = ""
         if event.get("text"):
-            text += f": {event['text']!r}"  # quoted, because it comes from the site
+            suffix += f": {event['text']!r}"  # quoted, because it comes from the site
         if lines == _MAX_STRAY_LINES:
-            text += "; suppressing further lines for up to a minute"
-        logger.log(level, "%s", text, extra=event)
+            suffix += "; suppressing further lines for up to a minute"
+        _log_with_template(event, suffix)
 
     def _log_stray(self, event: Event) -> None:
         """Log the first stray reply of a device in a round, and count the others."""
@@ -362,14 +410,23 @@ class EventLog:
 
         self._strays_in_round[device] = 1
         note = "; suppressing further lines for up to a minute" if lines == _MAX_STRAY_LINES else ""
-        logger.warning("stray reply of device %d: %s%s", device, event["reason"], note, extra=event)
+        notice = Notice(
+            "stray-reply",
+            f"stray reply of device {device}: {event['reason']}{note}",
+            devices=(device,),
+        )
+        log_notice(logger, notice, extra=event)
 
     def _log_stray_counts(self) -> None:
-        text = "%d stray replies of device %d in round %d"
         for device, times in sorted(self._strays_in_round.items()):
             if times > 1:
                 fields = dict(event="stray", round=self._stray_round, device=device, times=times)
-                logger.warning(text, times, device, self._stray_round, extra=fields)
+                notice = Notice(
+                    "repeated-stray-replies",
+                    f"{times} stray replies of device {device} in round {self._stray_round}",
+                    devices=(device,),
+                )
+                log_notice(logger, notice, extra=fields)
         self._strays_in_round.clear()
 
     def _log_stranger(self, event: Event) -> None:
@@ -381,7 +438,8 @@ class EventLog:
         count = self._unlogged_rejections
         note = f" ({count} since the last report)" if count > 1 else ""
         fields = event | {"times": self._unlogged_rejections}
-        logger.warning("rejected connection: %s%s", event["reason"], note, extra=fields)
+        notice = Notice("connection-rejected", f"rejected connection: {event['reason']}{note}")
+        log_notice(logger, notice, extra=fields)
         self._unlogged_rejections = 0
         self._rejection_logged_s = now
 
@@ -397,22 +455,32 @@ class EventLog:
                 date = f"{datetime.fromtimestamp(expiry, UTC):%Y-%m-%d}"
                 by_date.setdefault(date, {})[name] = expiry
 
-        text = "certificates expire on %s: %s; renew them with comlad keys --sign or --renew"
         for date, certificates in sorted(by_date.items()):
             fields = {"event": "certificates", "expires": certificates}
-            logger.warning(text, date, join_names(list(certificates)), extra=fields)
+            notice = Notice(
+                "certificates-expiring",
+                f"certificates expire on {date}: {join_names(list(certificates))}; renew them "
+                "with comlad keys --sign or --renew",
+            )
+            log_notice(logger, notice, extra=fields)
 
 
-def _log_with_template(event: Event) -> None:
-    level, text = _LOG_TEMPLATES[event["event"]]
-    # Only a "late" event of a run without a deadline says how long the round waited.
-    has_default_deadline = "waited_s" in event
-    if has_default_deadline:
-        text = _DEFAULT_DEADLINE_TEMPLATE
+def _log_with_template(event: Event, suffix: str = "") -> None:
+    kind = event["event"]
+    if kind in _ERROR_TEMPLATES:
+        logger.error("%s%s", _format_log_line(_ERROR_TEMPLATES[kind], event), suffix, extra=event)
+    elif kind in _WARNING_TEMPLATES or kind == "warning":
+        if logger.isEnabledFor(logging.WARNING):
+            notice = event_notice(event)
+            log_notice(logger, replace(notice, text=notice.text + suffix), extra=event)
+    elif logger.isEnabledFor(logging.INFO):
+        logger.info("%s%s", _format_log_line(_INFO_TEMPLATES[kind], event), suffix, extra=event)
+
+
+def _format_log_line(template: str, event: Event) -> str:
     if "advice" in event:
-        text += "; {advice}"
-    if logger.isEnabledFor(level):
-        logger.log(level, "%s", _format_event(text, event), extra=event)
+        template += "; {advice}"
+    return _format_event(template, event)
 
 
 def _printable_reason(event: Event) -> str:

@@ -11,6 +11,7 @@ import pytest
 import yaml
 from support.example_copies import run_script
 from support.expected_errors import raises
+from support.notices import codes
 
 from comlad_deploy.compose import AttackerServices, compose_file, write_compose
 
@@ -245,5 +246,6 @@ def test_warns_only_if_a_file_changes(tmp_path: Path, caplog: pytest.LogCaptureF
     file.write_text("# edited")
     write_compose(2, False, file)
 
-    assert caplog.messages == [f"replacing {file}"]
+    assert codes(caplog) == ["file-replaced"]
+    assert str(file) in caplog.text
     assert file.read_text("utf-8") == compose_file(2)

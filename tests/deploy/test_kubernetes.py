@@ -19,6 +19,7 @@ import pytest
 import yaml
 from support.command_lines import commands_in, unknown_options
 from support.expected_errors import raises
+from support.notices import codes
 from support.simulated_rounds import simulate
 
 from comlad.experiment import read_experiment_file
@@ -304,7 +305,7 @@ def test_omits_emulated_links_with_a_warning(
 
     write_manifests(Deployment(replace(EXPERIMENT, network=network)), tmp_path)
 
-    assert "[network]" in caplog.text
+    assert "manifests-omit-network" in codes(caplog)
     assert "[network" not in (tmp_path / "files" / "experiment.toml").read_text("utf-8")
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from support.run_events import metric_labels
 
-from comlad_server.events import _LOG_TEMPLATES
+from comlad_server.events import _LOGGED_EVENTS
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 
@@ -20,4 +20,4 @@ def test_has_all_events() -> None:
     rows = [line.split("|")[2] for line in table.splitlines()[2:]]
 
     special = {"round", "resumed", "skipped", "stray", "stranger", "certificates", "table"}
-    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LOG_TEMPLATES, *special}
+    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LOGGED_EVENTS, *special}

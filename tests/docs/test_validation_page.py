@@ -10,9 +10,10 @@ from scripts import scoring_script
 from support.document_text import code_blocks, read_page
 
 import comlad
+from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare, run_warnings
+from comlad_server.setup import prepare
 
 PAGE = read_page("docs/guides/validation.md")
 VALIDATED, FLTRUST = (tomllib.loads(block) for block in code_blocks(PAGE, "toml"))
@@ -27,8 +28,8 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("validation.py").write_text("from scripts.scoring_script import validation_error as loss")
 
 
-def warnings_of(tables: dict[str, Any]) -> list[str]:
-    return list(run_warnings(prepare(read_experiment(tables, Path.cwd()))))
+def warnings_of(tables: dict[str, Any]) -> list[Notice]:
+    return list(prepare(read_experiment(tables, Path.cwd())).warnings)
 
 
 @pytest.mark.long
@@ -46,7 +47,7 @@ def test_fltrust_warns_unless_the_trusted_site_is_awaited() -> None:
 
     [warning] = warnings_of(FLTRUST | {"devices": devices})
 
-    assert "set devices.always_await = [5]" in warning
+    assert "set devices.always_await = [5]" in warning.text
 
 
 @pytest.mark.torch

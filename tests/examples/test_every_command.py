@@ -26,6 +26,7 @@ import tomli_w
 from support.cluster import summary_in
 from support.command_lines import PROGRAMS, help_of
 from support.example_copies import EXAMPLES, copy_examples
+from support.notices import codes
 from support.study_samples import thread
 
 import comlad
@@ -355,7 +356,7 @@ def test_the_server_says_that_it_does_not_start_an_external_attacker(
 
     PROGRAMS["comlad-server"]([f"--experiment={file}", "--listen=127.0.0.1:0", f"--out={tmp_path}"])
 
-    assert "does not run [attack] command" in caplog.text
+    assert "server-ignores-attack-command" in codes(caplog)
 
 
 def skip_without_emulation() -> None:

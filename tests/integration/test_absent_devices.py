@@ -26,10 +26,12 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import LoopbackServer, loopback_server
+from support.notices import notices_in
 from support.parity import replay
 
 import comlad
 from comlad_server.coordinator import _closing, _exchanges, _stragglers
+from comlad_server.events import event_notice
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -239,10 +241,10 @@ def test_the_log_and_the_summary_name_a_device_that_delays_rounds(
         threads.submit(trickle, attacker)
         summary = server.finish()
 
-    logged = [event["reason"] for event in server.events if event["event"] == "warning"]
-    for warning in (logged[0], summary["warnings"][0]):
-        assert "s for device 3, while the other devices needed" in warning
-        assert "wait_budget = 1" in warning
+    logged = [event_notice(event) for event in server.events if event["event"] == "warning"]
+    for warning in (logged[0], notices_in(summary)[0]):
+        assert (warning.code, warning.devices) == ("devices-delay-run", (3,))
+        assert "wait_budget = 1" in warning.text
 
 
 def test_a_waiting_budget_ends_the_wait_for_a_device_that_stays_connected(tmp_path: Path) -> None:
@@ -258,5 +260,7 @@ def test_a_waiting_budget_ends_the_wait_for_a_device_that_stays_connected(tmp_pa
         summary = server.finish()
 
     assert [record["missing"] for record in read_rounds(server.out)] == [[3]] * 10
-    assert summary["warnings"][0].startswith("device 3 contributed to 0 of 10 rounds")
-    assert "wait_budget" in summary["warnings"][0]
+    warning = notices_in(summary)[0]
+    assert warning.devices == (3,)
+    assert "0 of 10 rounds" in warning.text
+    assert "wait_budget" in warning.text

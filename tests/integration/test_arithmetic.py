@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from support.cluster import PATIENCE_S, SMALL, devices, read_rounds, wait_until
 from support.loopback import LoopbackServer, loopback_server
+from support.notices import only_notice
 from support.simulated_rounds import simulate
 from tools.audit_trials import WITHOUT_AVX
 
@@ -135,7 +136,7 @@ def test_names_a_device_with_different_arithmetic_once(
     assert "device 3: floating-point results differ from the server's (MKL" in describe_outcome(
         summary
     )
-    assert caplog.text.count("device 3: floating-point results differ") == 1
+    assert only_notice(caplog, "arithmetic-mismatch").devices == (3,)
     assert "3e-14" in caplog.text
     assert "devices 0, 1, 2: floating-point results match" in caplog.text
 

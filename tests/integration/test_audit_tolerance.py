@@ -8,6 +8,7 @@ import pytest
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.loopback import loopback_server, run_on_loopback
+from support.notices import codes
 from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
@@ -16,7 +17,7 @@ from comlad.wire import Welcome
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.commands.verify import verify
 from comlad_server.audit import Verifier
-from comlad_server.setup import PreparedRun, prepare, run_warnings
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
@@ -85,7 +86,7 @@ def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
             server.connect([2]).result(PATIENCE_S)
         server.stop()
     with raises("conflict", "audit.heterogeneous"):
-        run_warnings(experiment(**changes | LISTED))
+        _ = experiment(**changes | LISTED).warnings
 
 
 @pytest.mark.long
@@ -114,9 +115,7 @@ def test_only_the_operator_grants_the_tolerance_in_float32(
     summary = run_on_loopback(experiment(**MLP | LISTED), tmp_path / "listed")
 
     assert not caught(summary)
-    assert any(
-        "can shift every coordinate" in each for each in run_warnings(experiment(**MLP | LISTED))
-    )
+    assert "audit-tolerance-exploitable" in codes(experiment(**MLP | LISTED).warnings)
 
 
 @pytest.mark.long

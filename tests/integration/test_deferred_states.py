@@ -11,6 +11,7 @@ import psutil
 import pytest
 from support.cluster import PATIENCE_S, SMALL, comlad, summary_in, wait_until, write_experiment_file
 from support.loopback import LoopbackServer, loopback_server
+from support.notices import codes, only_notice
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
@@ -156,11 +157,11 @@ def test_an_attacker_says_that_it_has_lost_its_state(
 ) -> None:
     tables = with_estimator("ef21", "oppose")  # the server restores only the estimator's state
     serve(prepared(tables, 2), tmp_path, saves=False)
-    assert "has lost its state" not in caplog.text
+    assert {"attack-state-lost", "script-state-lost"}.isdisjoint(codes(caplog))
 
     serve(prepared(tables, 4), tmp_path, saves=False)
 
-    assert caplog.text.count("the attack has lost its state before round 2") == 1
+    assert "round 2" in only_notice(caplog, "attack-state-lost").text
 
 
 @pytest.mark.long

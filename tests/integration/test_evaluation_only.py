@@ -16,6 +16,7 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
+from support.notices import codes, only_notice
 
 import comlad
 from comlad_lab.cli import main
@@ -96,7 +97,7 @@ def test_scripts_evaluate_the_given_model(capsys: pytest.CaptureFixture[str]) ->
     assert status == 0
     assert summary["sites"]["metrics"] == {"error": 4.5}
     assert summary["bytes"]["up"]["payload"] == 0
-    assert "lacks the keep_local tensors of devices 0-1" in summary["warnings"][0]
+    assert only_notice(summary, "evaluated-without-local-tensors").devices == (0, 1)
     assert "check: evaluation only" in capsys.readouterr().out
 
     main(["report", "out"])
@@ -162,7 +163,7 @@ def test_a_restarted_server_repeats_an_unfinished_evaluation(
         assert sites[0].wait(PATIENCE_S) == 0
 
     assert summary["sites"]["metrics"] == {"error": 5.0}
-    assert "keep_local" in summary["warnings"][0]
+    assert codes(summary)[0] == "evaluated-without-local-tensors"
 
 
 @pytest.mark.parametrize("engine", ["inprocess", pytest.param("processes", marks=pytest.mark.long)])

@@ -11,6 +11,7 @@ import grpc
 import pytest
 from support.cluster import PATIENCE_S, devices, serving, summary_in, wait_until
 from support.loopback import loopback_server
+from support.notices import only_notice
 
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
@@ -109,7 +110,7 @@ def test_the_summary_names_a_device_whose_download_was_cut_off(tmp_path: Path) -
 
     summary = summary_in(server.out)
     assert summary["final_model"]["cut_off"] == [4]
-    assert any("ended before device 4 had downloaded" in text for text in summary["warnings"])
+    assert only_notice(summary, "final-model-cut-off").devices == (4,)
 
 
 def test_a_device_shows_that_it_is_working_on_the_final_model(

@@ -19,6 +19,7 @@ from support.cluster import (
 )
 from support.expected_errors import raises
 from support.loopback import loopback_server
+from support.notices import codes
 from support.parity import compare_engines
 from support.privacy_trials import private_tables, write_records
 from support.viewing import report
@@ -34,7 +35,7 @@ from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.driver.privacy import SentRounds
-from comlad_server.setup import PreparedRun, prepare, run_warnings, with_device_data
+from comlad_server.setup import PreparedRun, prepare, with_device_data
 from comlad_server.storage.result_files import Results
 
 # comlad-device, killed when its third round is in the ledger.
@@ -121,7 +122,7 @@ def test_says_what_to_expect(tmp_path: Path) -> None:
     assert f"{2 / 0.50155 * 6**0.5 / (10 * 2**0.5):.2f} times the clip" in cost
     assert "protects nobody" in mode
     assert "no useful model" in simulated(tmp_path, "rounds=400").describe()[-2]
-    assert "weak" in run_warnings(simulated(tmp_path, "privacy.epsilon=11"))[0]
+    assert codes(simulated(tmp_path, "privacy.epsilon=11").warnings)[0] == "weak-epsilon"
 
 
 @pytest.mark.long

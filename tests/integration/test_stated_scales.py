@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from support.cluster import PATIENCE_S
 from support.loopback import loopback_server, run_on_loopback
+from support.notices import only_notice
 from support.own_tables import experiment_on, patients, run_on
 
 from comlad.errors import MessageError
@@ -47,7 +48,7 @@ def test_a_column_that_is_constant_at_the_server_is_learnt(
 
     table = patients(seed=10)
     assert ((load_model("out").predict(table).labels == 1) == (table.label == "Yes")).mean() > 0.95
-    assert "smoker: constant in the test set" in caplog.text
+    assert "smoker: " in only_notice(caplog, "column-constant-only-in-test-set").text
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
@@ -119,9 +120,11 @@ def test_the_server_warns_if_too_few_devices_state_scales(tmp_path: Path) -> Non
     with loopback_server(on_server(rounds=1), tmp_path) as server, server.devices(range(4)):
         server.finish()
 
-    warnings = [event["reason"] for event in server.events if event["event"] == "warning"]
-    assert all(fact in warnings[0] for fact in ("3 are required", "test set"))
-    assert warnings[1].startswith("smoker: not scaled")
+    warnings = [event for event in server.events if event["event"] == "warning"]
+    assert warnings[0]["code"] == "scales-from-test-set"
+    assert "3 are required" in warnings[0]["reason"]
+    assert warnings[1]["code"] == "column-constant-in-test-set"
+    assert warnings[1]["reason"].startswith("smoker: ")
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from support.expected_errors import raises
 from support.loopback import loopback_server, run_on_loopback
+from support.notices import codes, only_notice
 from support.parity import compare_engines
 
 import comlad
@@ -21,7 +22,7 @@ from comlad.problems import PROBLEMS
 from comlad.problems.datasets import columns_without_scales
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.messages._welcome import _encode_component
-from comlad_server.setup import PreparedRun, prepare, run_warnings
+from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
@@ -224,10 +225,10 @@ def test_refuses_the_test_set(test: str) -> None:
 def test_warns_about_test_samples_and_missing_classes() -> None:
     write_samples("validation", seed=2, classes=2, count=60)
 
-    warnings = run_warnings(prepared_run("problem.data=devices", "problem.test=test.npz"))
+    warnings = prepared_run("problem.data=devices", "problem.test=test.npz").warnings
 
-    assert any("20 of its 60 samples are also in the test set" in text for text in warnings)
-    assert any("no samples of the classes" in text for text in warnings)
+    assert "20 of its 60" in only_notice(warnings, "validation-overlaps-test-set").text
+    assert "validation-lacks-classes" in codes(warnings)
 
 
 @pytest.mark.parametrize(

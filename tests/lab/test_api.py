@@ -15,6 +15,7 @@ import pytest
 import tomli_w
 from support.document_text import code_blocks
 from support.expected_errors import raises
+from support.notices import codes, only_notice
 from support.samples import small, tables
 from support.study_samples import thread
 
@@ -134,7 +135,7 @@ class TestRun:
         problem = {"kind": "softmax-regression", "alpha": 100}
 
         assert "device keeps one subset" in repr(comlad.run(tables(problem=problem, coding=None)))
-        assert "alpha has no effect" in caplog.text
+        assert "alpha" in only_notice(caplog, "split-key-unused").text
 
     def test_works_in_a_thread(self) -> None:
         with ThreadPoolExecutor(1) as threads:
@@ -188,7 +189,7 @@ class TestStartFrom:
         summary = command("--start-from", "clean")
 
         assert summary["loss"]["initial"] == clean.metrics["loss"]
-        assert "another seed" not in caplog.text
+        assert "start-has-different-split" not in codes(caplog)
 
     def test_holds_out_the_same_samples_with_other_devices(self) -> None:
         clean = comlad.run(tables(problem=DIGITS, coding=None), {"devices.byzantine": 0}, out="a")

@@ -9,19 +9,20 @@ import pytest
 import tomli_w
 from sklearn.datasets import load_wine
 from sklearn.linear_model import LinearRegression
+from support.notices import codes, notices_in
 from support.own_tables import experiment_on, patients, run_on
 from support.simulated_rounds import simulate
 
 import comlad
 from comlad.algorithms.compression import COMPRESSORS
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import read_experiment
 from comlad.problems._regression import RidgeRegression
 from comlad.wire import decode_welcome, encode_dataset, parse_response
 from comlad_lab.cli import main
 from comlad_server.messages import encode_welcome
 from comlad_server.records import RunReader
-from comlad_server.setup import prepare, run_warnings, with_device_data
+from comlad_server.setup import prepare, with_device_data
 
 Capture = pytest.CaptureFixture[str]
 
@@ -41,8 +42,8 @@ def normalised():
 """
 
 
-def warnings_of(directory: Path, problem: dict[str, Any], **changes: Any) -> list[str]:
-    return run_warnings(prepare(read_experiment(experiment_on(problem, **changes), directory)))
+def warnings_of(directory: Path, problem: dict[str, Any], **changes: Any) -> list[Notice]:
+    return list(prepare(read_experiment(experiment_on(problem, **changes), directory)).warnings)
 
 
 @pytest.mark.long
@@ -81,10 +82,11 @@ def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
 
 
 def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
-    (warning,) = run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=3)["warnings"]
+    (warning,) = notices_in(run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=3))
 
-    assert warning.startswith("the loss rose from 1.1 to ")
-    assert warning.endswith("try a smaller learning rate, or [problem] standardize = true")
+    assert warning.code == "loss-rose"
+    assert "from 1.1 to " in warning.text
+    assert warning.text.endswith("try a smaller learning rate, or [problem] standardize = true")
     assert f"  warning   {warning}" in capsys.readouterr().out
 
 
@@ -117,7 +119,8 @@ def test_warns_of_labels_that_are_spelt_differently(tmp_path: Path) -> None:
 
     (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
 
-    assert "'NO', 'No', 'no'" in warning
+    assert warning.code == "similar-labels"
+    assert "'NO', 'No', 'no'" in warning.text
     assert warnings_of(tmp_path, {"data": "devices", "test": "my.csv"}) == [warning]
 
 
@@ -126,7 +129,8 @@ def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
 
     (warning,) = warnings_of(tmp_path, {"data": "my.csv"})
 
-    assert all(fact in warning for fact in ("59", "0 to 58", "ridge-regression"))
+    assert warning.code == "many-integer-classes"
+    assert all(fact in warning.text for fact in ("59", "0 to 58", "ridge-regression"))
     assert warnings_of(tmp_path, {"data": "my.csv", "classes": 59}) == []
     with pytest.raises(ConfigError, match="ridge-regression"):
         warnings_of(tmp_path, {"data": "my.csv", "kind": "logistic-regression"})
@@ -170,13 +174,17 @@ def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:
     table.assign(age=table.age * 365).to_csv(tmp_path / "days.csv", index=False)
     tables = experiment_on({"data": "devices", "test": "days.csv"}, devices={"count": 1})
 
-    ids, codes = warnings_of(tmp_path, {"data": "0.csv"})
+    ids, outliers = warnings_of(tmp_path, {"data": "0.csv"})
     prepared = with_device_data(prepare(read_experiment(tables, tmp_path)), f"{tmp_path}/0.csv")
 
-    unit, *others = run_warnings(prepared)
-    assert [text.partition(":")[0] for text in (ids, codes, unit)] == ["id", "age", "age"]
-    assert "unit" in unit
-    assert others == [codes, ids]
+    unit, *others = prepared.warnings
+    assert [each.text.partition(":")[0] for each in (ids, outliers, unit)] == ["id", "age", "age"]
+    assert codes([ids, outliers, unit]) == [
+        "id-column",
+        "column-outliers",
+        "test-set-scales-differ",
+    ]
+    assert others == [outliers, ids]
 
 
 @pytest.mark.parametrize(
@@ -209,7 +217,7 @@ def test_warns_of_a_saved_model_with_another_encoding(tmp_path: Path) -> None:
     assert warnings_of(tmp_path, {"data": "my.csv"}, start_from=start) == []
     for expected, other in others.items():
         other.to_csv(tmp_path / "my.csv", index=False)
-        assert expected in warnings_of(tmp_path, {"data": "my.csv"}, start_from=start)[0]
+        assert expected in warnings_of(tmp_path, {"data": "my.csv"}, start_from=start)[0].text
 
 
 @pytest.mark.long
@@ -327,7 +335,7 @@ def test_warns_if_the_aggregator_removes_sparse_vectors(
 
     *_, (state, _) = simulate(prepared)
 
-    assert any("as outliers" in warning for warning in run_warnings(prepared)) == is_stuck
+    assert ("sparse-updates-discarded" in codes(prepared.warnings)) == is_stuck
     assert (np.count_nonzero(state.model) < 4) == is_stuck
 
 

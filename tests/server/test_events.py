@@ -199,6 +199,6 @@ def test_has_three_lines_a_minute_on_a_device_that_lags(caplog: pytest.LogCaptur
 def test_keeps_the_fix_at_the_end_of_a_long_warning(caplog: pytest.LogCaptureFixture) -> None:
     reason = "device 0 is slow; " * 15 + "raise deadline_s"
 
-    EventLog(1).observe({"event": "warning", "reason": reason})
+    EventLog(1).observe({"event": "warning", "code": "long", "reason": reason})
 
     assert caplog.messages == [reason]

@@ -22,6 +22,7 @@ from typing import Any
 from unittest.mock import patch
 
 import numpy as np
+from support.notices import codes
 
 from comlad.algorithms.estimators import Vector
 from comlad.errors import RoundError
@@ -113,7 +114,7 @@ class Oracles:
         self._round: _Round | None = None  # the latest one
         self._is_training = False  # the latest round is open
         self._delay_s = 0.0  # the time that calm rounds have waited only for attackers
-        self._warnings: list[str] = []
+        self._warning_codes: list[str] = []
 
     # The simulation reports these facts.
 
@@ -163,7 +164,7 @@ class Oracles:
         self._round = None
         self._is_training = False
         self._delay_s = 0.0
-        self._warnings = []
+        self._warning_codes = []
 
     def server_logged(self, event: Mapping[str, Any]) -> None:
         kind = event["event"]
@@ -182,7 +183,7 @@ class Oracles:
         elif kind == "listening":
             self._read_facts()
         elif kind == "warning":
-            self._warnings.append(event["reason"])
+            self._warning_codes.append(event["code"])
         elif kind in ("started", "delivering", "checkpoint"):
             self._notify()
         elif kind == "finished" and self._round is not None:
@@ -365,7 +366,7 @@ class Oracles:
         skipped = sum(not self._has_stepped.get(round) for round in rounds)
         if skipped - self._warm_up_count(rounds) > self._devices.max_skipped * len(rounds):
             self._violate("promise 4", f"exit status 0 after {skipped} of {len(rounds)} skips")
-        if skipped and not any("skipped" in each for each in summary.get("warnings", ())):
+        if skipped and "skipped-rounds" not in codes(summary):
             self._violate("promise 4", f"no warning mentions the {skipped} skipped rounds")
         if np.load(self._directory / "model.npy").tobytes() != self._last_model:
             self._violate("promise 4", "model.npy is not the model after the last round")
@@ -462,7 +463,7 @@ class Oracles:
         """Promise 5: the log names those who delayed the run, and they cannot delay its end."""
         others_s = now() - self._started_at - self._delay_s
         is_notable = self._delay_s > 2 * self._devices.tolerated * (others_s + _SLACK_S)
-        if self._attackers and is_notable and not any("waited" in each for each in self._warnings):
+        if self._attackers and is_notable and "devices-delay-run" not in self._warning_codes:
             self._violate("promise 5", f"no warning explains a delay of {self._delay_s:.0f} s")
 
         seconds = now() - self._progressed_at

@@ -32,7 +32,7 @@ from comlad.algorithms.aggregation import (
 )
 from comlad.arrays.tensors import BUFFERS, is_buffer, total_size, views
 from comlad.config import Fraction, PositiveInt, Validated, invalid_value_error, require
-from comlad.errors import ConfigError, MessageError, RoundError
+from comlad.errors import ConfigError, MessageError, Notice, RoundError
 
 __all__ = ["GlobalModel", "RobustAveraging", "check_buffers", "quoted", "read_array"]
 
@@ -186,7 +186,7 @@ class RobustAveraging(Validated):
 
     aggregation: Aggregation
     f: int | float
-    warn: Callable[[str], None]
+    warn: Callable[[Notice], None]
     noun: str
     is_weighted: bool = False
     certified: Mapping[Any, int] | None = None
@@ -216,7 +216,7 @@ class RobustAveraging(Validated):
         self._rng = np.random.default_rng(self.rng)
         # Maps each client to the latest sample count that it has reported.
         self._reported: dict[Any, int] = {}
-        self._warnings: list[str] = []  # the previous round's warnings about weights
+        self._warnings: list[Notice] = []  # the previous round's warnings about weights
         self._previous: NDArray[np.float64] | None = None  # the previous round's aggregate
         self.start(())
 
@@ -266,7 +266,11 @@ class RobustAveraging(Validated):
 
     def reject(self, client: Any, reason: MessageError) -> None:
         """Warn about a malformed reply, and count its client as Byzantine."""
-        self.warn(f"the reply of {self.noun} {client} is rejected: {reason}")
+        self.warn(
+            Notice(
+                "adapter-reply-rejected", f"the reply of {self.noun} {client} is rejected: {reason}"
+            )
+        )
         # Each rejected client lowers the aggregator's f. A client that already has an accepted
         # update must not lower it, because that update is still aggregated.
         if client not in self.accepted:
@@ -280,7 +284,7 @@ class RobustAveraging(Validated):
         try:
             return self._next_model(model)
         except (RoundError, ConfigError) as error:  # an aggregator may reject n, f or the weights
-            self.warn(f"the model does not change: {error}")
+            self.warn(Notice("adapter-round-skipped", f"the model does not change: {error}"))
             return None
 
     def common_metrics(self) -> list[tuple[Metrics, int]]:

@@ -11,7 +11,7 @@ from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, 
 from comlad.algorithms.aggregation import Aggregation, Aggregator, tolerated_count
 from comlad.arrays.tensors import BUFFERS
 from comlad.config import install_advice, require
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError, MessageError, Notice, log_notice
 
 try:
     from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -177,7 +177,12 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         for reply in replies:
             node = reply.metadata.src_node_id
             if reply.has_error():  # includes nodes that disconnected
-                self._warn(f"node {node} failed: {quoted(str(reply.error.reason))}")
+                self._warn(
+                    Notice(
+                        "flower-node-failed",
+                        f"node {node} failed: {quoted(str(reply.error.reason))}",
+                    )
+                )
                 continue
             try:
                 self._accept(averaging, node, reply.content)
@@ -222,8 +227,8 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
         ]
         return custom_average(records, key) if records else None
 
-    def _warn(self, text: str) -> None:
-        logger.warning("round %d: %s", self._round, text)
+    def _warn(self, notice: Notice) -> None:
+        log_notice(logger, notice.with_prefix(f"round {self._round}: "))
 
     def _min_nodes(self) -> int:
         """Find the smallest number of nodes that tolerates f, or `_MAX_NODES` if none does."""

@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
@@ -12,7 +13,7 @@ from comlad.adapters.fedavg import GlobalModel, RobustAveraging, check_buffers, 
 from comlad.algorithms.aggregation import Aggregation, Aggregator, UsesTrustedDevice
 from comlad.arrays.tensors import BUFFERS
 from comlad.config import install_advice, require
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError, MessageError, Notice, log_notice
 
 try:
     from nvflare.apis.dxo import from_shareable
@@ -89,7 +90,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         self._averaging = RobustAveraging(
             aggregation=aggregation,
             f=f,
-            warn=logger.warning,
+            warn=partial(log_notice, logger),
             noun="client",
             is_weighted=samples is not None,
             certified=certified,
@@ -122,10 +123,12 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
                 task = fl_ctx.get_prop(AppConstants.TRAIN_SHAREABLE)
                 self._sent = dict(from_shareable(task).data)
         elif event_type == AppEventType.GLOBAL_BEST_MODEL_AVAILABLE:
-            logger.warning(
+            notice = Notice(
+                "nvflare-best-model-unprotected",
                 "NVFlare selects the best model by the plain mean of the clients' metrics, which "
-                'one client can control; use the last model, and pass key_metric="" to the recipe'
+                'one client can control; use the last model, and pass key_metric="" to the recipe',
             )
+            log_notice(logger, notice)
 
     def reset_stats(self) -> None:
         """Begin a round."""

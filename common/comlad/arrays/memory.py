@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from comlad.errors import Notice, log_notice
 from comlad.system.allocator import MAX_KEPT_BYTES
 
 logger = logging.getLogger(__name__)
@@ -57,8 +58,12 @@ def reserve(size: int) -> memoryview:
         try:
             return memoryview(_mapped_file(_spool_directory, size))
         except OSError as error:  # a device must not be rejected for the server's full disk
-            text = "could not spool %d bytes to %s, so they stay in memory: %s"
-            logger.warning(text, size, _spool_directory, error.strerror)
+            notice = Notice(
+                "spool-failed",
+                f"could not spool {size} bytes to {_spool_directory}, so they stay in memory: "
+                f"{error.strerror}",
+            )
+            log_notice(logger, notice)
     return recycled(size, np.uint8).data
 
 

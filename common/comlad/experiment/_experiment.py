@@ -12,7 +12,7 @@ from comlad.algorithms.compression import Compressor
 from comlad.algorithms.estimators import Estimator
 from comlad.algorithms.optimizers import Step
 from comlad.config import error_context, invalid_value_error, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment._compatibility import Runner, Setup, check_compatibility, has_validation
 from comlad.experiment._defense import (
     is_unbounded_mean,
@@ -195,7 +195,7 @@ class Experiment:
         subsets = self.coding.subsets(all_devices[:1], all_devices)  # one row, for the first device
         return int(subsets.shape[1])
 
-    def simulation_warnings(self) -> list[str]:
+    def simulation_warnings(self) -> list[Notice]:
         """Warnings about the settings that the in-process engine cannot follow."""
         network = self.network
         warnings = []
@@ -207,12 +207,19 @@ class Experiment:
 
         if self.local.budget_s and not steps_take_time:
             warnings.append(
-                "[local] budget_s has no effect, because simulated steps take no time; "
-                'set network.compute_s, or use the engine "processes"'
+                Notice(
+                    "budget-not-simulated",
+                    "[local] budget_s has no effect, because simulated steps take no time; "
+                    'set network.compute_s, or use the engine "processes"',
+                )
             )
         if self.uses_scripts and self.devices.deadline_s and network is None:
             warnings.append(
-                '[devices] deadline_s does not interrupt a slow script; use the engine "processes"'
+                Notice(
+                    "script-deadline-not-simulated",
+                    "[devices] deadline_s does not interrupt a slow script; use the engine "
+                    '"processes"',
+                )
             )
         return warnings
 

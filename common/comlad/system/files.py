@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.portability import if_supported, sync_directory, sync_file
 
 logger = logging.getLogger(__name__)
@@ -77,7 +77,7 @@ def write_generated_file(path: Path, contents: str | bytes) -> None:
     data = contents.encode() if isinstance(contents, str) else contents
     with writing(path):
         if path.is_file() and path.read_bytes() != data:
-            logger.warning("replacing %s", path)
+            log_notice(logger, Notice("file-replaced", f"replacing {path}"))
     write_file(path, data)
 
 

@@ -16,6 +16,8 @@ from functools import cache
 from pathlib import Path
 from weakref import WeakSet
 
+from comlad.errors import Notice, log_notice
+
 logger = logging.getLogger(__name__)
 
 # From include/uapi/asm-generic/fcntl.h; not every build of Python exports them.
@@ -58,8 +60,11 @@ def lock_if_supported(path: Path) -> ExitStack:
     try:
         return lock(path)
     except LocksUnavailableError as error:
-        message = "cannot lock %s (%s); make sure that no second process writes to it"
-        logger.warning(message, path, error.strerror)
+        notice = Notice(
+            "lock-unavailable",
+            f"cannot lock {path} ({error.strerror}); make sure that no second process writes to it",
+        )
+        log_notice(logger, notice)
         return ExitStack()
 
 

@@ -8,6 +8,8 @@ from typing import NamedTuple
 
 import psutil
 
+from comlad.errors import Notice
+
 
 class _CgroupFiles(NamedTuple):
     """The names under which a version of cgroups reports a group's memory."""
@@ -32,18 +34,21 @@ _CGROUP_V1 = _CgroupFiles(
 )
 
 
-def memory_warnings(process: str, needed: int, fix: str) -> list[str]:
+def memory_warnings(process: str, needed: int, fix: str) -> list[Notice]:
     """Warn if a process, such as "the server", needs more bytes of memory than it can get."""
     available = available_memory()
     if available is None or needed <= available:
         return []
     return [
-        f"{process} needs up to about {_size(needed)} of memory, but only {_size(available)} "
-        f"is available; {fix}"
+        Notice(
+            "low-memory",
+            f"{process} needs up to about {_size(needed)} of memory, but only {_size(available)} "
+            f"is available; {fix}",
+        )
     ]
 
 
-def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[str]:
+def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[Notice]:
     """Warn if a directory cannot grow to `needed` bytes. It need not exist yet."""
     try:
         directory = directory.absolute()
@@ -59,8 +64,11 @@ def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[
     if needed <= available:
         return []
     return [
-        f"{process} needs up to about {_size(needed)} of disk space in {directory}, but only "
-        f"{_size(available)} is available; {fix}"
+        Notice(
+            "low-disk-space",
+            f"{process} needs up to about {_size(needed)} of disk space in {directory}, but only "
+            f"{_size(available)} is available; {fix}",
+        )
     ]
 
 

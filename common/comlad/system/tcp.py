@@ -21,7 +21,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from comlad.config import is_loopback
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 
 Address = tuple[str, int]
 
@@ -414,14 +414,14 @@ class CongestionControl:
 
     def __init__(self, choice: str = AUTO) -> None:
         self._choice = choice
-        self.warnings: list[str] = []  # contains the warning for the first failure of `apply`
+        self.warnings: list[Notice] = []  # contains the warning for the first failure of `apply`
         if choice not in (AUTO, SYSTEM):
             with socket.socket() as probe:
                 if problem := _set_algorithm(choice, probe):
                     message = f"--congestion {choice} is unavailable: {problem}"
                     raise ConfigError(message, key="--congestion", code="unavailable")
 
-    def apply(self, tcp: TcpCounter | None, address: str) -> str | None:
+    def apply(self, tcp: TcpCounter | None, address: str) -> Notice | None:
         """Set the algorithm of a connection, and limit its unsent data if the peer is distant.
 
         Args:
@@ -445,7 +445,12 @@ class CongestionControl:
         if problem is None or self.warnings:
             return None
         effect = f"cannot use TCP congestion control {name}, so packet loss slows transfers"
-        self.warnings.append(f"{effect}: {problem}, or pass --congestion system")
+        self.warnings.append(
+            Notice(
+                "congestion-control-unavailable",
+                f"{effect}: {problem}, or pass --congestion system",
+            )
+        )
         return self.warnings[0]
 
 

@@ -7,7 +7,9 @@ from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any
 
 from comlad.config import format_ids
+from comlad.errors import Notice
 from comlad.experiment.network import Link
+from comlad_server.records.notices import notices_from_json, notices_to_json
 
 if TYPE_CHECKING:  # the relay starts faster without numpy
     from comlad_server.records import RoundRecord
@@ -174,7 +176,8 @@ def summarize(
         records: The rounds that ran on these links. Rounds before a resume must be left out.
 
     Returns:
-        The entry "network" and, if the relay could not keep up, an extended entry "warnings".
+        The entry "network" and, if the relay could not keep up, the extended entries "warnings"
+        and "notices".
     """
     round_seconds = []
     close_seconds = []
@@ -209,11 +212,12 @@ def summarize(
     network["is_distorted"] = bool(problems)
     if not problems:
         return {"network": network}
-    warning = (
+    warning = Notice(
+        "emulator-overloaded",
         f"the link emulator could not keep up and {' and '.join(problems)}, so the measured times "
-        "may be too long; use an idle machine, lower rates or fewer devices"
+        "may be too long; use an idle machine, lower rates or fewer devices",
     )
-    return {"network": network, "warnings": [*summary.get("warnings", ()), warning]}
+    return {"network": network, **notices_to_json([*notices_from_json(summary), warning])}
 
 
 def _link_entries(

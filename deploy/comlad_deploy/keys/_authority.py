@@ -17,7 +17,7 @@ from typing import NamedTuple
 from cryptography import x509
 
 from comlad.config import parse_ids, require, unreadable_file_error
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.files import write_key_file
 from comlad.system.tls import (
     SERVER_IDENTITY,
@@ -85,7 +85,10 @@ def make_keys(
         if identity != WATCHER_IDENTITY and any(
             identity.overlaps(other) for other in signed_identities
         ):
-            logger.warning("skipping %s: a host's own key is already signed", identity)
+            notice = Notice(
+                "key-already-signed", f"skipping {identity}: a host's own key is already signed"
+            )
+            log_notice(logger, notice)
             continue
 
         member_directory = directory / identity.directory

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import split_address
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.addresses import is_accidental_loopback, wildcard_for
 from comlad.system.tcp import normalize_address
 from comlad.system.tls import EXPIRY_WARNING_S, SERVER_NAME, TlsCredentials, read_keys
@@ -83,8 +83,12 @@ async def warn_before_expiry(directory: Path) -> None:
         with suppress(ConfigError, ValueError):  # reported when the process connects
             _, end = _validity(read_keys(directory).certificate)
             if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
-                message = "%s expires on %s UTC; renew it with comlad keys --sign or --renew"
-                logger.warning(message, directory / "cert.pem", f"{end:%Y-%m-%d %H:%M}")
+                notice = Notice(
+                    "own-certificate-expiring",
+                    f"{directory / 'cert.pem'} expires on {end:%Y-%m-%d %H:%M} UTC; renew it with "
+                    "comlad keys --sign or --renew",
+                )
+                log_notice(logger, notice)
         await asyncio.sleep(_DAY_S)
 
 

@@ -19,7 +19,7 @@ import grpc.aio
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError, MessageError, Notice, log_notice
 from comlad.problems import Arrays
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory
 from comlad.rounds.stages import LocalUpdate, Scripts
@@ -124,7 +124,10 @@ class Datasets:
                 self._delete_cache_file()
                 if offset == 0 or digest == announced.sha256:  # another download would not help
                     raise
-                logger.warning("the saved dataset is corrupt; downloading it again")
+                notice = Notice(
+                    "cached-dataset-corrupt", "the saved dataset is corrupt; downloading it again"
+                )
+                log_notice(logger, notice)
         return self._arrays
 
     def _unpacking_limit(self) -> float:
@@ -209,7 +212,11 @@ class Datasets:
         self._cache = None
         self._file = None
         message = f"cannot cache the dataset ({error}), so a restart would download it again"
-        logger.warning("%s; pass a writable directory with --cache, or --cache none", message)
+        notice = Notice(
+            "cache-unwritable",
+            f"{message}; pass a writable directory with --cache, or --cache none",
+        )
+        log_notice(logger, notice)
 
 
 def _allocate(size: int) -> memoryview:

@@ -23,7 +23,7 @@ import grpc
 import grpc.aio
 
 from comlad.config import split_address
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system import grpc_settings
 from comlad.system.backoff import keep_backoff_limited
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter
@@ -159,7 +159,10 @@ class Connector:
         if is_error_page(reason):
             reason = f"a load balancer returned an HTTP error; check its log ({reason})"
         if self._is_admitted:
-            logger.warning("connection to the server lost (%s); reconnecting", reason)
+            notice = Notice(
+                "connection-lost", f"connection to the server lost ({reason}); reconnecting"
+            )
+            log_notice(logger, notice)
             if monotonic() - self._admission_changed_s >= _STABLE_S:
                 self._pause_s = 0.0
             self._is_admitted = False
@@ -230,7 +233,8 @@ class Connector:
         kind = kind or reason
         if now - self._logged.get(kind, -math.inf) >= _LOG_INTERVAL_S:
             self._logged[kind] = now
-            logger.warning("%s: %s; trying again", state, reason, extra={"reason": reason})
+            notice = Notice("connection-failed", f"{state}: {reason}; trying again")
+            log_notice(logger, notice, extra={"reason": reason})
 
     def _lengthen_pause(self, longest_s: float) -> None:
         self._pause_s = min(max(2 * self._pause_s, _FIRST_PAUSE_S), longest_s)
@@ -243,7 +247,7 @@ class Connector:
         tcp = ConnectionIndex().find_by_port(port)
         warning = self.congestion.apply(tcp, address)
         if warning:
-            logger.warning("%s", warning)
+            log_notice(logger, warning)
         if tcp is None:
             yield
             return

@@ -23,6 +23,7 @@ from threading import Event, Thread, current_thread, main_thread
 
 import psutil
 
+from comlad.errors import Notice, log_notice
 from comlad.system.watchdog import end_marked_processes, marked_processes
 from comlad_device import INTERRUPTED
 from comlad_device.launcher._signal_targets import (
@@ -95,7 +96,10 @@ class SignalForwarder:
         if targets:
             logger.info("forwarded %s to the script", number.name)
         else:
-            logger.warning("ignoring %s, because no script has a handler for it", number.name)
+            notice = Notice(
+                "signal-ignored", f"ignoring {number.name}, because no script has a handler for it"
+            )
+            log_notice(logger, notice)
 
     def _terminate(self, number: signal.Signals, canary: "_Canary") -> None:
         self._scripts.close()
@@ -104,7 +108,11 @@ class SignalForwarder:
             os._exit(INTERRUPTED)  # safe, because a device saves its state before each reply
 
         hint = " (press Ctrl-C again to kill it)" if number == signal.SIGINT else ""
-        logger.warning("received %s; waiting for the script to exit%s", number.name, hint)
+        notice = Notice(
+            "waiting-for-script-exit",
+            f"received {number.name}; waiting for the script to exit{hint}",
+        )
+        log_notice(logger, notice)
         is_delivered = canary.has_received(number)
         for process in targets:
             if is_ignored(process, number):

@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from comlad.config import NonNegativeInt, PositiveFloat, Validated, read_fields
-from comlad.errors import ConfigError, ErrorCode
+from comlad.errors import ConfigError, ErrorCode, Notice, log_notice
 from comlad.rounds.privacy import check_guarantee, epsilon_of, mu_of
 from comlad.system.locks import LocksUnavailableError, lock
 from comlad.system.portability import sync_directory
@@ -99,8 +99,12 @@ class Ledger:
             self._open_files = on_error.pop_all()
 
         if not self._entries:  # a mistyped or relative path would silently reset the budget
-            message = "%s is a new ledger; make sure that this data does not already have one"
-            logger.warning(message, path.absolute())
+            notice = Notice(
+                "new-ledger",
+                f"{path.absolute()} is a new ledger; make sure that this data does not already "
+                "have one",
+            )
+            log_notice(logger, notice)
 
     def close(self) -> None:
         self._open_files.close()

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.attacks import Attack
 from comlad.config import error_context
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError, MessageError, Notice, log_notice
 from comlad.problems import Arrays, Objective
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import DeviceGroup
@@ -70,7 +70,7 @@ def check_privacy(
     if attack is None and is_on_devices(welcome.problem) and not simulates:
         message = f"[privacy] is {SIMULATED}; pass --simulate-privacy to join anyway"
         raise ConfigError(message, key="--simulate-privacy", code="missing")
-    logger.warning("privacy: %s", SIMULATED)
+    log_notice(logger, Notice("device-simulates-privacy", f"privacy: {SIMULATED}"))
 
 
 def protected_group(
@@ -105,7 +105,7 @@ def protected_group(
     for line in privacy.describe(rounds, welcome.dimension, welcome.device_count, records, spent):
         logger.info("privacy: %s", line)
     for warning in privacy.warnings():
-        logger.warning("%s", warning)
+        log_notice(logger, warning)
 
     mechanism = _ProtectedMechanism(
         _group=group,
@@ -178,11 +178,13 @@ class _ProtectedMechanism:
     def _spend_round(self) -> None:
         spent_rounds = self._ledger.spend()
         if spent_rounds == self._rounds + 1:
-            logger.warning(
-                "privacy: the server requested more than the planned %d rounds, possibly after "
-                "a restart; the run exceeds its epsilon and continues up to --max-epsilon",
-                self._rounds,
+            notice = Notice(
+                "privacy-rounds-exceeded",
+                f"privacy: the server requested more than the planned {self._rounds} rounds, "
+                "possibly after a restart; the run exceeds its epsilon and continues up to "
+                "--max-epsilon",
             )
+            log_notice(logger, notice)
 
 
 class _WithoutRecords(Objective):

@@ -10,6 +10,7 @@ import numpy as np
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
+from comlad.errors import Notice
 from comlad_device.script._site import Site
 from comlad_device.script.model import ModelTensors, plain_parts
 
@@ -44,27 +45,29 @@ class Guards:
         self._magnitudes: dict[str, Array] = {}  # a sample of each 16-bit tensor's start values
         self._changed_frozen: list[str] = []
 
-    def unused_warning(self, tensors: ModelTensors) -> str | None:
+    def unused_warning(self, tensors: ModelTensors) -> Notice | None:
         """Warn if the server's model has tensors that this script never updates."""
         shapes = {**self._layout.parameters, **self._layout.buffers}
         never_updated = tensors.local | tensors.frozen
         unused = {name: shape for name, shape in shapes.items() if name in never_updated}
         if not unused:
             return None
-        return (
+        return Notice(
+            "tensors-never-updated",
             f"{total_size(unused):,} values of the server's model, such as {min(unused)!r}, are "
             "local or frozen here, so this device never updates them; to save their bytes, create "
-            "the initial file with comlad.save_initial"
+            "the initial file with comlad.save_initial",
         )
 
-    def initial_frozen_warning(self, tensors: ModelTensors) -> str | None:
+    def initial_frozen_warning(self, tensors: ModelTensors) -> Notice | None:
         """Warn if the frozen tensors of any rank differ from those of the initial model."""
         checksums = self._site.exchange(tensors.frozen_checksum())
         if self._layout.frozen is None or set(checksums) == {self._layout.frozen}:
             return None
-        return (
+        return Notice(
+            "frozen-tensors-differ",
             "the frozen tensors differ from those of the initial model and are never sent; "
-            "load the same pretrained weights, or seed their initialization, on every device"
+            "load the same pretrained weights, or seed their initialization, on every device",
         )
 
     def begin_round(self, tensors: ModelTensors, start: Array) -> None:
@@ -78,7 +81,7 @@ class Guards:
                 if is_half_precision(tensors.by_name[name])
             }
 
-    def frozen_warning(self, tensors: ModelTensors) -> str | None:
+    def frozen_warning(self, tensors: ModelTensors) -> Notice | None:
         """Name the frozen tensors that have changed on any rank, and were not named earlier."""
         earlier = self._fingerprints or {}
         self._fingerprints = self._frozen_fingerprints(tensors)
@@ -105,7 +108,7 @@ class Guards:
                 fingerprints[name] = fingerprint(tensor)
         return fingerprints
 
-    def update_warning(self, tensors: ModelTensors, change: Array) -> str | None:
+    def update_warning(self, tensors: ModelTensors, change: Array) -> Notice | None:
         """Warn if all or most values have not moved. Only the leader can tell.
 
         Args:
@@ -118,10 +121,10 @@ class Guards:
         shapes = self._layout.parameters
         half_precision = {name for name in shapes if is_half_precision(tensors.by_name[name])}
         if not any(change[block].any() for block in blocks(len(change))):
-            warning = "no parameter has changed; train the model that you passed to comlad.join"
+            text = "no parameter has changed; train the model that you passed to comlad.join"
             if half_precision:
-                warning += f". If you did, its 16-bit values lost every step; {_AUTOCAST_HINT}"
-            return warning
+                text += f". If you did, its 16-bit values lost every step; {_AUTOCAST_HINT}"
+            return Notice("weights-unchanged", text)
         if self._has_checked_rounding or not self._magnitudes:
             return None
 
@@ -135,22 +138,24 @@ class Guards:
         share = stuck_count / (stuck_count + np.count_nonzero(change))
         if share <= 0.5:
             return None
-        return (
+        return Notice(
+            "steps-too-small",
             f"{share:.0%} of the trained values did not move, because the optimizer's steps are "
-            f"too small for 16-bit weights; {_AUTOCAST_HINT}"
+            f"too small for 16-bit weights; {_AUTOCAST_HINT}",
         )
 
 
-def _describe_changed_frozen(names: list[str]) -> str:
+def _describe_changed_frozen(names: list[str]) -> Notice:
     subject = f"the frozen tensor {names[0]!r} has changed, but is"
     if len(names) > 1:
         listed = ", ".join(repr(name) for name in names[:3])
         if len(names) > 3:
             listed += f" and {len(names) - 3} more"
         subject = f"the frozen tensors {listed} have changed, but are"
-    return (
+    return Notice(
+        "frozen-tensors-changed",
         f"{subject} never sent; to share such a tensor, keep requires_grad=True or make it a "
-        "buffer; to keep it on this site, add it to keep_local"
+        "buffer; to keep it on this site, add it to keep_local",
     )
 
 

@@ -4,6 +4,7 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any, NoReturn, Self
 
 import numpy as np
@@ -12,7 +13,7 @@ from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_co
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, views
 from comlad.config import require
-from comlad.errors import ComladError
+from comlad.errors import ComladError, Notice, log_notice
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
@@ -30,13 +31,15 @@ from comlad_device.script.model import ModelTensors
 logger = logging.getLogger("comlad")
 frozen_logger = logging.getLogger(FROZEN_LOGGER)
 
-_NO_BEST_MODEL = (
+_NO_BEST_MODEL = Notice(
+    "no-best-model-sent",
     "the server has sent no best model, so the model is unchanged; a run selects one only with "
-    "evaluation.minimize or evaluation.maximize, and sends it only with devices.final_model"
+    "evaluation.minimize or evaluation.maximize, and sends it only with devices.final_model",
 )
-_NO_FINAL_MODEL = (
+_NO_FINAL_MODEL = Notice(
+    "no-final-model-sent",
     "the server sends no final model, because its devices.final_model is false; the model keeps "
-    "the weights from this site's last round"
+    "the weights from this site's last round",
 )
 
 
@@ -220,9 +223,10 @@ class Run:
             state_signature=self._snapshots.signature(),
         )
 
-    def _warn(self, text: str, logger: logging.Logger = logger) -> None:
+    def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
         if self._site.is_leader:
-            logger.warning("comlad: device %d: %s", self.device, text)
+            notice = replace(notice, devices=(self.device,))
+            log_notice(logger, notice.with_prefix(f"comlad: device {self.device}: "))
 
     def __iter__(self) -> Self:
         return self
@@ -477,7 +481,9 @@ class Round:
 
     def _skip(self, failure: Failure) -> None:
         if failure.text:
-            self._warn(f"{failure.text}; the run continues without this update")
+            self._warn(
+                Notice("update-skipped", f"{failure.text}; the run continues without this update")
+            )
         self._reply(failure=failure)
 
     def _reply(self, *vectors: Array, **fields: Any) -> None:
@@ -517,9 +523,11 @@ class Round:
             message = f"round.{method}() was called after round {self.number} had been sent"
             raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
 
-    def _warn(self, text: str, logger: logging.Logger = logger) -> None:
+    def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
         if self._run._site.is_leader:
-            logger.warning("comlad: device %d, round %d: %s", self._run.device, self.number, text)
+            device = self._run.device
+            prefix = f"comlad: device {device}, round {self.number}: "
+            log_notice(logger, replace(notice, devices=(device,)).with_prefix(prefix))
 
 
 def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | None:

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from comlad.arrays.tensors import is_torch, named_numbers, to_numpy
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX
 from comlad.wire import check_metrics
 from comlad_device.script.model import ModelTensors, is_sharded, local_shard, without_side_effects
@@ -108,7 +108,11 @@ class Scores:
         check_metrics(merged)
         for name, value in numbers.items():
             if not math.isfinite(value):
-                logger.warning("comlad: the metric %r is %s, and is not reported", name, value)
+                notice = Notice(
+                    "metric-not-finite",
+                    f"comlad: the metric {name!r} is {value}, and is not reported",
+                )
+                log_notice(logger, notice)
         self._metrics = merged
 
     def _holds_global_model(self) -> bool:
@@ -128,13 +132,13 @@ class Scores:
             reason = "with error feedback or overlap, the model includes this site's own changes"
         else:
             reason = "the script has changed the model since it received the global weights"
-        logger.warning(
-            "comlad: %r is recorded as %r, and cannot select the best model or stop the run: %s; "
-            "to score the global model, use comlad.join(model, evaluate=function)",
-            name,
-            _local_name(name),
-            reason,
+        notice = Notice(
+            "metric-is-local",
+            f"comlad: {name!r} is recorded as {_local_name(name)!r}, and cannot select the best "
+            f"model or stop the run: {reason}; to score the global model, use comlad.join(model, "
+            "evaluate=function)",
         )
+        log_notice(logger, notice)
 
 
 def _local_name(name: str) -> str:

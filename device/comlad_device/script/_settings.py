@@ -16,7 +16,7 @@ import logging
 from collections.abc import Collection, Iterator, Mapping, MutableMapping
 from typing import Any, NamedTuple
 
-from comlad.errors import ComladError, join_names
+from comlad.errors import ComladError, Notice, join_names, log_notice
 from comlad_device.script._facts import FactReader, Readings
 
 logger = logging.getLogger("comlad")
@@ -98,13 +98,13 @@ def reconcile(
     }
     if not changed_facts:  # the script was edited, or its initial state is random
         for path, new in changed.items():
-            logger.warning(
-                "comlad: the script now sets %s to %s instead of %s, but the restored state "
-                "replaces this value; to change it during a run, set it inside the loop",
-                path,
-                new,
-                saved.settings[path],
+            notice = Notice(
+                "setting-replaced-by-state",
+                f"comlad: the script now sets {path} to {new} instead of {saved.settings[path]}, "
+                "but the restored state replaces this value; to change it during a run, set it "
+                "inside the loop",
             )
+            log_notice(logger, notice)
         return Origin(own.facts, saved.settings), None
 
     conflicting_paths = []
@@ -113,7 +113,11 @@ def reconcile(
         if path in slots and slots[path].value == old:
             container, key = slots[path]
             container[key] = new
-            logger.warning("comlad: changing the restored %s from %s to %s", path, old, new)
+            notice = Notice(
+                "restored-setting-changed",
+                f"comlad: changing the restored {path} from {old} to {new}",
+            )
+            log_notice(logger, notice)
         else:
             conflicting_paths.append(path)
     return own, Conflict(changed_facts, conflicting_paths) if conflicting_paths else None

@@ -7,6 +7,7 @@ activations, and everything that a script allocates itself, including the tensor
 from pathlib import Path
 from typing import NamedTuple
 
+from comlad.errors import Notice
 from comlad.rounds.stages import DeviceMethod
 from comlad.system.resources import disk_warnings, memory_warnings
 
@@ -31,7 +32,7 @@ class DeviceNeeds(NamedTuple):
 
 def resource_warnings(
     method: DeviceMethod, devices: int, directory: Path | None, *, defers_saving: bool = False
-) -> list[str]:
+) -> list[Notice]:
     """Warn if this many devices may not fit. `directory` holds their states, if they are saved."""
     needs = estimate_needs(
         method, devices, saves_states=directory is not None, defers_saving=defers_saving

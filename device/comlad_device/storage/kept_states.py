@@ -14,6 +14,7 @@ from typing import Literal
 
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import StateVectors
+from comlad.errors import Notice, log_notice
 from comlad.rounds import (
     Assignment,
     CommittedStates,
@@ -28,15 +29,6 @@ from comlad_device.storage._needs import resource_warnings
 from comlad_device.storage.state_files import StateFiles, open_state_files, saves_every_round
 
 logger = logging.getLogger(__name__)
-
-_LOST_STATE_WARNING = (
-    "device %d no longer has the state that an audit asks for, so the server suspends it; if an "
-    "earlier process saved that state, restart with the same --state directory"
-)
-_LOST_ATTACK_STATE_WARNING = (
-    "the attack has lost its state before round %d, so the model may differ from an uninterrupted "
-    "run; to keep that state, always start this process with the same --state directory"
-)
 
 
 class KeptStates:
@@ -116,7 +108,7 @@ class KeptStates:
                 group.method, len(run.devices), directory, defers_saving=self._defers
             )
             for warning in warnings:
-                logger.warning("%s", warning)
+                log_notice(logger, warning)
 
         return group if self._files is None else replace(group, store=self._files.store)
 
@@ -133,7 +125,13 @@ class KeptStates:
         Call this before sending: the server may accept a reply even if its transfer fails here.
         """
         if not self.history.latest and _has_lost_attack_state(assignment, after):
-            logger.warning(_LOST_ATTACK_STATE_WARNING, assignment.round)
+            notice = Notice(
+                "attack-state-lost",
+                f"the attack has lost its state before round {assignment.round}, so the model may "
+                "differ from an uninterrupted run; to keep that state, always start this process "
+                "with the same --state directory",
+            )
+            log_notice(logger, notice)
 
         with self._saving:
             if self._files is not None and not self._defers:
@@ -185,7 +183,14 @@ class KeptStates:
             self._committed.restore(device, self.history.estimator_states(device))
             state = self._committed.find(device, digest)
         if state is None:
-            logger.warning(_LOST_STATE_WARNING, device)
+            notice = Notice(
+                "audited-state-lost",
+                f"device {device} no longer has the state that an audit asks for, so the server "
+                "suspends it; if an earlier process saved that state, restart with the same "
+                "--state directory",
+                devices=(device,),
+            )
+            log_notice(logger, notice)
         return state
 
     def release(self, *, may_continue: bool) -> None:

@@ -35,7 +35,7 @@ from xxhash import xxh3_64
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import DeviceState, DeviceStates, StateHistory, needs_commitments
 from comlad.system.files import open_synced, replacing
 from comlad.system.locks import lock, lock_if_supported
@@ -56,10 +56,6 @@ _LARGE_RUN_BYTES = 10**8
 _MAPPED_BYTES = 2**22
 # numpy parses the header of a file as Python source, so damage can cause all of these.
 _DAMAGE_ERRORS = (OSError, ValueError, KeyError, TypeError, EOFError, SyntaxError, TokenError)
-_NOT_SAVED_WARNING = (
-    "cannot save the devices' state (%s), so a restart would lose it; "
-    "pass a writable directory with --state"
-)
 
 
 def open_state_files(
@@ -96,7 +92,7 @@ def open_state_files(
         root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
         return StateFiles(Path(root, "comlad"), owner)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-        logger.warning(_NOT_SAVED_WARNING, error)
+        log_notice(logger, _not_saved(error))
         return None
 
 
@@ -153,7 +149,11 @@ class StateFiles:
                 self._verify_vectors()
                 return history
             except _DAMAGE_ERRORS as error:
-                logger.warning("ignoring the damaged state in %s: %s", self.directory, error)
+                notice = Notice(
+                    "saved-state-damaged",
+                    f"ignoring the damaged state in {self.directory}: {error}",
+                )
+                log_notice(logger, notice)
         return StateHistory()
 
     def _verify_vectors(self) -> None:
@@ -214,7 +214,7 @@ class StateFiles:
             self._has_failed = False
         except OSError as error:
             if not self._has_failed:
-                logger.warning(_NOT_SAVED_WARNING, error)
+                log_notice(logger, _not_saved(error))
             self._has_failed = True
             # Delete the old history too: it may contain rounds that the server has since repeated.
             used.clear()
@@ -332,3 +332,11 @@ def _delete_earlier_runs(parent: Path) -> None:
             with suppress(OSError), closing(lock(directory)):  # fails if the run is in use again
                 logger.info("deleting the state of an earlier run in %s", directory)
                 shutil.rmtree(directory)
+
+
+def _not_saved(error: Exception) -> Notice:
+    return Notice(
+        "state-not-saved",
+        f"cannot save the devices' state ({error}), so a restart would lose it; pass a writable "
+        "directory with --state",
+    )

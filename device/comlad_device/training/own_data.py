@@ -9,7 +9,7 @@ from contextlib import nullcontext
 
 from comlad.algorithms.attacks import Attack
 from comlad.config import error_context
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems import Arrays
 from comlad.problems.datasets import (
     Samples,
@@ -63,17 +63,16 @@ class OwnData:
 
         for device, samples in self._unscaled.items():
             if samples.is_empty is not None and samples.is_empty.any():
-                logger.warning(
-                    "device %d: ignoring %d of %d samples with an unknown class in %r or a "
-                    "non-numeric value, starting with sample %d",
-                    device,
-                    samples.is_empty.sum(),
-                    len(samples.labels),
-                    welcome.problem.label,
-                    samples.is_empty.argmax() + 1,
+                notice = Notice(
+                    "invalid-samples-ignored",
+                    f"device {device}: ignoring {samples.is_empty.sum()} of {len(samples.labels)} "
+                    f"samples with an unknown class in {welcome.problem.label!r} or a non-numeric "
+                    f"value, starting with sample {samples.is_empty.argmax() + 1}",
+                    devices=(device,),
                 )
+                log_notice(logger, notice)
         for warning in device_column_warnings(welcome.problem, self._unscaled):
-            logger.warning("%s", warning)
+            log_notice(logger, warning)
         self.encode(welcome)
 
     def encode(self, welcome: Welcome) -> None:
@@ -86,7 +85,7 @@ class OwnData:
             self.arrays, self.held_out = hold_out(problem, self.arrays, keys)
         if not columns_without_scales(problem):
             for warning in scale_warnings(problem, self._unscaled):
-                logger.warning("%s", warning)
+                log_notice(logger, warning)
             self._unscaled = {}
 
     def claims(self, welcome: Welcome, arrays: Arrays) -> ReadyClaims:

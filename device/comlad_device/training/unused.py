@@ -5,6 +5,7 @@ import math
 import time
 from collections.abc import Callable
 
+from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
 from comlad.v1 import training_pb2 as pb
 
@@ -49,7 +50,10 @@ class UnusedLog:
     def flush(self) -> None:
         """Log the number of notices that were left out since the last line."""
         if self._unlogged:
-            logger.warning("the server did not use %d more updates", self._unlogged)
+            notice = Notice(
+                "more-updates-unused", f"the server did not use {self._unlogged} more updates"
+            )
+            log_notice(logger, notice)
             self._unlogged = 0
 
     def _log(self, round: int, reason: str) -> None:
@@ -64,5 +68,7 @@ class UnusedLog:
 
         self._lines_in_period += 1
         reason = printable(reason, _MAX_REASON_LENGTH)
-        text = "round %d: the server did not use the update, because %s"
-        logger.warning(text, round, reason, extra={"round": round, "reason": reason})
+        notice = Notice(
+            "update-unused", f"round {round}: the server did not use the update, because {reason}"
+        )
+        log_notice(logger, notice, extra={"round": round, "reason": reason})

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import error_context, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import (
     Experiment,
     describe_default_defense,
@@ -200,14 +200,19 @@ def _target_tables(
             )
         else:
             reason = f"the target cannot be used unless every run reports its {wanted}"
-        logger.warning("showing the cost of all rounds, because %s", reason)
+        notice = Notice("no-target-metric", f"showing the cost of all rounds, because {reason}")
+        log_notice(logger, notice)
         return (_TOTALS,)
 
     metric = shared[0]
     adapted = tuple(replace(table, value=metric, best=ranked[metric]) for table in tables)
     target = Cells(results, adapted[0]).target
     if target is not None and math.isnan(target):
-        logger.warning("showing the cost of all rounds, because no run has improved its %s", metric)
+        notice = Notice(
+            "target-metric-not-improved",
+            f"showing the cost of all rounds, because no run has improved its {metric}",
+        )
+        log_notice(logger, notice)
         return (_TOTALS,)
     return adapted
 

@@ -13,6 +13,7 @@ from typing import IO, Any, NamedTuple, cast
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
+from comlad.errors import Notice, log_notice
 from comlad.rng import device_key
 from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
@@ -124,7 +125,11 @@ class InspectedScript(ScriptProcess):
     def _still_waiting(self) -> None:
         if self._channel is None and time.monotonic() > self._warn_at:
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
-            logger.warning("still waiting for the script to call comlad.join; see --verbose")
+            notice = Notice(
+                "checked-script-not-joined",
+                "still waiting for the script to call comlad.join; see --verbose",
+            )
+            log_notice(logger, notice)
 
 
 @contextmanager

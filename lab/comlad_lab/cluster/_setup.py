@@ -22,7 +22,6 @@ from comlad_lab.cluster._plan import Plan, load_data, read_plan
 from comlad_lab.cluster._programs import check_attack, check_script
 from comlad_lab.cluster._server import SERVER_ADDRESS
 from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
-from comlad_server.setup import run_warnings
 from comlad_server.storage.result_files import write_experiment_file
 
 _USER = 10001  # the programs run as this user; only the owner can read a key
@@ -89,7 +88,7 @@ def _check_and_describe(plan: Plan, volumes: Volumes, variables: Variables) -> N
 
     lines = plan.describe()
     lines += [f"  {line}" for line in prepared.describe()]
-    lines += [f"warning: {warning}" for warning in run_warnings(prepared)]
+    lines += [f"warning: {warning}" for warning in prepared.warnings]
     print(volumes.with_host_paths("\n".join(lines), variables), file=sys.stderr)
 
 

@@ -5,7 +5,7 @@ import logging
 import sys
 from pathlib import Path
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems.datasets import Encoding
 from comlad.problems.model_files import EXPORTED
 from comlad.system.files import csv_text, write_file
@@ -40,7 +40,8 @@ def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> No
     summary = read_summary(run) or {}
     for warning in (summary.get("stopped"), *summary.get("warnings", ())):
         if warning:
-            logger.warning("the run in %s reported: %s", run, warning)
+            notice = Notice("model-from-run-with-warning", f"the run in {run} reported: {warning}")
+            log_notice(logger, notice)
 
     prediction = model.predict(data)
     encode = _as_json if as_json else _as_csv

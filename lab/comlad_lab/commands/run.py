@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import error_context, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import describe_default_defense, read_experiment_file
 from comlad.problems import NeuralNetwork
 from comlad_lab.commands.dashboard import open_browser
@@ -100,7 +100,7 @@ def run_file(
             replayed = undecoded_in(out / "rounds.jsonl", rounds)
             difference = describe_decoding(undecoded, replayed)
             if difference:
-                logger.warning("%s", difference)
+                log_notice(logger, Notice("replay-decodes-differently", difference))
         print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
     check_skipped_rounds(summary)
 

@@ -17,7 +17,7 @@ from comlad.config import (
     unknown_name_error,
     with_assignments,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems.datasets import SampleData, is_json_file, read_lines
 from comlad.system.files import csv_text, write_file
 
@@ -76,7 +76,10 @@ def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[
     problem = read_fields(SampleData, {"standardize": False, **table})
     for key, split in (("alpha", "dirichlet"), ("similarity", "similarity")):
         if key in table and problem.split != split:
-            logger.warning("%s has no effect unless you pass --set split=%s", key, split)
+            notice = Notice(
+                "split-option-unused", f"{key} has no effect unless you pass --set split={split}"
+            )
+            log_notice(logger, notice)
 
     samples = problem.read(devices)
     parts = problem.split_into(devices, 0, samples)

@@ -13,7 +13,7 @@ from socket import socket
 from typing import Any, Literal
 
 from comlad.config import read_toml, require_packages
-from comlad.errors import ComladError, ConfigError
+from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds import SITE_PREFIX
 from comlad.system.portability import require_posix
 from comlad_lab.commands._mlflow_names import MlflowNames
@@ -107,7 +107,11 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
 
     def warn(reason: str) -> None:
         again = f"comlad track {directory} --to {kind}"
-        logger.warning("--track %s failed (%s); to log the run later, use: %s", kind, reason, again)
+        notice = Notice(
+            "tracker-failed",
+            f"--track {kind} failed ({reason}); to log the run later, use: {again}",
+        )
+        log_notice(logger, notice)
 
     try:
         yield start

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.algorithms.estimators import ESTIMATORS
+from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack
 from comlad_deploy.processes import device_processes
 from comlad_device.storage.state_files import has_saved_checkpoint
@@ -85,13 +86,12 @@ def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -
         hint = "large states are kept only for unfinished runs resumed with the same --engine"
     else:
         hint = "to keep that state, start and resume a run with the same --engine and --per-process"
-    logger.warning(
-        "resumed after %d rounds without the devices' %s state, so the model may differ from an "
-        "uninterrupted run; %s",
-        round,
-        " and ".join(lost),
-        hint,
+    notice = Notice(
+        "resumed-without-device-states",
+        f"resumed after {round} rounds without the devices' {' and '.join(lost)} state, so the "
+        f"model may differ from an uninterrupted run; {hint}",
     )
+    log_notice(logger, notice)
 
 
 def _private_states(experiment: Experiment) -> list[str]:

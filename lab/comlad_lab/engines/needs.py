@@ -6,6 +6,7 @@ counts only the arrays that grow with the model.
 
 from pathlib import Path
 
+from comlad.errors import Notice
 from comlad.system.resources import disk_warnings, memory_warnings
 from comlad_server.setup import PreparedRun
 from comlad_server.setup.needs import ServerNeeds, estimate_needs
@@ -16,7 +17,7 @@ _STATE_VERSIONS = 2
 _WORKING_VECTORS = 2
 
 
-def resource_warnings(prepared: PreparedRun, out: Path, *, saves_checkpoints: bool) -> list[str]:
+def resource_warnings(prepared: PreparedRun, out: Path, *, saves_checkpoints: bool) -> list[Notice]:
     """Warn if the run may not fit into this process, or its results into the directory `out`."""
     needs = _with_devices(estimate_needs(prepared), prepared)
     memory = needs.memory + needs.replies

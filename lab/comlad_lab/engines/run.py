@@ -5,13 +5,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import closing_attack
-from comlad.errors import RoundError
+from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import process_groups
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.processes import Watch, check_per_process, run_processes
@@ -22,9 +23,11 @@ from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
 from comlad_server.dashboard import Dashboard
+from comlad_server.events import event_notice
 from comlad_server.records import Participation, RoundRecord
+from comlad_server.records.notices import RunNotices
 from comlad_server.records.restarts import Restart
-from comlad_server.setup import PreparedRun, run_warnings, with_device_data
+from comlad_server.setup import PreparedRun, with_device_data
 from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoint_files import drop_sent_model, remove_device_states
 from comlad_server.storage.checkpoints import (
@@ -102,8 +105,8 @@ def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) 
     prepared.check_device_data()
     # A replay uses the recorded weights, which need no check.
     weight_warnings = prepared.check_weights() if recorded is None else []
-    for warning in (*run_warnings(prepared), *weight_warnings):
-        logger.warning("warning: %s", warning)
+    for warning in (*prepared.warnings, *weight_warnings):
+        log_notice(logger, warning.with_prefix("warning: "))
     return prepared
 
 
@@ -137,7 +140,7 @@ def run_prepared(
     if settings.resume and settings.resume_from is None:
         summary = finished_summary(directory, prepared)
         if summary:
-            logger.warning("the run in %s has already finished; keeping its results", directory)
+            log_notice(logger, event_notice({"event": "already_finished", "directory": directory}))
             return summary
 
     resumed = None
@@ -220,16 +223,18 @@ def _run_simulated(
     # must happen before anything is written.
     prepared.device_group()
     check_per_process(experiment, settings.per_process)
+    engine_warnings = []
     if settings.participation is None:
         if prepared.fleet is not None:
             prepared.fleet.network.links(experiment.devices.count)  # raises for an invalid trace
-        for warning in experiment.simulation_warnings():
-            logger.warning("%s", warning)
+        engine_warnings = experiment.simulation_warnings()
+    for warning in engine_warnings:
+        log_notice(logger, warning)
     if resumed is not None and not resumed.snapshot.device_states():
         warn_of_lost_states(prepared, resumed.snapshot.round, are_large=_has_large_states(prepared))
     saves_checkpoints = settings.checkpoint_every != 0
     for warning in resource_warnings(prepared, out, saves_checkpoints=saves_checkpoints):
-        logger.warning("%s", warning)
+        log_notice(logger, warning)
 
     resume = settings.resume
     overwrite = settings.overwrite
@@ -243,7 +248,9 @@ def _run_simulated(
     ):
         if settings.dashboard:
             _serve_dashboard(dashboard_stack, out, watch)
-        summary = run_inprocess(prepared, results, settings, watch, before_round=check)
+        summary = run_inprocess(
+            prepared, results, settings, watch, before_round=check, engine_warnings=engine_warnings
+        )
         _drop_large_states(prepared, out, summary)
         return summary
 
@@ -255,6 +262,7 @@ def run_inprocess(
     watch: Watch = lambda _: None,
     *,
     before_round: Callable[[], None] = lambda: None,
+    engine_warnings: Sequence[Notice] = (),
 ) -> dict[str, Any]:
     """Simulate the remaining rounds, and return the summary.
 
@@ -266,12 +274,12 @@ def run_inprocess(
         settings: The checkpoint interval, the devices per process, and any recorded participation.
         watch: Called with each event.
         before_round: Called before each round. It may raise an exception to stop the run.
+        engine_warnings: The warnings about settings that the simulation ignores, for run.json.
 
     Raises:
         RoundError: A round failed, for example because the model diverged.
     """
-    is_replay = settings.participation is not None
-    engine_warnings = [] if is_replay else prepared.experiment.simulation_warnings()
+    notices = RunNotices(partial(log_notice, logger))
     results.write_start_facts(prepared, engine_warnings)
 
     every = settings.checkpoint_every
@@ -289,8 +297,7 @@ def run_inprocess(
             snapshot=results.take_snapshot(),
         )
         session = simulation.session
-        for notice in session.membership_notices():
-            logger.warning("%s", notice)
+        notices.report(session.membership_notices())
         started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
@@ -301,8 +308,7 @@ def run_inprocess(
             if is_between_rounds and checkpoints.due(results.rounds, at_the_end):
                 seconds = time.perf_counter() - started
                 _save_checkpoint(prepared, simulation, results, checkpoints, seconds=seconds)
-            for warning in checkpoints.take_warnings():
-                logger.warning("%s", warning)
+            notices.report(checkpoints.take_warnings())
 
         try:
             while not session.is_over:
@@ -310,7 +316,7 @@ def run_inprocess(
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
                 record = simulation.record(closed, time.perf_counter() - round_started)
-                _publish_round(record, simulation, results, watch)
+                _publish_round(record, simulation, results, notices, watch)
                 save_checkpoint()
             # Save before `finish` collects the devices' final reports, because a resumed run
             # collects them again.
@@ -357,23 +363,26 @@ def _save_checkpoint(
 
 
 def _publish_round(
-    record: RoundRecord, simulation: Simulation, results: Results, watch: Watch
+    record: RoundRecord, simulation: Simulation, results: Results, notices: RunNotices, watch: Watch
 ) -> None:
     """Write a round and its audit findings to the run's directory, and send its events."""
     for finding in write_audits(results.directory, simulation.session.hooks):
-        logger.warning("%s", finding.sentence)
+        caught = {"event": "caught", "device": finding.device, "reason": finding.sentence}
+        notices.report([event_notice(caught)])
     results.add_round(record)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
-            logger.warning(
-                "device %d has lost its state, so its script continues from a fresh state; "
+            notice = Notice(
+                "simulated-script-state-lost",
+                f"device {device} has lost its state, so its script continues from a fresh state; "
                 "resume with the same --engine, state= and keep_local",
-                device,
+                devices=(device,),
             )
+            notices.report([notice])
 
     rollback = record.participation.rollback
     if rollback is not None:
-        logger.warning("%s", rollback.sentence)
+        notices.report([event_notice({"event": "rollback", "reason": rollback.sentence})])
         watch({"event": "rollback", **rollback._asdict()})
     watch({"event": "round", **record.progress()})
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from comlad.config import require
-from comlad.errors import ConfigError, RoundError
+from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad_lab.engines.run import Engine
 from comlad_lab.study._file import Study, Tables, find_study, read_study
 from comlad_lab.study._grid import StudyResults, Trial
@@ -333,8 +333,11 @@ def _warn_of_dropped_runs(report: "Report", out: Path) -> None:
         previous = json.loads((out / "results.json").read_bytes())
         dropped_runs = finished_runs(previous) - finished_runs(report.to_json())
         if dropped_runs:
-            message = "replacing the report in %s; its earlier runs are kept in %s"
-            logger.warning(message, out, out / "runs")
+            notice = Notice(
+                "report-replaced",
+                f"replacing the report in {out}; its earlier runs are kept in {out / 'runs'}",
+            )
+            log_notice(logger, notice)
 
 
 def _write_and_print(report: "Report", out: Path, as_json: bool) -> None:

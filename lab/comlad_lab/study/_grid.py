@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, unknown_name_error
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
@@ -150,12 +150,18 @@ class StudyResults:
         for text in shown:
             count = run_counts[text]
             frequency = f"{count} of {total_runs} runs, such as " if count > 1 else ""
-            logger.warning("%s%s: %s", frequency, example_run_names[text], text)
+            notice = Notice(
+                "study-run-has-warning", f"{frequency}{example_run_names[text]}: {text}"
+            )
+            log_notice(logger, notice)
 
         omitted_count = len(run_counts) - len(shown)
         if omitted_count:
             noun = "warnings" if omitted_count > 1 else "warning"
-            logger.warning("results.json lists %d more %s", omitted_count, noun)
+            notice = Notice(
+                "study-warnings-omitted", f"results.json lists {omitted_count} more {noun}"
+            )
+            log_notice(logger, notice)
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
-from comlad.errors import ConfigError, describe_exception
+from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.experiment import Experiment, ExternalAttack, describe_default_defense
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
@@ -32,9 +32,10 @@ from comlad_server.setup import experiment_warnings
 
 logger = logging.getLogger(__name__)
 
-_DEFAULT_TASKS_WARNING = (
+_DEFAULT_TASKS_WARNING = Notice(
+    "default-tasks-differ",
     '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may come from '
-    "reshuffled data rather than redundancy; set tasks explicitly"
+    "reshuffled data rather than redundancy; set tasks explicitly",
 )
 
 
@@ -139,10 +140,11 @@ class Runner:
                 undefended.append(self._variants[labels])
 
         if defended and undefended:
-            warning = (
+            warning = Notice(
+                "default-defenses-differ",
                 f"has f = 0 and therefore no defense, whereas {defended[0]} has the default "
                 "defense; to compare them with one aggregator, set devices.tolerate or "
-                "aggregator.kind for the whole study"
+                "aggregator.kind for the whole study",
             )
             self._warnings[warning] = undefended[0]
 
@@ -172,9 +174,9 @@ class Runner:
             experiment = replace(experiment, attack=None)
         warnings = list(experiment_warnings(experiment))
         if defense := describe_default_defense(experiment):
-            warnings.append(defense)
+            warnings.append(Notice("default-defense", defense))
         if simulator is not None:
-            warnings += simulator.warnings()
+            warnings += [Notice("simulator-caveat", text) for text in simulator.warnings()]
         if study.engine == "inprocess":
             warnings += experiment.simulation_warnings()
         if study.sites is not None:
@@ -271,7 +273,7 @@ class Runner:
         """
         if warn:
             for labels, error in self._errors_by_variant.items():
-                logger.warning("%s: %s", self._variants[labels], error)
+                log_notice(logger, Notice("invalid-variant", f"{self._variants[labels]}: {error}"))
             self._log_warnings()
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
@@ -298,7 +300,7 @@ class Runner:
 
     def _log_warnings(self) -> None:
         for warning, variant in self._warnings.items():
-            logger.warning("%s: %s", variant, warning)
+            log_notice(logger, warning.with_prefix(f"{variant}: "))
 
     def _is_in_shard(self, key: str) -> bool:
         index, shards = self._options.shard_numbers()
@@ -365,13 +367,13 @@ def _check_local_devices(experiment: Experiment, engine: Engine, data: str | Non
         raise ConfigError(f"the devices hold their own data; {fix}", key="data", code="missing")
 
 
-def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
+def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant]:
     """Find settings that make a comparison misleading, such as a label that has no effect.
 
     Returns:
         A map from each warning to the first variant that it applies to.
     """
-    warnings: dict[str, Variant] = {}
+    warnings: dict[Notice, Variant] = {}
     # The first variant with and without redundancy, among those that do not set `coding.tasks`.
     first_with_redundancy: Variant | None = None
     first_without_redundancy: Variant | None = None
@@ -379,7 +381,8 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[str, Variant]:
         settings = dict(leaves(variant.tables))
         for axis, key in _overridden_keys(study, variant, settings):
             problem = f"[axis.{axis}] sets {key}, but a later axis overrides it"
-            warnings.setdefault(f"{problem}; move [axis.{axis}] after that axis", variant)
+            notice = Notice("axis-overridden", f"{problem}; move [axis.{axis}] after that axis")
+            warnings.setdefault(notice, variant)
 
         is_cyclic = settings.get("coding.kind", "cyclic") == "cyclic"
         if is_cyclic and "coding.tasks" not in settings:

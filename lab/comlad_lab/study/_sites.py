@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from comlad.config import check_address, is_loopback, split_address
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.system.addresses import loopback_problem
 
-_UNEQUAL_SITES_WARNING = (
+_UNEQUAL_SITES_WARNING = Notice(
+    "variants-may-lack-sites",
     "a run continues without absent sites, so variants may be trained on different data; "
-    'to prevent that, set devices.quorum to the number of sites, and devices.too_few = "wait"'
+    'to prevent that, set devices.quorum to the number of sites, and devices.too_few = "wait"',
 )
 
 
@@ -83,7 +84,7 @@ def check_variants(experiments: Sequence[Experiment]) -> None:
             raise ConfigError(f"{problem}; {fix}", key=key, code="conflict")
 
 
-def site_warnings(experiment: Experiment) -> list[str]:
+def site_warnings(experiment: Experiment) -> list[Notice]:
     """Warn if the runs of a study may be trained by different sets of sites."""
     devices = experiment.devices
     awaits_every_site = devices.quorum == devices.participants

@@ -26,7 +26,14 @@ from threadpoolctl import threadpool_limits
 from comlad.algorithms.attacks import closing_attack
 from comlad.algorithms.compression import HasErrorBounds
 from comlad.config import invalid_value_error, require_packages
-from comlad.errors import ComladError, ConfigError, RoundError, describe_exception
+from comlad.errors import (
+    ComladError,
+    ConfigError,
+    Notice,
+    RoundError,
+    describe_exception,
+    log_notice,
+)
 from comlad.experiment import Experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.threads import usable_cores
@@ -40,7 +47,7 @@ from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._simulator import Simulator, read_variant
 from comlad_lab.study._sites import WaitingSites
-from comlad_server.setup import PreparedRun, experiment_warnings, prepare, run_warnings
+from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 from comlad_server.storage.result_files import versions
 
 logger = logging.getLogger(__name__)
@@ -131,7 +138,9 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     else:
         result = _run_in_process(prepared, simulator)
 
-    warnings = [*run_warnings(prepared), *result.warnings]
+    logged_by_runner = experiment_warnings(prepared.experiment)
+    warnings = [notice.text for notice in prepared.warnings if notice not in logged_by_runner]
+    warnings += result.warnings
     if not result.metrics and result.failure is None:
         if prepared.experiment.uses_scripts:
             fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
@@ -139,9 +148,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
             fix = "set problem.test, or report = true in the study"
         warnings.append(f"the run has no metric, only bytes and seconds; to get one, {fix}")
 
-    logged_by_runner = experiment_warnings(prepared.experiment)
-    new_warnings = [warning for warning in warnings if warning not in logged_by_runner]
-    return replace(result, bits=_payload_bits(prepared, result), warnings=new_warnings)
+    return replace(result, bits=_payload_bits(prepared, result), warnings=warnings)
 
 
 def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]:
@@ -232,7 +239,11 @@ def worker_processes(count: int) -> Iterator[Submit]:
     The processes are terminated immediately if the block raises an exception.
     """
     if not _has_semaphores():
-        logger.warning("computing one run at a time, because worker processes need /dev/shm")
+        notice = Notice(
+            "no-shared-memory",
+            "computing one run at a time, because worker processes need /dev/shm",
+        )
+        log_notice(logger, notice)
         with _worker_thread() as submit:
             yield submit
         return

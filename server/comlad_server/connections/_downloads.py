@@ -11,10 +11,10 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
-from comlad.errors import MessageError, Status
+from comlad.errors import MessageError, Notice, Status
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import ExponentialBackoff, ProgressTimer
-from comlad_server.events import Observer, format_devices
+from comlad_server.events import Observer, format_devices, warning_event
 
 # The time that a device may take without progress, for example to load its model. It doubles after
 # each timeout, so that a slow host succeeds eventually.
@@ -90,7 +90,8 @@ class Downloads:
             if self._streams.pop(stream, None):
                 self._timeout_counts.update(stream.devices)
                 devices = format_devices(stream.devices)
-                self._observe({"event": "warning", "reason": f"{devices}: {reason}"})
+                notice = Notice("download-too-slow", f"{devices}: {reason}", tuple(stream.devices))
+                self._observe(warning_event(notice))
             raise MessageError(reason, Status.UNAVAILABLE, code="stopped") from error
         finally:
             progress.timeouts.discard(timeout)

@@ -5,6 +5,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable
 
+from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad.wire import readable_bytes
 from comlad_server.connections._dispatch import ExchangeTraffic
@@ -20,7 +21,7 @@ _DEADLINE_FACTOR = 1.5
 class SlowDevices:
     """Measures the time that devices need for the rounds whose deadline they miss."""
 
-    def __init__(self, devices: Devices, warn: Callable[[Iterable[str]], None]) -> None:
+    def __init__(self, devices: Devices, warn: Callable[[Iterable[Notice]], None]) -> None:
         self._deadline_s = devices.deadline_s
         self._warn = warn
         self._max_staleness = devices.max_staleness
@@ -51,20 +52,30 @@ class SlowDevices:
         self._late_reply_counts[first_device] += 1
         if _is_power_of_two(self._late_reply_counts[first_device]):
             subject = f"{format_devices(process)} replied after the deadline"
-            self._warn([f"{subject}: {self._deadline_advice(traffic)}"])
+            self._warn(
+                [
+                    Notice(
+                        "reply-after-deadline",
+                        f"{subject}: {self._deadline_advice(traffic)}",
+                        devices=tuple(process),
+                    )
+                ]
+            )
 
-    def describe_delay(self, delayed: events.Delayed) -> str:
+    def describe_delay(self, delayed: events.Delayed) -> Notice:
         """Name the devices that make the run slow, and the setting that limits their effect."""
         problem = (
             f"rounds have waited {delayed.seconds:,.0f} s for {format_devices(delayed.devices)}, "
             f"while the other devices needed {delayed.others_s:,.1f} s"
         )
         if self._has_budget:
-            return f"{problem}; [devices] wait_budget limits this delay"
-        return (
-            f"{problem}; to limit the delay, set [devices] wait_budget = 1, "
-            "which leaves the slowest devices out of most rounds"
-        )
+            advice = "[devices] wait_budget limits this delay"
+        else:
+            advice = (
+                "to limit the delay, set [devices] wait_budget = 1, "
+                "which leaves the slowest devices out of most rounds"
+            )
+        return Notice("devices-delay-run", f"{problem}; {advice}", devices=tuple(delayed.devices))
 
     def note_expired_replies(self, closed: ClosedRound) -> None:
         """Log a device's first expired reply, and then the second, fourth, eighth and so on."""
@@ -84,9 +95,17 @@ class SlowDevices:
             # The next reply will take as long again, and starts one round later.
             needed_staleness = 2 * delay + 1
             advice = staleness_advice(needed_staleness, max_staleness)
-            self._warn([f"{format_devices(devices)} replied {delay} rounds late: {advice}"])
+            self._warn(
+                [
+                    Notice(
+                        "reply-too-stale",
+                        f"{format_devices(devices)} replied {delay} rounds late: {advice}",
+                        devices=tuple(devices),
+                    )
+                ]
+            )
 
-    def warnings(self, totals: Totals) -> list[str]:
+    def warnings(self, totals: Totals) -> list[Notice]:
         """Explain why devices were missing in most of their rounds, with one line per cause."""
         slow = []
         unfinished = []
@@ -107,14 +126,32 @@ class SlowDevices:
             cause = "no update arrived in the other rounds; check the device log"
             if self._has_budget:
                 cause += ", or raise [devices] wait_budget to wait longer for slow devices"
-            lines.append(f"{_describe_share(absent, totals)}: {cause}")
+            lines.append(
+                Notice(
+                    "devices-mostly-absent",
+                    f"{_describe_share(absent, totals)}: {cause}",
+                    devices=tuple(absent),
+                )
+            )
         if unfinished:
             cause = self._unfinished_advice([self._overdue[device] for device in unfinished])
-            lines.append(f"{_describe_share(unfinished, totals)}: {cause}")
+            lines.append(
+                Notice(
+                    "devices-mostly-unfinished",
+                    f"{_describe_share(unfinished, totals)}: {cause}",
+                    devices=tuple(unfinished),
+                )
+            )
         if slow:
             exchanges = [self._answered_late[device] for device in slow]
             slowest = max(exchanges, key=lambda traffic: traffic.exchange.seconds)
-            lines.append(f"{_describe_share(slow, totals)}: {self._deadline_advice(slowest)}")
+            lines.append(
+                Notice(
+                    "devices-mostly-late",
+                    f"{_describe_share(slow, totals)}: {self._deadline_advice(slowest)}",
+                    devices=tuple(slow),
+                )
+            )
         return lines
 
     def _unfinished_advice(self, overdue: list[ExchangeTraffic]) -> str:

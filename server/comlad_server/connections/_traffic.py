@@ -27,6 +27,7 @@ from comlad_server.connections._stream import Stream
 from comlad_server.connections.interfaces import LinkCounter
 from comlad_server.events import Observer
 from comlad_server.records import Totals
+from comlad_server.records.notices import RunNotices
 
 # The interval at which connections without a stream are counted.
 _SWEEP_INTERVAL_S = 1.0
@@ -111,13 +112,14 @@ class _Meter:
 class TrafficCounter:
     """Charges the traffic of all connections to the open round, or to `setup`."""
 
-    def __init__(self, setup: ByteCount, observe: Observer) -> None:
+    def __init__(self, setup: ByteCount, observe: Observer, notices: RunNotices) -> None:
         self.links: LinkCounter | None = None  # set by --count-link
         self.congestion = CongestionControl()
         self.current = setup  # the byte count of the open round, if there is one
         self._unrecorded: dict[int, ByteCount] = {}  # by round
         self._setup = setup
         self._observe = observe
+        self._notices = notices
         self._sockets = ConnectionIndex()
         self._meters: dict[str, _Meter] = {}  # by peer
         # The peers whose connections have outlived their streams.
@@ -155,7 +157,7 @@ class TrafficCounter:
 
         _, _, address = unquote(peer).partition(":")  # a peer looks like ipv4:HOST:PORT
         if warning := self.congestion.apply(stream.tcp, address):
-            self._observe({"event": "warning", "reason": warning})
+            self._notices.report_once([warning])
 
         limiter = None
         if stream.tcp is not None and stream.tcp.is_remote:

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Collection, Hashable, Iterable, Sequence, Set
+from collections.abc import Collection, Hashable, Sequence, Set
 from itertools import islice
 
 from comlad.algorithms.estimators import StateVectors
@@ -34,8 +34,9 @@ from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices
 from comlad_server.connections.hooks import ServerHook
 from comlad_server.connections.uploads import StateUploads
 from comlad_server.coordinator import Coordinator, ExponentialBackoff, events
-from comlad_server.events import Observer
+from comlad_server.events import Observer, warning_event
 from comlad_server.messages import ends_reply, is_empty_reply
+from comlad_server.records.notices import RunNotices
 from comlad_server.security.limits import JoinRateLimit
 from comlad_server.session import OpenRound
 from comlad_server.storage.checkpoints import ServerTotals
@@ -55,6 +56,7 @@ class Connections:
         self.coordinator = coordinator
         self.totals = totals
         self.observe = observe
+        self.notices = RunNotices(lambda notice: observe(warning_event(notice)))
         self.hooks: list[ServerHook] = []
         self.uploads: StateUploads | None = None  # None if the run has already finished
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
@@ -64,8 +66,8 @@ class Connections:
         self.unused = UnusedUpdates(self.stream_of)
         self.final = FinalModelSender(coordinator)
         self.unnotified = UnnotifiedDevices(observe)
-        self.slow = SlowDevices(coordinator.devices, self.warn)
-        self.traffic = TrafficCounter(totals.setup, observe)
+        self.slow = SlowDevices(coordinator.devices, self.notices.report)
+        self.traffic = TrafficCounter(totals.setup, observe, self.notices)
         # The numbers of faults in the open round that have already been logged.
         self._announced_rejections = 0
         self._announced_strays = 0
@@ -497,10 +499,6 @@ class Connections:
             return self.ready
         devices = opened.cohort.devices if with_busy else opened.plan.participants
         return {self._by_device[device] for device in devices if device in self.ready_devices}
-
-    def warn(self, warnings: Iterable[str]) -> None:
-        for warning in warnings:
-            self.emit("warning", reason=warning)
 
     def _announce(self, event: str, stream: Stream, **fields: str) -> None:
         self.emit(event, devices=list(stream.devices), **fields)

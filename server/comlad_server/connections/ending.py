@@ -12,6 +12,7 @@ from contextlib import closing, suppress
 from functools import cache, partial
 from typing import Any
 
+from comlad.errors import Notice
 from comlad.rounds import LastAccepted, SiteReport
 from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import ConnectionIndex, TcpCounter
@@ -159,7 +160,7 @@ class FinalModelSender:
             entry["cut_off"] = cut_off
         return {"final_model": entry}
 
-    def cost_notice(self) -> str | None:
+    def cost_notice(self) -> Notice | None:
         """Describe the download if it is much larger than that of a round."""
         downloads = self._encode() if self._encode else []
         if not downloads or not self._round_bytes:
@@ -167,18 +168,23 @@ class FinalModelSender:
         size = downloads[0].digest.size
         if size < max(_NOTABLE_ROUNDS * self._round_bytes, _NOTABLE_BYTES):
             return None
-        return (
+        return Notice(
+            "large-final-model",
             f"each site downloads {readable_bytes(size)} for the final model, as much as in "
-            f"{size / self._round_bytes:,.0f} rounds; devices.final_model = false turns this off"
+            f"{size / self._round_bytes:,.0f} rounds; devices.final_model = false turns this off",
         )
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[Notice]:
         """Name the devices whose download or evaluation was unfinished when the wait ended."""
         if not self._cut_off():
             return []
         return [
-            f"the wait for the final model ended before {format_devices(self._cut_off())} had "
-            "downloaded and evaluated it; to offer it again, start the server with --resume"
+            Notice(
+                "final-model-cut-off",
+                f"the wait for the final model ended before {format_devices(self._cut_off())} had "
+                "downloaded and evaluated it; to offer it again, start the server with --resume",
+                devices=tuple(self._cut_off()),
+            )
         ]
 
     def _cut_off(self) -> list[int]:

@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.tcp import TcpCounter, normalize_address
 from comlad.wire import Traffic
 from comlad_server.connections._stream import Stream
@@ -58,7 +58,11 @@ class LinkCounter:
         try:
             self._initial_counters = _read_counters()
         except OSError as error:
-            logger.warning("ignoring --count-link, because the counters are unreadable: %s", error)
+            notice = Notice(
+                "link-counters-unreadable",
+                f"ignoring --count-link, because the counters are unreadable: {error}",
+            )
+            log_notice(logger, notice)
             self._is_available = False
             self._initial_counters = {}
         self._interfaces: dict[str, _Interface] = {}  # by name

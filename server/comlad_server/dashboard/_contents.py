@@ -14,6 +14,7 @@ from string import Template
 from typing import Any
 
 from comlad.config import read_fields
+from comlad.errors import Notice
 from comlad.rounds import SITE_PREFIX, Devices, byzantine_devices
 from comlad.system.files import write_file
 from comlad.system.printable import printable
@@ -146,7 +147,7 @@ class RunContents:
                 "seed_digest": hmac.digest(_SEED_KEY, str(seed).encode(), "sha256").hex(),
                 "byzantine": byzantine,
                 "status": status,
-                "warnings": self._warnings(facts.warnings, status),
+                "warnings": self._warnings(facts.notices, status),
                 "traffic": self._traffic.view(facts.parameters, run, status),
                 "coding": self._coding(),
                 "curve": self._evaluated.columns(),
@@ -155,11 +156,12 @@ class RunContents:
                 "replies": _means(replies),
             }
 
-    def _warnings(self, at_start: Sequence[str], status: Mapping[str, Any]) -> list[str]:
+    def _warnings(self, at_start: Sequence[Notice], status: Mapping[str, Any]) -> list[str]:
         """The distinct warnings about the settings, the course of the run, and its result."""
         run = self._run
         summary = run.summary or {}
-        warnings = [*at_start, *summary.get("weights", {}).get("warnings", ())]
+        warnings = [notice.text for notice in at_start]
+        warnings += summary.get("weights", {}).get("warnings", ())
         warnings += summary.get("warnings", ())
         warnings += status.get("server_warnings", ())
         warnings += status.get("site_warnings", ())

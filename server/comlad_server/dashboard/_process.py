@@ -16,12 +16,12 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 from comlad.config import check_address, is_loopback, split_address
+from comlad.errors import Notice, log_notice
 from comlad.system.addresses import advertised_host, url_host
 from comlad.system.portability import require_posix
 from comlad.system.tls import SERVER_IDENTITY, read_keys
@@ -130,7 +130,10 @@ class Dashboard:
                 _send(link, state())
             _send(link, state() | {"exit_now": self._exit_now})
 
-        warn = partial(logger.warning, "the dashboard failed, but the run continues: %s")
+        def warn(reason: str) -> None:
+            text = f"the dashboard failed, but the run continues: {reason}"
+            log_notice(logger, Notice("dashboard-failed", text))
+
         listener = self._listener.fileno()
         command = ["comlad_server.dashboard", str(listener)]
         self._process = SideProcess(command, warn, communicate=answer, descriptors=[listener])

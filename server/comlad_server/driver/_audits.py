@@ -6,7 +6,7 @@ from pathlib import Path
 
 from numpy.random import default_rng
 
-from comlad.errors import MessageError, Status
+from comlad.errors import MessageError, Notice, Status
 from comlad.rounds import describe_build
 from comlad.wire import ReadyClaims
 from comlad_server.audit import (
@@ -61,7 +61,15 @@ class AuditEnforcement(ServerHook):
                 self._revoke(finding, key)
         for device, debt in auditor.debts.open.items():
             owed = f"it has owed an audit its estimator state since round {debt.round}"
-            connections.warn([f"device {device} remains suspended: {owed}"])
+            connections.notices.report(
+                [
+                    Notice(
+                        "device-still-suspended",
+                        f"device {device} remains suspended: {owed}",
+                        devices=(device,),
+                    )
+                ]
+            )
 
     def joined(self, devices: Iterable[int], call: Call) -> None:
         """Remember the devices' certificate: all devices that it names are banned together."""

@@ -188,7 +188,7 @@ class Recorder:
         if not self._session.is_resumable:
             return
         if not self._checkpoints.due(results.rounds, at_the_end):
-            connections.warn(self._checkpoints.take_warnings())
+            connections.notices.report(self._checkpoints.take_warnings())
             return
 
         snapshot = self._session.snapshot()

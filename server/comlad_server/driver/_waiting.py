@@ -112,7 +112,7 @@ class Waiter:
             case events.Delivering(devices):
                 connections.emit("delivering", devices=devices)
             case events.Delayed():
-                connections.warn([connections.slow.describe_delay(action)])
+                connections.notices.report([connections.slow.describe_delay(action)])
 
     def _log_missed_deadline(self, missed: events.DeadlineMissed) -> None:
         connections = self._connections

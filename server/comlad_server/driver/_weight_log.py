@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from comlad.algorithms.aggregation import Aggregation, Weighting
 from comlad_server.coordinator import Coordinator
 from comlad_server.events import Observer
+from comlad_server.records.notices import RunNotices
 
 # The number of times that a change of one device's count is logged.
 _MAX_CHANGES = 5
@@ -19,16 +20,20 @@ class WeightLog:
     """Watches the sample counts that a coordinator knows."""
 
     def __init__(
-        self, coordinator: Coordinator, aggregation: Aggregation, observe: Observer
+        self,
+        coordinator: Coordinator,
+        aggregation: Aggregation,
+        observe: Observer,
+        notices: RunNotices,
     ) -> None:
         self._coordinator = coordinator
         self._aggregation = aggregation
         self._observe = observe
+        self._notices = notices
         self._samples: Mapping[int, int] = coordinator.roster.samples  # at the last review
         self._has_reviewed = False
         self._change_counts: Counter[int] = Counter()  # by device id
         self._conditions: set[tuple[str, int]] = set()  # see `_conditions_of`
-        self._warnings: set[str] = set()
 
     def review(self) -> None:
         """Log the news since the last call."""
@@ -60,11 +65,7 @@ class WeightLog:
         if conditions <= self._conditions:
             return
         self._conditions |= conditions
-
-        for warning in weighting.warnings(self._aggregation):
-            if warning not in self._warnings:
-                self._warnings.add(warning)
-                self._observe({"event": "warning", "reason": warning})
+        self._notices.report_once(weighting.warnings(self._aggregation))
 
     def _conditions_of(self, weighting: Weighting) -> set[tuple[str, int]]:
         """The pairs of a condition that may deserve a warning, and a device that is in it."""

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from comlad.arrays.memory import is_large
-from comlad.errors import RoundError
+from comlad.errors import Notice, RoundError
 from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import ServerState
 from comlad.rounds.stages import TrainedModel
@@ -23,6 +23,7 @@ from comlad_server.driver._waiting import Waiter
 from comlad_server.driver._weight_log import WeightLog
 from comlad_server.driver._work import HookWorker
 from comlad_server.events import Observer
+from comlad_server.records.notices import notices_from_json
 from comlad_server.rounds import Outcome
 from comlad_server.security.peers import Peers
 from comlad_server.session import ClosedRound, OpenRound, RoundStep, Session
@@ -52,7 +53,9 @@ class TrainingRun:
         self._session = session
         self.connections = connections
         connections.sites.notes = session.site_notes
-        self._weight_log = WeightLog(session.coordinator, experiment.aggregator, observe)
+        self._weight_log = WeightLog(
+            session.coordinator, experiment.aggregator, observe, connections.notices
+        )
 
         connections.hooks.extend(server_hooks(experiment, session, connections, results, peers))
         session.hooks = [*session.hooks, *connections.hooks]
@@ -96,9 +99,7 @@ class TrainingRun:
             summary = await self._write_results(transport)
 
         connections.emit("summary", summary=summary)
-        already_logged = connections.traffic.congestion.warnings
-        warnings = summary.get("warnings", ())
-        connections.warn(warning for warning in warnings if warning not in already_logged)
+        connections.notices.report_once(notices_from_json(summary))
 
         if session.failure is None or not session.is_resumable:
             best_rounds = None if session.best is None else session.best.rounds
@@ -115,7 +116,7 @@ class TrainingRun:
         restart = self._results.restart
         if restart is not None:
             connections.observe(restart.event())
-        connections.warn(self._session.membership_notices())
+        connections.notices.report(self._session.membership_notices())
         unfinished_traffic = connections.totals.unfinished.bytes_to_json()
         if unfinished_traffic:
             connections.emit("unfinished", traffic=unfinished_traffic)
@@ -254,7 +255,7 @@ class TrainingRun:
     def _set_scales(self) -> None:
         """Fix the run's feature scales from the statistics that devices have reported so far."""
         self._prepared = with_reported_scales(self._prepared, self.connections.claims.scales)
-        self.connections.warn(self._prepared.data.warnings)
+        self.connections.notices.report(self._prepared.data.warnings)
         self._session.replace_job(self._prepared)
         write_experiment_file(self._results.directory, self._prepared.experiment)
         self._checkpoints.set_scales(self._prepared)
@@ -295,13 +296,20 @@ class TrainingRun:
         return summary
 
     def _summary(
-        self, transport: str, seconds: float, final_warnings: Sequence[str] = ()
+        self, transport: str, seconds: float, final_warnings: Sequence[Notice] = ()
     ) -> dict[str, Any]:
         session = self._session
         connections = self.connections
         totals = self._results.totals
         unfinished = totals.unfinished.bytes_to_json()
-        summary = session.summary("processes", seconds, versions(), totals.strangers, unfinished)
+        summary = session.summary(
+            "processes",
+            seconds,
+            versions(),
+            totals.strangers,
+            unfinished,
+            engine_warnings=[*self._connection_warnings(), *final_warnings],
+        )
         summary["transport"] = transport
         summary |= self._results.run.to_table()
         summary |= totals.summary()
@@ -309,15 +317,15 @@ class TrainingRun:
         summary |= connections.final.summary()
         for hook in connections.hooks:
             summary |= hook.summary()
-
-        warnings = connections.slow.warnings(session.totals)
-        if delayed := session.coordinator.delays():
-            warnings.append(connections.slow.describe_delay(delayed))
-        warnings += connections.traffic.congestion.warnings
-        warnings += final_warnings
-        if warnings:
-            summary["warnings"] = [*warnings, *summary.get("warnings", ())]
         return summary
+
+    def _connection_warnings(self) -> list[Notice]:
+        """The warnings about slow devices and links, for the summary."""
+        connections = self.connections
+        warnings = connections.slow.warnings(self._session.totals)
+        if delayed := self._session.coordinator.delays():
+            warnings.append(connections.slow.describe_delay(delayed))
+        return warnings + connections.traffic.congestion.warnings
 
     def _publish_final_model(self) -> bool:
         """Publish the model of a successful run; return True if any device has asked for it."""
@@ -341,7 +349,7 @@ class TrainingRun:
         coordinator = self._session.coordinator
         needs_reports = self._prepared.needs_site_reports
         if coordinator.final_missing and (notice := connections.final.cost_notice()):
-            connections.warn([notice])
+            connections.notices.report([notice])
         connections.offer_final_model(needs_reports=needs_reports)
         await self._waiter.wait_for_final_model()
         if needs_reports:

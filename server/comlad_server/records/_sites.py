@@ -139,13 +139,11 @@ class SiteTable:
         return self._expected.difference(reporters[self._widest_metric()])
 
     def add_to(self, summary: dict[str, Any]) -> None:
-        """Add the table, the coverage and the warnings to the contents of summary.json."""
+        """Add the table and the coverage to the contents of summary.json."""
         summary["site_table"] = [row.to_json() for row in self.rows]
         if "sites" in summary:
             coverage = {name: covered._asdict() for name, covered in self.coverage().items()}
             summary["sites"] = summary["sites"] | {"coverage": coverage}
-        if warnings := self.warnings():
-            summary["warnings"] = [*summary.get("warnings", ()), *warnings]
 
     def warnings(self, *, is_over: bool = True) -> list[str]:
         """The caveats of the run's result. They contain no error text from any site."""

@@ -4,6 +4,8 @@ import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from comlad.errors import Notice, log_notice
+
 logger = logging.getLogger("comlad_server")
 
 
@@ -34,8 +36,9 @@ class Restart(NamedTuple):
             text = f"resuming at round {self.round} from {self.file}"
         if self.again:
             text += f"; repeating {self.repeated_rounds()}, whose earlier results are discarded"
-        level = logging.WARNING if self.again else logging.INFO
-        logger.log(level, "%s", text, extra=self.event())
+            log_notice(logger, Notice("rounds-repeated", text), extra=self.event())
+        else:
+            logger.info("%s", text, extra=self.event())
 
     def repeated_rounds(self) -> str:
         """Name the repeated rounds, as in "rounds 15 to 17"; there must be at least one."""

@@ -13,7 +13,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.types import CertificateIssuerPublicKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from comlad.errors import ConfigError, ErrorCode
+from comlad.errors import ConfigError, ErrorCode, Notice, log_notice
 from comlad.system.tls import SERVER_IDENTITY, SERVER_NAME, PeerIdentity, TlsCredentials, read_keys
 from comlad_server.records import translate_read_errors
 
@@ -107,8 +107,12 @@ async def wait_for_clock(directory: Path) -> None:
             return
 
         if poll_count % _POLLS_PER_WARNING == 0:
-            text = "%s is valid from %s, but the local clock shows %s UTC; waiting"
-            logger.warning(text, path, f"{valid_from:%Y-%m-%d %H:%M}", f"{now:%Y-%m-%d %H:%M}")
+            notice = Notice(
+                "certificate-not-yet-valid",
+                f"{path} is valid from {valid_from:%Y-%m-%d %H:%M}, but the local clock shows "
+                f"{now:%Y-%m-%d %H:%M} UTC; waiting",
+            )
+            log_notice(logger, notice)
         poll_count += 1
         await asyncio.sleep(_CLOCK_POLL_S)
 

@@ -13,7 +13,7 @@ import grpc
 import grpc.aio
 
 from comlad.config import is_loopback
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems.datasets import columns_without_scales, is_on_devices
 from comlad.system.addresses import loopback_problem
 from comlad.system.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
@@ -78,8 +78,12 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
             "every host on the network is trusted"
         )
         raise ConfigError(message, key="--keys", code="missing")
-    text = "--insecure: traffic is unencrypted, and anyone who reaches %s can impersonate a device"
-    logger.warning(text, listen)
+    notice = Notice(
+        "insecure",
+        f"--insecure: traffic is unencrypted, and anyone who reaches {listen} can impersonate a "
+        "device",
+    )
+    log_notice(logger, notice)
     return "insecure"
 
 
@@ -91,8 +95,11 @@ def server_credentials(directory: Path) -> grpc.ServerCredentials:
     path = keys.directory / "key.pem"
     mode = path.stat().st_mode & 0o777
     if mode & stat.S_IROTH and os.name == "posix":
-        text = "every user of this host can read %s (mode %o); run chmod 600 on it"
-        logger.warning(text, path, mode)
+        notice = Notice(
+            "key-readable-by-all",
+            f"every user of this host can read {path} (mode {mode:o}); run chmod 600 on it",
+        )
+        log_notice(logger, notice)
 
     return grpc.dynamic_ssl_server_credentials(
         configuration,
@@ -118,7 +125,11 @@ class CertificateReloader:
         try:
             configuration = _checked_configuration(read_keys(self._directory))
         except ConfigError as error:  # the files may be only partly replaced
-            logger.warning("keeping the old certificate, because the new one is invalid: %s", error)
+            notice = Notice(
+                "new-certificate-invalid",
+                f"keeping the old certificate, because the new one is invalid: {error}",
+            )
+            log_notice(logger, notice)
             return None
         logger.info("using the renewed certificate in %s", self._directory)
         return configuration
@@ -191,5 +202,8 @@ def connection_limit(prepared: PreparedRun) -> int:
     problem = f"the limit of {soft} open files is too low; raise it with ulimit -n {needed_files}"
     if limit < 1:
         raise ConfigError(problem, code="unavailable")
-    logger.warning("accepting at most %d connections, because %s", limit, problem)
+    notice = Notice(
+        "connections-limited", f"accepting at most {limit} connections, because {problem}"
+    )
+    log_notice(logger, notice)
     return limit

@@ -22,7 +22,7 @@ import grpc
 import grpc.aio
 from cryptography import x509
 
-from comlad.errors import ConfigError, MessageError, Status
+from comlad.errors import ConfigError, MessageError, Notice, Status, log_notice
 from comlad.system.tcp import Address, parse_peer
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad_server.events import Observer
@@ -79,8 +79,11 @@ class Peers:
         if self._directory is not None:
             file = self._directory / "crl.pem"
             if not file.exists():
-                text = "%s is missing, so revoked certificates are accepted; copy it from the CA"
-                logger.warning(text, file)
+                notice = Notice(
+                    "no-revocation-list",
+                    f"{file} is missing, so revoked certificates are accepted; copy it from the CA",
+                )
+                log_notice(logger, notice)
             self._read_revocations(self._directory)
             self._revoked_by_audit = read_audit_revocations(self._directory)
             for reason in self._revoked_by_audit.values():
@@ -151,10 +154,20 @@ class Peers:
             file.parent.mkdir(exist_ok=True)
             file.write_text(f"{finding.sentence}\n", "utf-8")
         except OSError as error:
-            text = "could not save the revocation (%s); run comlad keys DIR --revoke %d"
-            logger.warning(text, error, finding.device)
+            notice = Notice(
+                "revocation-not-saved",
+                f"could not save the revocation ({error}); run comlad keys DIR --revoke "
+                f"{finding.device}",
+                devices=(finding.device,),
+            )
+            log_notice(logger, notice)
         else:
-            logger.warning("revoked the certificate of device %d; see %s", finding.device, file)
+            notice = Notice(
+                "certificate-revoked",
+                f"revoked the certificate of device {finding.device}; see {file}",
+                devices=(finding.device,),
+            )
+            log_notice(logger, notice)
 
     async def monitor(self, observe: Observer) -> None:
         """Until cancelled, end the calls of revoked certificates, and report expiry dates."""
@@ -199,7 +212,10 @@ class Peers:
         try:
             self._read_revocations(directory)
         except ConfigError as error:
-            logger.warning("keeping the old revocation list: %s", error)
+            notice = Notice(
+                "new-revocation-list-invalid", f"keeping the old revocation list: {error}"
+            )
+            log_notice(logger, notice)
         if self._revocation_list.dates_by_serial == before.dates_by_serial:
             return
 

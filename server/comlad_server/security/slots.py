@@ -23,8 +23,9 @@ from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from ipaddress import ip_network
 
+from comlad.errors import Notice
 from comlad.system.tcp import AcceptedConnection, AcceptedConnections, Address
-from comlad_server.events import Observer
+from comlad_server.events import Observer, warning_event
 
 # The number of pending connections that may stay open once all devices have joined.
 _MAX_PENDING = 1024
@@ -131,12 +132,13 @@ class ConnectionSlots:
     def _warn(self, pending: Sequence[AcceptedConnection]) -> None:
         sources = Counter(_source(connection.peer[0]) for connection in pending)
         ((source, count),) = sources.most_common(1)
-        reason = (
+        notice = Notice(
+            "many-pending-connections",
             f"{len(pending)} connections have not joined the run, {count} of them from {source}; "
             f"{self._closed_count} have been closed so far to keep slots free for devices. "
-            "If this continues, block the source in a firewall or in the proxy"
+            "If this continues, block the source in a firewall or in the proxy",
         )
-        self._observe({"event": "warning", "reason": reason})
+        self._observe(warning_event(notice))
 
 
 def _by_priority(pending: Sequence[AcceptedConnection], now: float) -> list[AcceptedConnection]:

@@ -3,7 +3,7 @@
 from collections.abc import Collection
 from typing import NamedTuple
 
-from comlad.errors import RoundError
+from comlad.errors import Notice, RoundError
 from comlad.rounds import Devices
 from comlad_server.records import SiteEvaluation, name_sites
 
@@ -18,7 +18,7 @@ class EvaluationVerdict(NamedTuple):
     """Whether the evaluation took place, and the caveats of its result."""
 
     failure: RoundError | None
-    warnings: list[str]
+    warnings: list[Notice]
 
 
 def judge_evaluation(
@@ -42,8 +42,12 @@ def judge_evaluation(
     if personalized:
         names = name_sites(personalized, devices)
         warnings.append(
-            f"the evaluated model lacks the keep_local tensors of {names}; the "
-            "metrics are those of untrained tensors, unless each script loads its own"
+            Notice(
+                "evaluated-without-local-tensors",
+                f"the evaluated model lacks the keep_local tensors of {names}; the "
+                "metrics are those of untrained tensors, unless each script loads its own",
+                devices=tuple(sorted(personalized)),
+            )
         )
     return EvaluationVerdict(failure=None, warnings=warnings)
 

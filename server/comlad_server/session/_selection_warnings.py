@@ -4,6 +4,7 @@ import logging
 from collections.abc import Collection
 
 from comlad.config import format_ids
+from comlad.errors import Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
 from comlad.system.printable import printable
 from comlad_server.session._selection import Selection
@@ -33,10 +34,13 @@ class SelectionWarnings:
             self._evaluations_without_score += 1
             if self._evaluations_without_score == _EVALUATIONS_UNTIL_WARNING:
                 problem = "the run can neither select a best model nor stop early so far"
-                logger.warning("%s, because %s", problem, _missing_metric(selection, self._names))
+                notice = Notice(
+                    "no-score-yet", f"{problem}, because {_missing_metric(selection, self._names)}"
+                )
+                log_notice(logger, notice)
         if selection.ignored and not self._has_warned_of_coverage:
             self._has_warned_of_coverage = True
-            logger.warning("%s", _describe_ignored(selection))
+            log_notice(logger, _describe_ignored(selection))
 
     def at_end(
         self,
@@ -45,7 +49,7 @@ class SelectionWarnings:
         *,
         has_unscored_rounds: bool,
         already_named: Collection[int] = (),
-    ) -> list[str]:
+    ) -> list[Notice]:
         """The warnings for the summary.
 
         Args:
@@ -60,12 +64,27 @@ class SelectionWarnings:
             monitored = selection.settings.monitored
             if monitored is None or best is not None:
                 return []
-            return [f"there is no best model, because {monitored} was never finite"]
+            return [
+                Notice(
+                    "monitored-metric-not-finite",
+                    f"there is no best model, because {monitored} was never finite",
+                )
+            ]
         if best is None:
-            return [f"there is no best model, because {_missing_metric(selection, names)}"]
+            return [
+                Notice(
+                    "monitored-metric-missing",
+                    f"there is no best model, because {_missing_metric(selection, names)}",
+                )
+            ]
         if has_unscored_rounds:
             reason = _missing_metric(selection, self._names)
-            return [f"best/ is simply the last model, because during the rounds {reason}"]
+            return [
+                Notice(
+                    "best-model-is-last",
+                    f"best/ is simply the last model, because during the rounds {reason}",
+                )
+            ]
 
         warnings = []
         if selection.ignored:
@@ -73,9 +92,14 @@ class SelectionWarnings:
         absent = selection.scorers.difference(best.by_device)
         if absent.difference(already_named):
             warnings.append(
-                f"the score of best/ covers {len(best.by_device)} of the {len(selection.scorers)} "
-                f"sites that scored models, and lacks {_name(absent)}; to score it at all sites, "
-                "start a run with rounds = 0 from best/"
+                Notice(
+                    "best-score-lacks-devices",
+                    f"the score of best/ covers {len(best.by_device)} of the "
+                    f"{len(selection.scorers)} sites that scored models, and lacks "
+                    f"{_name(absent)}; to score it at all sites, start a run with rounds = 0 from "
+                    "best/",
+                    devices=tuple(sorted(absent)),
+                )
             )
         return warnings
 
@@ -94,12 +118,14 @@ def _missing_metric(selection: Selection, names: Collection[str]) -> str:
     return f"{problem}; use --report, or {_EVALUATE} in a script"
 
 
-def _describe_ignored(selection: Selection) -> str:
+def _describe_ignored(selection: Selection) -> Notice:
     count = "1 evaluation" if selection.ignored == 1 else f"{selection.ignored} evaluations"
-    return (
+    return Notice(
+        "evaluations-ignored",
         f"{count} could neither replace the best model nor count toward patience, because sites "
         f"that scored other models were missing (last: {_name(selection.last_absent)}); if a site "
-        "has left for good, resume with it in [devices] retired"
+        "has left for good, resume with it in [devices] retired",
+        devices=tuple(sorted(selection.last_absent)),
     )
 
 

@@ -18,7 +18,7 @@ import numpy as np
 
 from comlad.algorithms.estimators import Vector
 from comlad.arrays.memory import pooled
-from comlad.errors import RoundError
+from comlad.errors import Notice, RoundError
 from comlad.experiment.network import Fleet
 from comlad.rounds import (
     CommittedStates,
@@ -45,6 +45,7 @@ from comlad_server.records import (
     finite,
     measure_replies,
 )
+from comlad_server.records.notices import notices_to_json
 from comlad_server.rounds import (
     HookState,
     Outcome,
@@ -136,6 +137,11 @@ class Job(Protocol):
     ) -> dict[str, Any]:
         """The keys of summary.json that do not depend on the engine."""
 
+    def result_warnings(
+        self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
+    ) -> list[Notice]:
+        """The warnings about stragglers and the final model, which has this recall by class."""
+
 
 class _ResumableState(NamedTuple):
     """The resumable state of a run after one round."""
@@ -180,7 +186,7 @@ class Session:
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
 
         self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
-        self._evaluation_warnings: Sequence[str] = ()
+        self._evaluation_warnings: Sequence[Notice] = ()
         self._selection_warnings = SelectionWarnings()
         absent = () if snapshot is None else snapshot.absent().union(added)
         samples = self.coordinator.roster.samples
@@ -226,21 +232,26 @@ class Session:
         """The state after the last recorded round, which the summary describes."""
         return self._recorded.state
 
-    def membership_notices(self) -> list[str]:
+    def membership_notices(self) -> list[Notice]:
         """Describe a change of membership that takes effect in the next round, for the log."""
         changes = self.totals.membership_changes
         if not changes or changes[-1]["round"] != self.state.round:
             return []
         devices = self.coordinator.devices
         remaining = f"the run has {devices.member_count} devices, and f = {devices.tolerated}"
-        notices = [f"{describe_membership_change(changes[-1])}; {remaining}"]
+        notices = [
+            Notice("membership-changed", f"{describe_membership_change(changes[-1])}; {remaining}")
+        ]
 
         earlier_count = devices.member_count - len(changes[-1]["added"])
         earlier_count += len(changes[-1]["retired"])
         if devices.quorum == earlier_count < devices.participants:
             notices.append(
-                f"[devices] quorum = {devices.quorum} no longer requires every device; to require "
-                f"all, set it to {devices.participants}"
+                Notice(
+                    "quorum-no-longer-all",
+                    f"[devices] quorum = {devices.quorum} no longer requires every device; to "
+                    f"require all, set it to {devices.participants}",
+                )
             )
         return notices
 
@@ -565,11 +576,14 @@ class Session:
         versions: Mapping[str, str],
         strangers: int = 0,
         unfinished: Mapping[str, Any] | None = None,
+        *,
+        engine_warnings: Sequence[Notice] = (),
     ) -> dict[str, Any]:
         """The contents of summary.json; `engine` is "processes" or "inprocess".
 
         `strangers` counts the connections that were rejected before a device joined. `unfinished`
-        has the bytes of rounds without a record, from `Totals.bytes_to_json`.
+        has the bytes of rounds without a record, from `Totals.bytes_to_json`. `engine_warnings`
+        come first among the summary's warnings.
         """
         recorded = self._recorded
         totals = deepcopy(self.totals)
@@ -587,29 +601,41 @@ class Session:
         summary["versions"] = {**versions, "numpy": np.__version__}
         summary.update(recorded.selection.summary())
 
-        if self._evaluation_warnings:
-            summary["warnings"] = [*summary.get("warnings", ()), *self._evaluation_warnings]
-        if totals.skipped:
-            summary["warnings"] = [*summary.get("warnings", ()), describe_skipped(totals)]
         sites = SiteTable(totals, self.coordinator.devices, self.method.seed, summary["experiment"])
         sites.add_to(summary)
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
-            return summary
-
-        if self._stops_early:
+        elif self._stops_early:
             summary["stopped_early"] = True
+
+        notices = [*engine_warnings, *self._result_warnings(summary, totals, sites)]
+        if notices:
+            summary |= notices_to_json(notices)
+        return summary
+
+    def _result_warnings(
+        self, summary: Mapping[str, Any], totals: Totals, sites: SiteTable
+    ) -> list[Notice]:
+        """The warnings of the summary that do not depend on the engine, in their order."""
+        recorded = self._recorded
+        warnings = self._job.result_warnings(
+            recorded.state, self._initial_metrics, totals, recall=summary.get("recall", {})
+        )
+        warnings += self._evaluation_warnings
+        if totals.skipped:
+            warnings.append(Notice("skipped-rounds", describe_skipped(totals)))
+        warnings += [Notice("site-caveat", text) for text in sites.warnings()]
+        if self.failure is not None:
+            return warnings
+
         best = recorded.selection.best
         is_best_latest = best is not None and best.rounds == totals.sites.get("rounds")
-        warnings = self._selection_warnings.at_end(
+        return warnings + self._selection_warnings.at_end(
             recorded.selection,
             names=totals.sites.get("metrics", ()),
             has_unscored_rounds=totals.rounds > 0 and self._selection.best is None,
             already_named=sites.uncovered() if is_best_latest else (),
         )
-        if warnings:
-            summary["warnings"] = [*summary.get("warnings", ()), *warnings]
-        return summary
 
     def _capture(
         self, state: ServerState, samples: Mapping[int, int], absent: _Ids = ()

@@ -14,7 +14,7 @@ from comlad_server.setup._on_devices import (
 from comlad_server.setup._prepare import method_for_layout, prepare
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.setup._start import model_file, read_start, read_start_buffers
-from comlad_server.setup._warnings import experiment_warnings, run_warnings
+from comlad_server.setup._warnings import experiment_warnings
 
 __all__ = [
     "PreparedRun",
@@ -26,7 +26,6 @@ __all__ = [
     "read_start",
     "read_start_buffers",
     "reassigns_subsets",
-    "run_warnings",
     "with_device_data",
     "with_earlier_scales",
     "with_reported_scales",

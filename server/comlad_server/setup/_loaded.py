@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from comlad.algorithms.estimators import Vector
+from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.problems import Arrays, Data, Objective
 from comlad.rounds import ServerState
@@ -75,7 +76,7 @@ class Feature:
         self.experiment = run.experiment
 
     @staticmethod
-    def warnings(experiment: Experiment) -> Iterable[str]:
+    def warnings(experiment: Experiment) -> Iterable[Notice]:
         """The warnings that do not depend on the data."""
         return ()
 
@@ -97,7 +98,7 @@ class Feature:
         """Return the stages of a round with the changes that the feature needs."""
         return method
 
-    def method_warnings(self, method: Method) -> Iterable[str]:
+    def method_warnings(self, method: Method) -> Iterable[Notice]:
         """The warnings that depend on the data or on the stages of a round."""
         return ()
 

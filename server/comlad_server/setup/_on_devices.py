@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.problems import Arrays, Problem
 from comlad.problems.datasets import (
     Scales,
@@ -144,6 +144,6 @@ def _without_empty_subsets(arrays: Arrays) -> Arrays:
     return filled
 
 
-def _with_warnings(prepared: PreparedRun, warnings: Sequence[str]) -> PreparedRun:
+def _with_warnings(prepared: PreparedRun, warnings: Sequence[Notice]) -> PreparedRun:
     data = prepared.data
     return replace(prepared, data=replace(data, warnings=(*data.warnings, *warnings)))

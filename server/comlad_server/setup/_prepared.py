@@ -10,6 +10,7 @@ from comlad.algorithms.aggregation import Aggregation, Mean
 from comlad.algorithms.coding import DecodableCoding, possible_subsets, task_mode
 from comlad.algorithms.estimators import ESTIMATE, Vector, aggregates_messages
 from comlad.algorithms.optimizers import StreamingSgd
+from comlad.errors import Notice
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
@@ -42,7 +43,8 @@ from comlad_server.setup._features.weights import sample_counts
 from comlad_server.setup._loaded import Feature, HookStates, LoadedRun
 from comlad_server.setup._membership_changes import check_remaining_weight
 from comlad_server.setup._start import read_start, read_start_buffers
-from comlad_server.setup._summary import summarize
+from comlad_server.setup._summary import result_warnings, summarize
+from comlad_server.setup._warnings import run_warnings
 from comlad_server.stages import (
     DownlinkStage,
     Method,
@@ -205,6 +207,11 @@ class PreparedRun(LoadedRun):
             summary |= feature.summary(samples, totals)
         return summary
 
+    def result_warnings(
+        self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
+    ) -> list[Notice]:
+        return result_warnings(self, state=state, initial=initial, totals=totals, recall=recall)
+
     def subsets_for(self, devices: Sequence[int]) -> tuple[int, ...] | range:
         """Return the indices of all data subsets that may be assigned to these devices."""
         count = self.experiment.devices.count
@@ -253,7 +260,12 @@ class PreparedRun(LoadedRun):
             lines.extend(feature.describe())
         return lines
 
-    def check_weights(self) -> list[str]:
+    @cached_property
+    def warnings(self) -> Sequence[Notice]:
+        """The warnings about the settings and the data, which a program prints before the run."""
+        return run_warnings(self, self.method, self.features)
+
+    def check_weights(self) -> list[Notice]:
         """Return the warnings about the sample weights.
 
         Raises:

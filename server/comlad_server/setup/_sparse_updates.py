@@ -19,6 +19,7 @@ from comlad.algorithms.aggregation import (
     NearestNeighborMixing,
 )
 from comlad.algorithms.compression import COMPRESSORS, TopK, chain_stages, stage_overlaps
+from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rng import RandomStream, server_generator
 from comlad_server.setup._features.local_training import USE_ROUND_ROBIN, sends_model_changes
@@ -33,7 +34,7 @@ _MAX_TEST_COORDINATES = 2**18
 _TOP_K_REMEDY = f"use mean-of-senders after clipping, or {USE_ROUND_ROBIN}"
 
 
-def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[str]:
+def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
     """Warn if the defense does not work with sparse updates of `width` coordinates."""
     # With a state per device on the server, the aggregator receives dense vectors. Byz-VR-MARINA
     # has none: it adds the same vector to all messages, so their differences stay sparse.
@@ -45,7 +46,7 @@ def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[str]:
         yield warning
 
 
-def _discarding_warning(experiment: Experiment, width: int) -> str | None:
+def _discarding_warning(experiment: Experiment, width: int) -> Notice | None:
     aggregation = experiment.aggregator
     if aggregation == Aggregation(Mean()):
         return None
@@ -67,10 +68,11 @@ def _discarding_warning(experiment: Experiment, width: int) -> str | None:
     causes = [COMPRESSORS.kind_of(stage) for stage, kept in stages if kept < 1]
     with_nnm = replace(aggregation, before=(*aggregation.before, NearestNeighborMixing()))
     remedy = _remedy(experiment, nnm_helps=discarded_share(with_nnm) <= _MAX_DISCARDED_SHARE)
-    return (
+    return Notice(
+        "sparse-updates-discarded",
         f"[compressor] after {' and '.join(causes)}, most values are zero, in different "
         f"coordinates on each device, so {AGGREGATORS.kind_of(aggregation.rule)} discards an "
-        f"estimated {share:.0%} of the honest updates as outliers; {remedy}"
+        f"estimated {share:.0%} of the honest updates as outliers; {remedy}",
     )
 
 
@@ -110,7 +112,7 @@ def _remedy(experiment: Experiment, *, nnm_helps: bool) -> str:
     )
 
 
-def _top_k_warning(experiment: Experiment) -> str | None:
+def _top_k_warning(experiment: Experiment) -> Notice | None:
     """Warn about the other defenses that fail if devices send the top-k of a model difference."""
     if not _sends_top_k_of_model_changes(experiment):
         return None
@@ -118,11 +120,15 @@ def _top_k_warning(experiment: Experiment) -> str | None:
         return None
 
     if any(isinstance(stage, NearestNeighborMixing) for stage in experiment.aggregator.before):
-        return f"[aggregator] nnm fails because top-k updates barely overlap; {_TOP_K_REMEDY}"
+        return Notice(
+            "nnm-with-top-k",
+            f"[aggregator] nnm fails because top-k updates barely overlap; {_TOP_K_REMEDY}",
+        )
     if experiment.devices.tolerated and experiment.audit is None:
-        return (
+        return Notice(
+            "top-k-unprotected",
             "[compressor] top-k lets Byzantine devices control every coordinate that no honest "
-            f"device sends; add [audit], or {USE_ROUND_ROBIN}"
+            f"device sends; add [audit], or {USE_ROUND_ROBIN}",
         )
     return None
 

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from comlad.config import read_toml
-from comlad.errors import ConfigError, join_names
+from comlad.errors import ConfigError, Notice, join_names
 from comlad.problems.datasets import SCALE_KEYS, Encoding, SampleData, Scales, is_on_devices
 from comlad_server.records import read_summary
 
@@ -71,7 +71,7 @@ def with_scales_of(problem: Any, table: Mapping[str, Any]) -> Any:
     return replace(problem, **{key: tuple(table[key]) for key in missing_keys})
 
 
-def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterator[str]:
+def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterator[Notice]:
     """Warn if the saved model may have been trained on samples that are now held out."""
     if start_from is None or is_on_devices(problem):
         return
@@ -84,20 +84,24 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
         tables = start_tables(start_from)
         earlier_seed = tables["problem"].get("data_seed", tables["seed"])
         if earlier_seed != data_seed:
-            yield (
+            yield Notice(
+                "start-has-different-split",
                 f"{prefix} split its data with seed {earlier_seed}, so it may have trained on "
                 "samples that are now held out; unless the data has a separate test set, "
-                f"set problem.data_seed = {earlier_seed}"
+                f"set problem.data_seed = {earlier_seed}",
             )
         elif isinstance(problem, SampleData):
             earlier_split = SampleData(held_out=tables["problem"].get("held_out"))
             earlier_fraction = earlier_split.held_out_fraction
             if earlier_fraction < problem.held_out_fraction:
                 fix = f"set problem.held_out = {earlier_fraction}"
-                yield f"{prefix} trained on samples that are now held out; {fix}"
+                yield Notice(
+                    "start-held-out-less",
+                    f"{prefix} trained on samples that are now held out; {fix}",
+                )
 
 
-def held_out_warnings(start_from: str, problem: SampleData, seed: int) -> Iterator[str]:
+def held_out_warnings(start_from: str, problem: SampleData, seed: int) -> Iterator[Notice]:
     """Warn if the saved model was trained on samples that the devices now hold out themselves."""
     summary = None
     with suppress(ConfigError):
@@ -117,13 +121,14 @@ def held_out_warnings(start_from: str, problem: SampleData, seed: int) -> Iterat
         fix = f"set problem.held_out = {earlier_fraction}"
     else:
         return
-    yield (
-        f"start_from = {start_from!r}: that run may have trained on samples that the devices now "
-        f"hold out, so their metrics may be too good; {fix}"
+    yield Notice(
+        "start-trained-on-device-samples",
+        f"start_from = {start_from!r}: that run may have trained on samples that the devices "
+        f"now hold out, so their metrics may be too good; {fix}",
     )
 
 
-def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[str]:
+def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[Notice]:
     """Warn if the saved model was trained with different columns, classes or scales."""
     if start_from is None or encoding is None:
         return []
@@ -142,8 +147,11 @@ def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list
     else:
         return []
     return [
-        f"start_from = {start_from!r}: that run used {difference}, so its model does not match "
-        "this data; use the same settings, or expect to train as long as from scratch"
+        Notice(
+            "start-has-different-encoding",
+            f"start_from = {start_from!r}: that run used {difference}, so its model does not match "
+            "this data; use the same settings, or expect to train as long as from scratch",
+        )
     ]
 
 

@@ -8,7 +8,7 @@ import numpy as np
 from comlad.algorithms.coding import DecodableCoding, task_mode
 from comlad.algorithms.estimators import Vector
 from comlad.config import format_ids
-from comlad.errors import join_names
+from comlad.errors import Notice, join_names
 from comlad.experiment import write_experiment
 from comlad.problems import PredictingObjective, Pretrained, recalls
 from comlad.rounds import Devices, ServerState
@@ -54,17 +54,36 @@ def summarize(
             result["skipped"]["warm_up"] = totals.warm_up
     result.update(_device_summary(method, totals))
 
-    # Some codings assign the data to the devices anew in every round. Other devices then also train
-    # on a straggler's data, so no warning is needed.
-    if task_mode(experiment.coding) not in ("redrawn", "rotating"):
-        warnings = _staleness_warnings(totals, experiment.devices)
-        if warnings:
-            result["warnings"] = warnings + result.get("warnings", [])
-
     if isinstance(experiment.coding, DecodableCoding):
         result["decode_failed"] = totals.decode_failed
     result["model_sha256"] = model_sha256(state.model, state.buffers)
     return result | totals.summary()
+
+
+def result_warnings(
+    run: LoadedRun,
+    state: ServerState,
+    initial: Metrics,
+    totals: Totals,
+    recall: Mapping[str, float],
+) -> list[Notice]:
+    """Warn about stragglers, and about the final model, which has this recall by class."""
+    warnings = []
+    # Some codings assign the data to the devices anew in every round. Other devices then also train
+    # on a straggler's data, so no warning is needed.
+    if task_mode(run.experiment.coding) not in ("redrawn", "rotating"):
+        warnings += _staleness_warnings(totals, run.experiment.devices)
+    if _has_final_loss(run, state, initial, totals):
+        warnings += _model_warnings(run, initial, totals, recall)
+    return warnings
+
+
+def _has_final_loss(run: LoadedRun, state: ServerState, initial: Metrics, totals: Totals) -> bool:
+    """Return True if the run has finished, and both its first and its last model have a loss."""
+    is_finished = state.round >= run.experiment.rounds or totals.stopped_early
+    is_evaluated = totals.evaluated >= state.round
+    has_losses = initial.get("loss") is not None and totals.metrics.get("loss") is not None
+    return bool(is_finished and is_evaluated and has_losses)
 
 
 def _model_summary(
@@ -82,8 +101,10 @@ def _model_summary(
     last_evaluated_round = totals.evaluated
     if last_evaluated_round < state.round:  # the run ended between two evaluations
         result["evaluated"] = last_evaluated_round
-    elif state.round >= run.experiment.rounds or totals.stopped_early:
-        result.update(_diagnose(run.with_buffers(state.buffers), state.model, initial, totals))
+    elif _has_final_loss(run, state, initial, totals):
+        recall = _recall(run.with_buffers(state.buffers), state.model)
+        if recall:
+            result["recall"] = recall
     return result
 
 
@@ -121,41 +142,48 @@ def _state_size(method: Method) -> dict[str, Any]:
     }
 
 
-def _diagnose(run: LoadedRun, model: Vector, initial: Metrics, totals: Totals) -> dict[str, Any]:
-    """The keys `recall` and `warnings` of summary.json for the final model, if they apply."""
+def _model_warnings(
+    run: LoadedRun, initial: Metrics, totals: Totals, recall: Mapping[str, float]
+) -> list[Notice]:
+    """Warn about signs that the training has failed. The run must have a final loss."""
     final = totals.metrics
     initial_loss = initial.get("loss")
     final_loss = final.get("loss")
-    if initial_loss is None or final_loss is None:
-        return {}
+    assert initial_loss is not None
+    assert final_loss is not None
 
-    recall = _recall(run, model)
     warnings = []
     if final_loss > initial_loss:
         rise = f"the loss rose from {initial_loss:.3g} to {final_loss:.3g}"
-        warnings.append(f"{rise}: {_describe_remedies(run)}")
+        warnings.append(Notice("loss-rose", f"{rise}: {_describe_remedies(run)}"))
     elif final_loss == initial_loss:
-        warnings.append("the loss has not changed: the model has learned nothing")
+        warnings.append(
+            Notice("loss-unchanged", "the loss has not changed: the model has learned nothing")
+        )
     else:
         instability = _describe_instability(initial_loss, final_loss, totals)
         if instability:
-            warnings.append(f"{instability}: {_describe_remedies(run)}")
+            warnings.append(Notice("loss-unstable", f"{instability}: {_describe_remedies(run)}"))
         r2 = final.get("r2")
         if r2 is not None and r2 <= 0:
-            warnings.append("R² is not above 0: the model is no better than predicting the mean")
+            warnings.append(
+                Notice(
+                    "no-better-than-mean",
+                    "R² is not above 0: the model is no better than predicting the mean",
+                )
+            )
         if recall:
             warnings += _recall_warnings(run, recall, final)
 
     rate = final.get("attack_success_rate")
     if rate is not None and rate > _MAX_ATTACK_SUCCESS_RATE:
-        warnings.append(f"the backdoor's target is predicted for {rate:.0%} of triggered samples")
-
-    result: dict[str, Any] = {}
-    if recall:
-        result["recall"] = recall
-    if warnings:
-        result["warnings"] = warnings
-    return result
+        warnings.append(
+            Notice(
+                "backdoor-succeeded",
+                f"the backdoor's target is predicted for {rate:.0%} of triggered samples",
+            )
+        )
+    return warnings
 
 
 def _describe_instability(initial_loss: float, final_loss: float, totals: Totals) -> str:
@@ -185,7 +213,9 @@ def _recall(run: LoadedRun, model: Vector) -> dict[str, float]:
     return {} if outputs is None else recalls(outputs, labels, encoding.classes)
 
 
-def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics) -> Iterator[str]:
+def _recall_warnings(
+    run: LoadedRun, recall: Mapping[str, float], final: Metrics
+) -> Iterator[Notice]:
     """Warn about classes that the model misses, or that the held-out samples do not cover."""
     encoding = run.data.encoding
     assert encoding is not None  # otherwise there is no recall
@@ -199,19 +229,26 @@ def _recall_warnings(run: LoadedRun, recall: Mapping[str, float], final: Metrics
         remedy = 'set [problem] class_weights = "balanced"'
         if getattr(run.experiment.problem, "class_weights", None):
             remedy = "add samples, or raise its weight in [problem] class_weights"
-        yield (
+        yield Notice(
+            "classes-imbalanced",
             f"the accuracy mostly reflects the frequent classes; recall is {recall[worst]:.0%} "
-            f"for class {worst}: {remedy}"
+            f"for class {worst}: {remedy}",
         )
     elif missed_classes:
-        yield f"recall is 0 for class {join_names(missed_classes)}"
+        yield Notice("classes-missed", f"recall is 0 for class {join_names(missed_classes)}")
     elif balanced < _MIN_MULTIPLE_OF_CHANCE / len(classes):
-        yield f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}"
+        yield Notice(
+            "near-chance-level",
+            f"the balanced accuracy is {balanced:.2f}, and chance level is {1 / len(classes):.2f}",
+        )
 
     untested_classes = [name for name in classes if name not in recall]
     if untested_classes:
         names = join_names(untested_classes)
-        yield f"class {names} has no held-out samples, so the metrics do not cover it"
+        yield Notice(
+            "classes-untested",
+            f"class {names} has no held-out samples, so the metrics do not cover it",
+        )
 
 
 def _describe_remedies(run: LoadedRun) -> str:
@@ -231,7 +268,7 @@ def _describe_remedies(run: LoadedRun) -> str:
     return ", or ".join(remedies)
 
 
-def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
+def _staleness_warnings(totals: Totals, devices: Devices) -> list[Notice]:
     """Warn about stragglers whose updates counted in fewer than half of the server's steps."""
     rarely_counted = totals.rarely_counted()
     # For each device, the `max_staleness` that would have kept its updates from expiring.
@@ -243,7 +280,13 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
     ]
     if stale:
         advice = staleness_advice(max(needed_staleness[i] for i in stale), devices.max_staleness)
-        warnings.append(f"{_describe_usage(stale, totals)}: {advice}")
+        warnings.append(
+            Notice(
+                "updates-mostly-stale",
+                f"{_describe_usage(stale, totals)}: {advice}",
+                devices=tuple(stale),
+            )
+        )
 
     silent = []
     for device in rarely_counted:
@@ -257,9 +300,13 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[str]:
         if devices.wait_budget is not None:
             key = f"wait_budget or {key}"
         warnings.append(
-            f"{_describe_usage(silent, totals)}: the replies were too slow or absent during "
-            f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} to "
-            "wait for them, or check the speeds and absences in [network]"
+            Notice(
+                "replies-mostly-missing",
+                f"{_describe_usage(silent, totals)}: the replies were too slow or absent during "
+                f"{totals.simulated_seconds:,.1f} simulated seconds; set a larger [devices] {key} "
+                "to wait for them, or check the speeds and absences in [network]",
+                devices=tuple(silent),
+            )
         )
     return warnings
 

@@ -3,36 +3,37 @@
 Throughout, f is the number of Byzantine devices that the aggregator tolerates in a round.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from comlad.algorithms.aggregation import UsesTrustedDevice
 from comlad.algorithms.attacks import ATTACKS, ReportsNoEffect
+from comlad.errors import Notice
 from comlad.experiment import ROBUST_LINE, Experiment, ExternalAttack
 from comlad.problems.datasets import SampleData, is_on_devices, weights_by_samples
 from comlad_server.setup._features import features_of
-from comlad_server.setup._prepared import PreparedRun
+from comlad_server.setup._loaded import Feature, LoadedRun
 from comlad_server.setup._sparse_updates import sparse_update_warnings
 from comlad_server.setup._start import encoding_warnings, start_warnings
+from comlad_server.stages import Method
 
 # A run gets a warning if the expected number of rounds that sample more than f attackers reaches
 # this value.
 _MAX_UNSAFE_ROUNDS = 0.01
 
 
-def run_warnings(prepared: PreparedRun) -> list[str]:
+def run_warnings(run: LoadedRun, method: Method, features: Iterable[Feature]) -> list[Notice]:
     """All warnings that a program prints before a run."""
-    warnings = experiment_warnings(prepared.experiment)
-    warnings.extend(prepared.data.warnings)
-    warnings.extend(encoding_warnings(prepared.experiment.start_from, prepared.data.encoding))
-    method = prepared.method
-    warnings.extend(method.downlink.warnings(method.coding, prepared.objective.dimension))
-    warnings.extend(sparse_update_warnings(prepared.experiment, method.width))
-    for feature in prepared.features:
+    warnings = experiment_warnings(run.experiment)
+    warnings.extend(run.data.warnings)
+    warnings.extend(encoding_warnings(run.experiment.start_from, run.data.encoding))
+    warnings.extend(method.downlink.warnings(method.coding, run.objective.dimension))
+    warnings.extend(sparse_update_warnings(run.experiment, method.width))
+    for feature in features:
         warnings.extend(feature.method_warnings(method))
     return warnings
 
 
-def experiment_warnings(experiment: Experiment) -> list[str]:
+def experiment_warnings(experiment: Experiment) -> list[Notice]:
     """The warnings that do not depend on the data."""
     warnings = list(_split_warnings(experiment.problem))
     warnings.extend(_robustness_warnings(experiment))
@@ -45,7 +46,7 @@ def experiment_warnings(experiment: Experiment) -> list[str]:
     return warnings
 
 
-def _split_warnings(problem: object) -> Iterator[str]:
+def _split_warnings(problem: object) -> Iterator[Notice]:
     if not isinstance(problem, SampleData) or type(problem).split_into is not SampleData.split_into:
         return  # a custom split may use any key
 
@@ -56,12 +57,18 @@ def _split_warnings(problem: object) -> Iterator[str]:
         if getattr(problem, key) == getattr(defaults, key):
             continue
         if is_on_devices(problem):
-            yield f'[problem] {key} has no effect with data = "devices", which is never split'
+            yield Notice(
+                "split-key-without-split",
+                f'[problem] {key} has no effect with data = "devices", which is never split',
+            )
         elif split and problem.split != split:
-            yield f'[problem] {key} has no effect unless you set problem.split = "{split}"'
+            yield Notice(
+                "split-key-unused",
+                f'[problem] {key} has no effect unless you set problem.split = "{split}"',
+            )
 
 
-def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
+def _robustness_warnings(experiment: Experiment) -> Iterator[Notice]:
     devices = experiment.devices
     aggregator = experiment.aggregator
     f = devices.tolerated_per_round
@@ -69,49 +76,56 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[str]:
     if experiment.is_undefended:
         # The text does not depend on the experiment, so that a study shows it only once.
         if experiment.rounds > 0:
-            yield (
-                "[aggregator] the mean ignores f, so a single attacker can ruin the model; unless "
-                f"this run is an undefended baseline, set {ROBUST_LINE}"
+            yield Notice(
+                "undefended",
+                "[aggregator] the mean ignores f, so a single attacker can ruin the model; "
+                f"unless this run is an undefended baseline, set {ROBUST_LINE}",
             )
         return  # the limits of a defense do not matter without one
 
     probability = devices.probability_of_more_attackers(f)
     if probability * experiment.rounds >= _MAX_UNSAFE_ROUNDS:
-        yield (
+        yield Notice(
+            "too-many-attackers-sampled",
             f"[devices] per_round = {devices.per_round}: with {devices.tolerated} Byzantine "
             f"devices out of {devices.member_count}, one round in {round(1 / probability):,} "
-            f"samples more than {f} of them, which no aggregator withstands; increase per_round, "
-            "or set devices.max_staleness to aggregate the latest update of every device"
+            f"samples more than {f} of them, which no aggregator withstands; increase "
+            "per_round, or set devices.max_staleness to aggregate the latest update of every "
+            "device",
         )
     else:  # these warnings would only repeat the advice to increase per_round
         yield from _silence_warnings(experiment)
 
     is_robust = aggregator.uses_f or 'preset "robust-low-bandwidth"' in experiment.filled_in
     if devices.tolerate is None and not devices.byzantine_count and is_robust:
-        yield (
-            "[devices] tolerate is not set and byzantine = 0, so the aggregator assumes f = 0 and "
-            "may act like the mean; set devices.tolerate to the number of attackers to withstand"
+        yield Notice(
+            "tolerate-not-set",
+            "[devices] tolerate is not set and byzantine = 0, so the aggregator assumes f = 0 "
+            "and may act like the mean; set devices.tolerate to the number of attackers to "
+            "withstand",
         )
     elif not weights_by_samples(experiment.problem):  # otherwise `Weighting.warnings` covers it
         warning = aggregator.warning(devices.aggregated, f)
         if warning:
-            yield f"[aggregator] {warning}"
+            yield warning.with_prefix("[aggregator] ")
 
 
-def _trusted_device_warnings(experiment: Experiment) -> Iterator[str]:
+def _trusted_device_warnings(experiment: Experiment) -> Iterator[Notice]:
     rule = experiment.aggregator.rule
     devices = experiment.devices
     if not isinstance(rule, UsesTrustedDevice) or not experiment.has_site_data:
         return
     is_awaited = rule.trusted in devices.always_await or devices.quorum == devices.member_count
     if not is_awaited and not devices.max_staleness:
-        yield (
+        yield Notice(
+            "trusted-device-not-awaited",
             f"[aggregator] trusted = {rule.trusted}: rounds are skipped while that device is "
-            f"absent or late; to wait for it, set devices.always_await = [{rule.trusted}]"
+            f"absent or late; to wait for it, set devices.always_await = [{rule.trusted}]",
+            devices=(rule.trusted,),
         )
 
 
-def _silence_warnings(experiment: Experiment) -> Iterator[str]:
+def _silence_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn about settings with which f attackers can hold up the run by not replying."""
     devices = experiment.devices
     f = devices.tolerated_per_round
@@ -123,50 +137,62 @@ def _silence_warnings(experiment: Experiment) -> Iterator[str]:
     shortfall = experiment.aggregator.shortfall(honest_count, f)
     if devices.max_staleness:
         if lacks_majority or shortfall:
-            yield (
-                f"[devices] max_staleness: {f} attackers can stop the run by not replying, because "
-                f"the other {honest_count} updates are too few for the aggregator; add devices, "
-                "or lower devices.tolerate"
+            yield Notice(
+                "silence-stops-asynchronous-run",
+                f"[devices] max_staleness: {f} attackers can stop the run by not replying, "
+                f"because the other {honest_count} updates are too few for the aggregator; "
+                "add devices, or lower devices.tolerate",
             )
         return
     if devices.member_count <= 3 * devices.tolerated:
         return  # no setting can guarantee progress with so few devices
 
     if lacks_majority:
-        yield (
-            f"[devices] per_round = {devices.per_round}: silent attackers can have rounds skipped, "
-            f"because a round needs {2 * f + 1} replies for f = {f}; increase per_round until it "
-            "exceeds three times the f per round"
+        yield Notice(
+            "silence-skips-rounds",
+            f"[devices] per_round = {devices.per_round}: silent attackers can have rounds "
+            f"skipped, because a round needs {2 * f + 1} replies for f = {f}; increase "
+            "per_round until it exceeds three times the f per round",
         )
     elif shortfall:
         remedy = "add devices" if devices.per_round is None else "increase devices.per_round"
-        yield (
-            f"[aggregator] f = {f} attackers can stall the run by not replying, because the other "
-            f"{honest_count} updates are too few ({shortfall}); {remedy}, or choose an "
-            "aggregator that needs fewer updates, such as trimmed-mean"
+        yield Notice(
+            "silence-stalls-aggregator",
+            f"[aggregator] f = {f} attackers can stall the run by not replying, because the "
+            f"other {honest_count} updates are too few ({shortfall}); {remedy}, or choose an "
+            "aggregator that needs fewer updates, such as trimmed-mean",
         )
 
 
-def _waiting_warnings(experiment: Experiment) -> Iterator[str]:
+def _waiting_warnings(experiment: Experiment) -> Iterator[Notice]:
     devices = experiment.devices
     if devices.waits_without_limit and devices.quorum is None and not devices.always_await:
-        yield (
-            '[devices] too_few = "wait" pauses only if the aggregator has too few updates, so the '
-            "run may continue without an absent device; set devices.quorum or devices.always_await"
+        yield Notice(
+            "wait-without-quorum",
+            '[devices] too_few = "wait" pauses only if the aggregator has too few updates, so '
+            "the run may continue without an absent device; set devices.quorum or "
+            "devices.always_await",
         )
 
 
-def _attack_warnings(experiment: Experiment) -> Iterator[str]:
+def _attack_warnings(experiment: Experiment) -> Iterator[Notice]:
     attack = experiment.attack
     devices = experiment.devices
     schedule = experiment.attack_options.schedule
     if experiment.rounds == 0:  # an evaluation may reuse the file of a training run
         return
     if attack is not None and devices.byzantine_count == 0:
-        yield "[attack] has no effect because [devices] byzantine = 0"
+        yield Notice(
+            "attack-without-attackers", "[attack] has no effect because [devices] byzantine = 0"
+        )
     elif schedule and schedule.is_empty(experiment.rounds):
-        yield f"[attack] schedule includes none of the rounds 0 to {experiment.rounds - 1}"
+        yield Notice(
+            "attack-schedule-empty",
+            f"[attack] schedule includes none of the rounds 0 to {experiment.rounds - 1}",
+        )
     elif isinstance(attack, ReportsNoEffect) and not isinstance(attack, ExternalAttack):
         reason = attack.no_effect(devices.aggregated, experiment.rounds)
         if reason is not None:
-            yield f"[attack] {ATTACKS.kind_of(attack)} has no effect: {reason}"
+            yield Notice(
+                "attack-ineffective", f"[attack] {ATTACKS.kind_of(attack)} has no effect: {reason}"
+            )

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from comlad.algorithms.compression import Identity, Sparsifier, chain_stages, decodes_in_blocks
 from comlad.algorithms.optimizers import Sgd, Step
+from comlad.errors import Notice
 from comlad.rounds.stages import MAX_UPDATES
 from comlad.system.resources import disk_warnings, memory_warnings
 from comlad_server._options import ServerOptions
@@ -36,7 +37,9 @@ class ServerNeeds(NamedTuple):
         return max(_CHECKPOINTS_ON_DISK * self.checkpoint, self.checkpoint + self.results)
 
 
-def resource_warnings(prepared: PreparedRun, options: ServerOptions, *, spools: bool) -> list[str]:
+def resource_warnings(
+    prepared: PreparedRun, options: ServerOptions, *, spools: bool
+) -> list[Notice]:
     """Warn if the run may not fit. With `spools`, replies are not kept in memory."""
     needs = estimate_needs(prepared)
     memory = needs.memory if spools else needs.memory + needs.replies

@@ -27,7 +27,7 @@ from comlad.algorithms.estimators import Vector
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled
 from comlad.arrays.patches import Patch, built
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds.stages import Downlink, ModelUpdate, SentModel, model_checksum
 from comlad_server.stages._server_optimizer import Stepped
@@ -206,21 +206,23 @@ class DownlinkStage:
         sparse_bytes = quantizer.max_bytes(count) + max_index_bytes(dimension, count)
         return sparse_bytes < quantizer.max_bytes(dimension)
 
-    def warnings(self, coding: Coding, dimension: int) -> Iterator[str]:
+    def warnings(self, coding: Coding, dimension: int) -> Iterator[Notice]:
         """Warn about settings that defeat their own purpose in a model of this length."""
         settings = self.settings
         if settings.keep is not None:
             count = TopK(settings.keep).kept_count(dimension)
             if count < dimension and not self._is_sparse_shorter(count, dimension):
-                yield (
-                    f"[downlink] keep = {settings.keep} saves no bytes, because the indices cost "
-                    "as much as the omitted values; lower or remove downlink.keep"
+                yield Notice(
+                    "downlink-keep-saves-nothing",
+                    f"[downlink] keep = {settings.keep} saves no bytes, because the indices "
+                    "cost as much as the omitted values; lower or remove downlink.keep",
                 )
         if settings.permutation == "own" and task_mode(coding) == "rotating":
-            yield (
+            yield Notice(
+                "permutation-reveals-tasks",
                 '[downlink] permutation = "own" does not hide rotating tasks, because a device '
                 'gets all subsets in turn; set coding.tasks = "redrawn", or remove '
-                "downlink.permutation"
+                "downlink.permutation",
             )
 
     def disclose_tasks(

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from comlad.algorithms.optimizers import ENDED_SCHEDULE
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
 from comlad.problems import Data
 from comlad.problems.datasets import columns_without_scales
@@ -173,16 +173,19 @@ class Checkpoints:
             return rounds > self._last_saved_round
         return self._schedule.review(rounds, time.monotonic())
 
-    def take_warnings(self) -> list[str]:
+    def take_warnings(self) -> list[Notice]:
         """Report that checkpoints are too slow for one a minute, and again if that gets worse."""
         interval_s = self._stretched_interval_s()
         if interval_s <= 2 * self._reported_interval_s:
             return []
         self._reported_interval_s = interval_s
         return [
-            f"checkpoints are slow, so they are written only every {interval_s:,} s, which limits "
-            "them to 5% of the run's time; a crash can cost that long. For more checkpoints, put "
-            "--out on a faster disk, or set --checkpoint-every"
+            Notice(
+                "slow-checkpoints",
+                f"checkpoints are slow, so they are written only every {interval_s:,} s, which "
+                "limits them to 5% of the run's time; a crash can cost that long. For more "
+                "checkpoints, put --out on a faster disk, or set --checkpoint-every",
+            )
         ]
 
     def summary(self) -> dict[str, int]:

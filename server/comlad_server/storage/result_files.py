@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import tomli_w
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, write_experiment
 from comlad.problems.model_files import BEST, EXPORTED, write_model_directory, write_network
 from comlad.rounds import describe_build
@@ -25,7 +25,7 @@ from comlad.system.portability import sync_file
 from comlad_server.records import RoundRecord
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session, Snapshot
-from comlad_server.setup import PreparedRun, run_warnings
+from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import encode_record, last_link, remove_audits
 from comlad_server.storage.checkpoint_files import remove_device_states, save_model
 from comlad_server.storage.checkpoints import (
@@ -142,9 +142,11 @@ class Results(AbstractContextManager["Results"]):
         """Close rounds.jsonl, so that another run can use the directory."""
         self._open_files.close()
 
-    def write_start_facts(self, prepared: PreparedRun, engine_warnings: Sequence[str] = ()) -> None:
+    def write_start_facts(
+        self, prepared: PreparedRun, engine_warnings: Sequence[Notice] = ()
+    ) -> None:
         """Add the size of the model and the warnings about the experiment to run.json."""
-        warnings = [*run_warnings(prepared), *engine_warnings]
+        warnings = [*prepared.warnings, *engine_warnings]
         facts = StartFacts(int(prepared.objective.dimension), warnings)
         restarts = self.totals.restarts
         with writing(self.directory):
@@ -362,7 +364,8 @@ def _exporting(path: Path) -> Iterator[Path]:
             candidates = (path.with_suffix(f".orig-{number}") for number in count(1))
             backup = next(candidate for candidate in candidates if not candidate.exists())
             path.rename(backup)
-            logger.warning("moved the files that were in %s to %s", path, backup)
+            notice = Notice("files-backed-up", f"moved the files that were in {path} to {backup}")
+            log_notice(logger, notice)
         draft.rename(path)
 
 

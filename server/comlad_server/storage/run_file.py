@@ -18,10 +18,12 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
+from comlad.errors import Notice
 from comlad.experiment import Experiment, fixed_settings
 from comlad.system.files import replacing
 from comlad.wire import RUN_ID_BYTES, is_run_id
 from comlad_server.coordinator import Membership
+from comlad_server.records.notices import notices_from_json, notices_to_json
 
 RUN_FILE = "run.json"
 
@@ -96,18 +98,18 @@ class StartFacts(NamedTuple):
 
     Attributes:
         parameters: Q, the number of model parameters; None if the run has not written it.
-        warnings: The warnings about the experiment's settings and data.
+        notices: The warnings about the experiment's settings and data.
     """
 
     parameters: int | None = None
-    warnings: Sequence[str] = ()
+    notices: Sequence[Notice] = ()
 
 
 def read_start_facts(directory: Path) -> StartFacts:
     """The facts in run.json; empty if the file is unreadable or lacks them."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         table = json.loads((directory / RUN_FILE).read_bytes())
-        return StartFacts(table["parameters"], table["warnings"])
+        return StartFacts(table["parameters"], notices_from_json(table))
     return StartFacts()
 
 
@@ -141,7 +143,7 @@ def write_run_file(
     if restarts:
         table["resumed"] = restarts
     if facts is not None:
-        table |= facts._asdict()
+        table |= {"parameters": facts.parameters, **notices_to_json(facts.notices)}
     with replacing(directory / RUN_FILE) as file:
         file.write(json.dumps(table, indent=2).encode() + b"\n")
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
+from support.notices import codes
 
 from comlad.arrays.memory import patched, recycled, reserve, spool_to, spooled
 
@@ -102,7 +103,7 @@ def test_a_buffer_stays_in_memory_if_its_file_fails(
     spool.rmdir()
 
     assert len(reserve(2**22)) == 2**22
-    assert "stay in memory" in caplog.text
+    assert "spool-failed" in codes(caplog)
 
 
 def test_freed_arrays_are_kept_for_the_next_round_in_every_thread() -> None:

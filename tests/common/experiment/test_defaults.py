@@ -14,6 +14,7 @@ from support.simulated_rounds import simulate
 from comlad.algorithms.aggregation import aggregate
 from comlad.algorithms.coding import Cyclic
 from comlad.config import with_assignments
+from comlad.errors import Notice
 from comlad.experiment import read_experiment, read_experiment_file, secrets_of
 from comlad_lab.study import read_study
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
@@ -149,7 +150,8 @@ def test_warns_of_a_robust_rule_without_an_f() -> None:
 
     (warning,) = experiment_warnings(read_experiment(tables | {"devices": {"count": 12}}))
 
-    assert "devices.tolerate" in warning
+    assert warning.code == "tolerate-not-set"
+    assert "devices.tolerate" in warning.text
 
 
 @pytest.mark.parametrize(
@@ -172,4 +174,6 @@ def test_warns_once_of_a_rule_that_removes_fewer_than_f(rule: dict[str, Any]) ->
     assert results[1] > 1e4
     assert "withstands only 2 of 12 vectors, but f = 3" in warning
     experiment = read_experiment(KRUM | {"aggregator": rule})
-    assert experiment_warnings(experiment) == [f"[aggregator] {warning}"]
+    assert experiment_warnings(experiment) == [
+        Notice("aggregator-removes-too-few", f"[aggregator] {warning}")
+    ]

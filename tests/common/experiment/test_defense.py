@@ -8,11 +8,12 @@ from typing import Any
 import pytest
 import tomli_w
 from support.expected_errors import raises
+from support.notices import codes
 from support.samples import exchanging
 
 from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
 from comlad.algorithms.aggregation._coordinate_wise import Median
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
     Experiment,
     changed_tables,
@@ -21,7 +22,7 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare, run_warnings
+from comlad_server.setup import prepare
 
 NNM = (NearestNeighborMixing(),)
 DEFAULT = Aggregation(TrimmedMean(), NNM)
@@ -43,9 +44,9 @@ def read(settings: str = "", tables: dict[str, Any] = BASE) -> Experiment:
     return read_experiment(changed_tables(tables, settings.split(), Path.cwd()))
 
 
-def all_warnings(experiment: Experiment) -> list[str]:
+def all_warnings(experiment: Experiment) -> list[Notice]:
     prepared = prepare(experiment)
-    return [*run_warnings(prepared), *prepared.check_weights()]
+    return [*prepared.warnings, *prepared.check_weights()]
 
 
 @pytest.mark.parametrize(
@@ -111,7 +112,7 @@ def test_keeps_the_mean_without_f_or_with_another_defense(preset: str, settings:
     experiment = read(f"{preset} {settings}", ATTACKED)
 
     assert experiment.aggregator == MEAN
-    assert not any("ignores f" in warning for warning in all_warnings(experiment))
+    assert "undefended" not in codes(all_warnings(experiment))
 
 
 @pytest.mark.parametrize(
@@ -194,8 +195,8 @@ class TestNamedMean:
     def test_gets_exactly_one_warning(self, settings: str) -> None:
         (warning,) = all_warnings(read(f"aggregator.kind=mean {settings}"))
 
-        assert "a single attacker can ruin the model" in warning
-        advice = warning.rpartition(", set ")[2]
+        assert warning.code == "undefended"
+        advice = warning.text.rpartition(", set ")[2]
         assert read_experiment(BASE | tomllib.loads(advice)).aggregator == DEFAULT
 
     def test_gets_one_warning_with_top_k(self) -> None:
@@ -203,7 +204,7 @@ class TestNamedMean:
 
         (warning,) = all_warnings(read_experiment(tables))
 
-        assert "a single attacker can ruin the model" in warning
+        assert warning.code == "undefended"
 
     @pytest.mark.parametrize(
         "settings", ["rounds=0", "devices.tolerate=0", 'aggregator.before=[{kind="arc"}]']
@@ -211,4 +212,4 @@ class TestNamedMean:
     def test_gets_no_warning_if_it_is_not_exposed(self, settings: str) -> None:
         warnings = all_warnings(read(f"aggregator.kind=mean {settings}"))
 
-        assert not any("[aggregator]" in warning for warning in warnings)
+        assert not any("[aggregator]" in warning.text for warning in warnings)

@@ -16,7 +16,7 @@ from comlad.errors import ErrorCode
 from comlad.experiment import Experiment, describe_filled_in, read_experiment, write_experiment
 from comlad_lab.cli import main
 from comlad_lab.study import Changes
-from comlad_server.setup import prepare, run_warnings
+from comlad_server.setup import prepare
 
 ROBUST = "preset=robust-low-bandwidth"
 ATTACK = "devices.byzantine=1 attack.kind="
@@ -86,7 +86,7 @@ def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
     ((state, _),) = simulate(run)
 
     assert state.model == pytest.approx([0.1, 0.2, 0.7] @ models)
-    assert not run_warnings(run)
+    assert not run.warnings
 
 
 @pytest.mark.parametrize("setting", ["coding.load=2", 'problem={kind="least-squares"}'])
@@ -112,7 +112,7 @@ def test_chooses_components_without_a_warning(settings: str, aggregator: str) ->
     tables = written(settings)
 
     assert tables["aggregator"]["kind"] == aggregator
-    assert not run_warnings(prepare(read_experiment(tables)))
+    assert not prepare(read_experiment(tables)).warnings
 
 
 @pytest.mark.parametrize(
@@ -256,39 +256,48 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "fact"),
+    ("settings", "code", "fact"),
     [
-        ("step.learning_rate=2", "2 times"),
-        ("step.learning_rate=2e-4", "0.0002 times"),
-        ("step.momentum=0.9", "by 10"),
-        ("devices.tolerate=1", "[audit]"),
-        (ROBUST, "devices.tolerate"),
-        ("aggregator.kind=median devices.tolerate=1", "median"),
-        ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "the mean ignores f"),
-        ('aggregator.before=[{kind="arc"},{kind="nnm"}] devices.tolerate=1', "nnm fails"),
-        (f"{ROBUST} devices.tolerate=1 estimator.kind=ef14", "ef14"),
-        ("audit.per_round=1", "3,200 bytes"),
+        ("step.learning_rate=2", "server-step-far-from-average", "2 times"),
+        ("step.learning_rate=2e-4", "server-step-far-from-average", "0.0002 times"),
+        ("step.momentum=0.9", "momentum-with-error-feedback", "by 10"),
+        ("devices.tolerate=1", "top-k-unprotected", "[audit]"),
+        (ROBUST, "tolerate-not-set", "devices.tolerate"),
+        ("aggregator.kind=median devices.tolerate=1", "sparse-updates-discarded", "median"),
+        ('aggregator.before=[{kind="nnm"}] devices.tolerate=1', "undefended", "[aggregator]"),
+        (
+            'aggregator.before=[{kind="arc"},{kind="nnm"}] devices.tolerate=1',
+            "nnm-with-top-k",
+            "nnm",
+        ),
+        (
+            f"{ROBUST} devices.tolerate=1 estimator.kind=ef14",
+            "error-feedback-with-common-mask",
+            "ef14",
+        ),
+        ("audit.per_round=1", "audit-uploads-large", "3,200 bytes"),
     ],
 )
-def test_warns(settings: str, fact: str) -> None:
-    (warning,) = run_warnings(prepare(read_experiment(exchanging(*settings.split()))))
+def test_warns(settings: str, code: str, fact: str) -> None:
+    (warning,) = prepare(read_experiment(exchanging(*settings.split()))).warnings
 
-    assert fact in warning
+    assert warning.code == code
+    assert fact in warning.text
 
 
 def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
     settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
 
-    assert not run_warnings(prepare(read_experiment(exchanging(*settings))))
+    assert not prepare(read_experiment(exchanging(*settings))).warnings
 
 
 def test_warns_without_an_optimizer_too() -> None:
     settings = "local.steps=2 local.learning_rate=0.1 step.learning_rate=1 compressor.index=common"
 
-    rate, mask = run_warnings(small(*settings.split(), estimator={"kind": "ef14"}))
+    rate, mask = small(*settings.split(), estimator={"kind": "ef14"}).warnings
 
-    assert "10 times" in rate
-    assert "ef14" in mask
+    assert "10 times" in rate.text
+    assert mask.code == "error-feedback-with-common-mask"
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
+from support.notices import codes
 from support.parity import compare_engines, run_simulated
 from support.samples import fresh_rng
 
@@ -125,7 +126,7 @@ def test_lora_trains_every_adapter_of_mamba(caplog: pytest.LogCaptureFixture) ->
     perplexity = run_simulated(run, Path("out"))["metrics"]["perplexity"]
 
     assert perplexity == pytest.approx(perplexity_of("out/fine-tuned"), rel=1e-5)
-    assert "no gradient" not in caplog.text
+    assert "parameters-without-gradient" not in codes(caplog)
     with pytest.raises(ConfigError, match=r"remove it from `lora\.targets`"):
         prepared(model="ssm", lora={"targets": ["out_proj"]})
 

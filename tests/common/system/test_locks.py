@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from support.notices import only_notice
 from support.refusals import refusing
 
 from comlad.system.locks import LocksUnavailableError, is_locked, lock, lock_if_supported
@@ -106,4 +107,4 @@ def test_reports_a_file_system_without_locks(
         lock(file)
     with lock_if_supported(file):
         assert is_locked(file) is None
-    assert f"cannot lock {file}" in caplog.text
+    assert str(file) in only_notice(caplog, "lock-unavailable").text

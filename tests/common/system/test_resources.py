@@ -3,6 +3,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.notices import codes
 from support.refusals import refusing
 
 from comlad.system.resources import available_memory, disk_warnings, memory_warnings
@@ -38,8 +39,9 @@ def test_warns_only_about_needs_that_do_not_fit(tmp_path: Path) -> None:
     [memory] = memory_warnings("the server", 10**18, fix="buy more")
     [disk] = disk_warnings("the server", 10**18, directory, fix="buy more")
 
-    assert "1,000,000,000.0 GB of memory" in memory
-    assert f"of disk space in {directory}" in disk
+    assert codes([memory, disk]) == ["low-memory", "low-disk-space"]
+    assert "1,000,000,000.0 GB" in memory.text
+    assert str(directory) in disk.text
     assert memory_warnings("the server", 1, fix="") == []
     assert disk_warnings("the server", 1, directory, fix="") == []
 

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 from support.reply_samples import round_to, welcome_to
 from support.samples import first_plan, fresh_rng, permutation_of, small
 
@@ -18,7 +19,7 @@ from comlad_lab.engines.inprocess import Simulation
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.records import Participation
 from comlad_server.session import OpenRound
-from comlad_server.setup import PreparedRun, run_warnings
+from comlad_server.setup import PreparedRun
 from comlad_server.stages import ServerOptimizer
 
 Q = 512
@@ -245,9 +246,9 @@ def test_sends_no_indices_if_it_keeps_all_coordinates() -> None:
 
 @pytest.mark.parametrize(("keep", "count"), [(0.05, 0), (0.5, 1), (1.0, 0)])
 def test_warns_if_a_sparse_downlink_is_longer_than_a_dense_one(keep: float, count: int) -> None:
-    warnings = run_warnings(run(downlink={"bits": 1, "keep": keep}))
+    warnings = run(downlink={"bits": 1, "keep": keep}).warnings
 
-    assert sum("saves no bytes" in warning for warning in warnings) == count
+    assert codes(warnings).count("downlink-keep-saves-nothing") == count
 
 
 def test_sends_the_permutation_of_rotating_tasks_once_subsets_are_reassigned() -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 from support.refusals import refusing
 
 from comlad.errors import ErrorCode
@@ -79,7 +80,7 @@ def test_warns_of_a_new_file(file: Path, caplog: pytest.LogCaptureFixture) -> No
     spend(file, 1)
     spend(file, 1)
 
-    assert caplog.text.count("is a new ledger") == 1
+    assert codes(caplog).count("new-ledger") == 1
 
 
 def test_runs_without_rounds_share_a_line(file: Path) -> None:

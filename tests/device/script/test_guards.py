@@ -6,9 +6,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 
 import comlad
 from comlad.arrays.tensors import read_tensors, total_size
+from comlad.errors import Notice
 from comlad_device.script._guards import Guards
 from comlad_device.script._site import Site
 from comlad_device.script.model._tensors import ModelTensors
@@ -27,7 +29,7 @@ class Rounds:
         self._tensors: Callable[[], ModelTensors] = lambda: ModelTensors(model, keep_local)
         self._guards = Guards(Site(), self._layout)
 
-    def warnings(self, train: Callable[[], object]) -> list[str]:
+    def warnings(self, train: Callable[[], object]) -> list[Notice]:
         start = self._weights()
         self._guards.begin_round(self._tensors(), start)
         train()
@@ -66,7 +68,8 @@ class TestFrozenTensors:
 
         assert rounds.warnings(lambda: self.train(model)) == []
         [warning] = rounds.warnings(train_both)
-        assert "the frozen tensor 'teacher.weight' has changed" in warning
+        assert warning.code == "frozen-tensors-changed"
+        assert "'teacher.weight'" in warning.text
         assert rounds.warnings(train_both) == []
 
     def test_notices_a_change_in_a_quantized_weight(self, model: Any, tmp_path: Path) -> None:
@@ -77,7 +80,7 @@ class TestFrozenTensors:
 
         assert rounds.warnings(lambda: self.train(model)) == []
         model.teacher.weight.integers[-1, -1] += 1
-        assert "'teacher.weight'" in rounds.warnings(lambda: self.train(model))[0]
+        assert "'teacher.weight'" in rounds.warnings(lambda: self.train(model))[0].text
 
     def test_accepts_changes_of_a_local_tensor(self, model: Any, tmp_path: Path) -> None:
         rounds = Rounds(model, tmp_path, keep_local=("teacher.*",))
@@ -97,7 +100,7 @@ class TestFrozenTensors:
 
 class TestRounding:
     @staticmethod
-    def warnings(model: Any, inputs: Any, learning_rate: float, directory: Path) -> list[str]:
+    def warnings(model: Any, inputs: Any, learning_rate: float, directory: Path) -> list[Notice]:
         optimizer = torch.optim.Adam(model.parameters(), learning_rate)
 
         def train() -> None:
@@ -121,14 +124,16 @@ class TestRounding:
 
         warnings = self.warnings(model.to(inputs.dtype), inputs, learning_rate, tmp_path)
 
-        assert ["torch.autocast" in warning for warning in warnings] == [True] * is_lost
+        assert codes(warnings) == ["steps-too-small"] * is_lost
+        assert all("torch.autocast" in warning.text for warning in warnings)
 
     def test_recommends_autocast_if_nothing_moves(self, tmp_path: Path) -> None:
         inputs = torch.randn(32, 4).bfloat16()
 
         warnings = self.warnings(nn.Linear(4, 1).bfloat16(), inputs, 1e-9, tmp_path)
 
-        assert "torch.autocast" in warnings[0]
+        assert warnings[0].code == "weights-unchanged"
+        assert "torch.autocast" in warnings[0].text
 
     def test_accepts_unused_rows_of_an_embedding(self, tmp_path: Path) -> None:
         model = nn.Embedding(1000, 16).bfloat16()

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 from support.samples import exchanging, first_plan
 
 from comlad.arrays.lazy import LazyVector
@@ -95,7 +96,7 @@ def test_uses_no_damaged_state(tmp_path: Path, caplog: Any) -> None:
     os.truncate(next(tmp_path.glob("*/*.npy")), 130)
 
     assert replies(tmp_path, [2], last=last) == [None]
-    assert "damaged" in caplog.text
+    assert "saved-state-damaged" in codes(caplog)
 
 
 def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any) -> None:
@@ -106,7 +107,7 @@ def test_goes_on_with_a_full_disk(tmp_path: Path, caplog: Any, monkeypatch: Any)
     monkeypatch.setattr(os, "fsync", fail)
 
     assert replies(tmp_path, range(3)) == whole
-    assert caplog.text.count("a restart would lose") == 1
+    assert codes(caplog).count("state-not-saved") == 1
     assert not any(tmp_path.glob("*/*"))
 
 

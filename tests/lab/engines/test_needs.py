@@ -1,6 +1,7 @@
 from pathlib import Path
 
 import pytest
+from support.notices import codes
 
 import comlad
 
@@ -27,4 +28,4 @@ def test_an_in_process_run_counts_the_states_of_its_devices(
 
     comlad.run(tables, out=tmp_path / "out", engine="inprocess", progress=False)
 
-    assert ("this run needs up to about" in caplog.text) == warns
+    assert ("low-memory" in codes(caplog)) == warns

@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 
 import comlad
 from comlad.config import with_assignments
@@ -139,8 +140,8 @@ def test_a_study_reports_simulated_seconds_and_warns(
     assert [float(row[seconds]) for row in rows[1:]] == [7.5, 2.5, 5.0]
     assert {row[clock] for row in rows[1:]} == {"simulated"}
     assert "simulated seconds" in (tmp_path / "study.md").read_text()
-    assert "FedBuff" in caplog.text
-    assert "[network] loss" in caplog.text
+    assert "simulator-caveat" in codes(caplog)
+    assert "tcp-not-simulated" in codes(caplog)
 
 
 def test_refuses_to_compare_simulated_with_measured_time() -> None:

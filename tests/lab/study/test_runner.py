@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from support.notices import notices_in
 from support.study_samples import AXES, study_of
 
 from comlad_lab.study import read_study
@@ -30,7 +31,7 @@ def test_warns_of_misleading_labels(
 ) -> None:
     Runner(study_of(tmp_path, axes, seeds=1), tmp_path, RunOptions()).describe()
 
-    messages = [message for message in caplog.messages if "the mean ignores f" not in message]
+    messages = [notice.text for notice in notices_in(caplog) if notice.code != "undefended"]
     for message, start in zip(messages, warnings, strict=True):
         assert message.startswith(start)
 
@@ -51,7 +52,8 @@ def test_lets_a_choice_replace_only_its_own_tables(tmp_path: Path) -> None:
 
     (warning,) = confounds(study, [*study.variants()])
 
-    assert warning.startswith("[axis.mixing]")
+    assert warning.code == "axis-overridden"
+    assert warning.text.startswith("[axis.mixing]")
 
 
 @pytest.mark.parametrize(("tolerate", "is_unequal"), [({}, True), ({"tolerate": 1}, False)])

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from support.cluster import run_comlad
+from support.notices import codes
 from support.study_samples import AXES, EXPERIMENT, result
 
 from comlad.errors import ConfigError
@@ -90,7 +91,7 @@ def test_warns_if_a_run_may_continue_without_a_site(
 
     plan(tmp_path, EXPERIMENT, changes).describe()
 
-    assert ("trained on different data" in caplog.text) == warns
+    assert ("variants-may-lack-sites" in codes(caplog)) == warns
 
 
 @pytest.mark.long

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 from support.samples import fresh_rng, small, with_estimator
 
 from comlad.algorithms.compression import Attachments
@@ -17,7 +18,7 @@ from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
 from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, events
 from comlad_server.records import Finding, Participation, RoundRecord
-from comlad_server.setup import PreparedRun, run_warnings
+from comlad_server.setup import PreparedRun
 
 FIXED = {"tasks": "fixed"}
 
@@ -219,15 +220,16 @@ class TestTheTable:
         assert written["aggregator"] == {"kind": "mean", "before": [{"kind": "arc"}]}
         assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", 2)
         assert read_experiment(written) == prepared.experiment
-        assert not run_warnings(prepared)
+        assert not prepared.warnings
 
     def test_warns_of_the_plain_mean_and_of_lost_data(self) -> None:
-        clip, data = run_warnings(
-            audited("audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED)
-        )
+        clip, data = audited(
+            "audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED
+        ).warnings
 
-        assert "arc" in clip
-        assert "reassign" in data
+        assert codes([clip, data]) == ["audit-without-clipping", "audit-loses-data"]
+        assert "arc" in clip.text
+        assert "reassign" in data.text
 
     @pytest.mark.parametrize(
         ("changes", "code", "key"),

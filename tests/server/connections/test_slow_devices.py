@@ -1,7 +1,9 @@
 from types import SimpleNamespace
 
 import pytest
+from support.notices import codes
 
+from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad_server.connections import _slow_devices
 from comlad_server.connections._dispatch import ExchangeTraffic
@@ -42,15 +44,18 @@ def totals_of(*accepted: int) -> Totals:
 
 @pytest.mark.parametrize(("deadline_s", "advice"), [(10.0, "raise it to 31"), (None, "= 31")])
 def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advice: str) -> None:
-    logged: list[str] = []
+    logged: list[Notice] = []
     hook = SlowDevices(Devices(2, deadline_s=deadline_s), logged.extend)
     miss(hook, 1, 20.3)
 
     (warning,) = hook.warnings(totals_of(12, 0))
 
-    for text in (*logged, warning):
-        assert all(part in text for part in ("device 1", "20.3 s", "4.00 MB", "deadline_s", advice))
-    assert "0 of 12 rounds" in warning
+    assert codes([*logged, warning]) == ["reply-after-deadline", "devices-mostly-late"]
+    for notice in (*logged, warning):
+        assert all(
+            part in notice.text for part in ("device 1", "20.3 s", "4.00 MB", "deadline_s", advice)
+        )
+    assert "0 of 12 rounds" in warning.text
 
 
 def test_has_one_warning_for_each_cause() -> None:
@@ -60,17 +65,17 @@ def test_has_one_warning_for_each_cause() -> None:
 
     warnings = hook.warnings(totals_of(11, 0, 0, 5, 2, 12))
 
-    assert [each.partition(" contributed")[0] for each in warnings] == [
-        "device 1",
-        "device 2",
-        "devices 3, 4",
+    assert [(each.code, each.devices) for each in warnings] == [
+        ("devices-mostly-absent", (1,)),
+        ("devices-mostly-unfinished", (2,)),
+        ("devices-mostly-late", (3, 4)),
     ]
-    assert "at most 5 of 12" in warnings[2]
-    assert "40 s" in warnings[2]
+    assert "at most 5 of 12" in warnings[2].text
+    assert "40 s" in warnings[2].text
 
 
 def test_logs_late_replies_ever_more_rarely() -> None:
-    logged: list[str] = []
+    logged: list[Notice] = []
     hook = SlowDevices(Devices(2, deadline_s=1.0), logged.extend)
 
     for _ in range(100):
@@ -92,4 +97,4 @@ def test_states_how_long_it_waited_for_a_reply_that_never_came(
 
     (warning,) = hook.warnings(totals_of(12, 0))
 
-    assert f"after {waited}" in warning
+    assert f"after {waited}" in warning.text

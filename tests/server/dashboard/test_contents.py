@@ -4,13 +4,13 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
+from support.notices import codes
 from support.parity import run_simulated
 from support.run_events import tracker_after
 from support.run_files import RunFiles
 from support.samples import small
 
 from comlad_server.dashboard._contents import Curve, RunContents, find_runs
-from comlad_server.setup import run_warnings
 
 
 @pytest.fixture
@@ -141,9 +141,9 @@ def test_has_each_warning_of_the_settings_and_of_the_result_once(tmp_path: Path)
     finished = RunContents(tmp_path).view()["warnings"]
     (tmp_path / "summary.json").unlink()
 
-    assert "the mean ignores f" in finished[0]
-    assert any("the loss rose" in warning for warning in finished)
-    assert finished == [*run_warnings(prepared), *summary["warnings"]]
+    assert codes(prepared.warnings)[0] == "undefended"
+    assert "loss-rose" in codes(summary)
+    assert finished == [*map(str, prepared.warnings), *summary["warnings"]]
     assert RunContents(tmp_path).view()["warnings"][0] == finished[0]  # also during the run
 
 

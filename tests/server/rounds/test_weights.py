@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 from support.rule_tables import RULES, WEIGHTED
 from support.samples import (
     close_with,
@@ -193,7 +194,7 @@ def test_the_mean_of_a_central_split_is_the_gradient_of_all_samples(estimator: A
 def test_warns_that_a_tuned_attack_ignores_the_weights() -> None:
     experiment = weighted(devices={"byzantine": 1}, attack={"kind": "opt-ipm"}).experiment
 
-    assert "weight" in experiment_warnings(experiment)[0]
+    assert codes(experiment_warnings(experiment))[0] == "attack-ignores-weights"
 
 
 @pytest.mark.parametrize(

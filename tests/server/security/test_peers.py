@@ -9,6 +9,7 @@ from typing import Any, cast
 import grpc.aio
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
@@ -218,7 +219,7 @@ def test_warns_if_the_list_is_missing(
 
     Peers(own / "server")
 
-    assert ("revoked certificates are accepted" in caplog.text) == is_missing
+    assert ("no-revocation-list" in codes(caplog)) == is_missing
 
 
 def test_reports_when_certificates_expire(own: Path) -> None:

@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import only_notice
 from support.samples import small
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.rounds import Evaluation, ServerState
 from comlad_server.records import SiteEvaluation
 from comlad_server.session._selection import Selection
@@ -61,8 +62,8 @@ def best_round(selection: Selection) -> int | None:
     return None if selection.best is None else selection.best.rounds
 
 
-def warnings_about(selection: Selection) -> str:
-    return "\n".join(SelectionWarnings().at_end(selection, ["dice"], has_unscored_rounds=False))
+def warnings_about(selection: Selection) -> list[Notice]:
+    return SelectionWarnings().at_end(selection, ["dice"], has_unscored_rounds=False)
 
 
 @pytest.mark.parametrize("later", [0.99, 0.5], ids=["better", "worse"])
@@ -71,8 +72,9 @@ def test_ignores_evaluations_after_a_site_has_left(later: float) -> None:
 
     assert best_round(selection) == 0
     assert not selection.should_stop
-    assert "4 evaluations could neither" in warnings_about(selection)
-    assert "device 0" in warnings_about(selection)
+    warning = only_notice(warnings_about(selection), "evaluations-ignored")
+    assert "4 evaluations" in warning.text
+    assert warning.devices == (0,)
 
 
 def test_continues_the_selection_when_the_site_returns_or_is_excluded() -> None:
@@ -89,17 +91,20 @@ def test_stops_warning_once_the_missing_site_is_retired() -> None:
 
     selection = selection.after_site_evaluation(ServerState(2, MODEL), sites, departed={0})
 
-    assert warnings_about(selection) == ""
+    assert warnings_about(selection) == []
 
 
 def test_a_score_without_a_late_site_does_not_block_later_models() -> None:
     history = [{1: 0.99}, {0: 0.8, 1: 0.8}]
 
     assert best_round(scored(history)) == 1
-    assert warnings_about(scored(history)) == ""
+    assert warnings_about(scored(history)) == []
     # The final model is saved anyway, so the earlier one is kept, but not silently.
     assert best_round(scored(history, is_final=True)) == 0
-    assert "covers 1 of the 2 sites" in warnings_about(scored(history, is_final=True))
+    warning = only_notice(
+        warnings_about(scored(history, is_final=True)), "best-score-lacks-devices"
+    )
+    assert "1 of the 2 sites" in warning.text
 
 
 @pytest.mark.parametrize("attack_rounds", [{0}, {5}, {0, 2, 4}, {1, 3, 5}])
@@ -119,14 +124,16 @@ def test_tolerated_absences_do_not_add_up() -> None:
     selection = scored(history, f=1)
 
     assert best_round(selection) == 1
-    assert "covers 6 of the 7 sites" in warnings_about(selection)
+    warning = only_notice(warnings_about(selection), "best-score-lacks-devices")
+    assert "6 of the 7 sites" in warning.text
 
 
 def test_compares_samples_of_the_sites_but_states_the_coverage() -> None:
     selection = scored([{0: 0.5, 1: 0.5}, {1: 0.6, 2: 0.6}], expects_all=False)
 
     assert best_round(selection) == 1
-    assert "covers 2 of the 3 sites" in warnings_about(selection)
+    warning = only_notice(warnings_about(selection), "best-score-lacks-devices")
+    assert "2 of the 3 sites" in warning.text
 
 
 def test_does_not_repeat_the_coverage_of_the_final_model() -> None:

@@ -3,6 +3,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 from support.samples import small
 
 from comlad import save_initial
@@ -53,6 +54,7 @@ def test_both_sides_warn_if_memory_is_short(
     [on_server] = resource_warnings(prepared, options, spools=False)
     [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)
 
-    assert "--spool" in on_server
+    assert codes([on_server, on_device]) == ["low-memory"] * 2
+    assert "--spool" in on_server.text
     assert resource_warnings(prepared, options, spools=True) == []
-    assert "raise the memory limit" in on_device
+    assert "raise the memory limit" in on_device.text

@@ -8,12 +8,14 @@ from typing import Any
 import numpy as np
 import pytest
 from numpy.typing import NDArray
+from support.notices import codes
 from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context
 from comlad.algorithms.compression import COMPRESSORS, Draws, Identity, Payload, Qsgd
+from comlad.errors import Notice
 from comlad.experiment import read_experiment
-from comlad_server.setup import prepare, run_warnings
+from comlad_server.setup import prepare
 from comlad_server.setup._sparse_updates import sparse_update_warnings
 
 COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
@@ -58,7 +60,7 @@ class Threshold(Identity):
         return super().compress(vector * (np.abs(vector) > 2 * vector.std()), draws)
 
 
-def warnings_of(width: int = 7510, **changes: Any) -> list[str]:
+def warnings_of(width: int = 7510, **changes: Any) -> list[Notice]:
     """The warnings with these tables. Custom components are passed as objects."""
     tables = {key: value for key, value in changes.items() if isinstance(value, dict | list)}
     custom = {key: value for key, value in changes.items() if key not in tables}
@@ -78,8 +80,8 @@ def test_warns_about_exactly_the_coordinate_wise_aggregators(kind: str) -> None:
 
     warnings = warnings_of(aggregator={"kind": kind, **trusted})
 
-    assert len(warnings) == (kind in COORDINATE_WISE)
-    assert all(f"so {kind} discards" in warning for warning in warnings)
+    assert codes(warnings) == ["sparse-updates-discarded"] * (kind in COORDINATE_WISE)
+    assert all(f"so {kind} discards" in warning.text for warning in warnings)
 
 
 @pytest.mark.parametrize("rule", ["median", "trimmed-mean"])
@@ -102,8 +104,8 @@ def test_warns_about_exactly_the_coordinate_wise_aggregators(kind: str) -> None:
 def test_names_the_cause_and_suggests_nnm(rule: str, changes: dict[str, Any], cause: str) -> None:
     (warning,) = warnings_of(aggregator={"kind": rule}, **changes)
 
-    assert f"{cause}, most values are zero" in warning
-    assert 'add { kind = "nnm" } to aggregator.before' in warning
+    assert f"{cause}, most values are zero" in warning.text
+    assert 'add { kind = "nnm" } to aggregator.before' in warning.text
     assert not warnings_of(aggregator={"kind": rule, "before": [NNM]}, **changes)
 
 
@@ -150,7 +152,7 @@ def test_warns_about_training_scripts() -> None:
 
     (warning,) = sparse_update_warnings(experiment, 7510)
 
-    assert "qsgd" in warning
+    assert "qsgd" in warning.text
 
 
 @pytest.mark.parametrize(
@@ -166,7 +168,7 @@ def test_training_stalls_exactly_if_it_warns(changes: dict[str, Any], before: li
 
     loss = prepared.evaluate(state.model)["loss"]
     assert loss is not None
-    assert len(run_warnings(prepared)) == (not before)
+    assert len(prepared.warnings) == (not before)
     assert loss < 1.4 if before else loss > 2.1  # the initial loss is 2.3
 
 

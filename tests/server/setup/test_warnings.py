@@ -5,9 +5,10 @@ from typing import Any
 
 import pytest
 from support.attack_samples import ATTACKS_TO_TRY
+from support.notices import codes
 from support.samples import name_of, tables
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import read_experiment
 from comlad.problems import SoftmaxRegression
 from comlad.problems.datasets import Data, Samples
@@ -31,7 +32,7 @@ WITHOUT_EFFECT: list[dict[str, Any]] = [
 ]
 
 
-def warnings_of(*assignments: str, **changes: Any) -> list[str]:
+def warnings_of(*assignments: str, **changes: Any) -> list[Notice]:
     return experiment_warnings(read_experiment(tables(*assignments, aggregator=None, **changes)))
 
 
@@ -41,21 +42,22 @@ def test_says_why_an_attack_has_no_effect(attack: dict[str, Any]) -> None:
 
     (warning,) = warnings_of(attack=attack)
 
-    assert attack["kind"] in warning
-    assert f"{key} = {value:g}" in warning
+    assert warning.code == "attack-ineffective"
+    assert attack["kind"] in warning.text
+    assert f"{key} = {value:g}" in warning.text
 
 
 def test_says_which_z_alie_derives_and_what_to_set() -> None:
     (warning,) = warnings_of(devices={"count": 12, "byzantine": 2}, attack={"kind": "alie"})
 
-    assert "z = 0" in warning
-    assert "z = 1.5" in warning
+    assert "z = 0" in warning.text
+    assert "z = 1.5" in warning.text
 
 
 def test_says_that_an_attack_needs_byzantine_devices() -> None:
     (warning,) = warnings_of("devices.byzantine=0")
 
-    assert "byzantine = 0" in warning
+    assert warning.code == "attack-without-attackers"
 
 
 @pytest.mark.parametrize(
@@ -74,15 +76,16 @@ def test_says_how_often_too_many_byzantine_devices_take_part() -> None:
         devices={"count": 100, "byzantine": 30, "per_round": 20}, attack={"kind": "sign-flip"}
     )
 
-    assert "more than 9" in warning
-    assert " 33 " in warning
+    assert warning.code == "too-many-attackers-sampled"
+    assert "more than 9" in warning.text
+    assert " 33 " in warning.text
 
 
 def test_judges_an_attack_on_all_cached_updates() -> None:
     devices = {"count": 20, "per_round": 5, "max_staleness": 2, "byzantine": 4}
     experiment = read_experiment(tables(devices=devices, attack={"kind": "alie"}))
 
-    assert not any("no effect" in warning for warning in experiment_warnings(experiment))
+    assert "attack-ineffective" not in codes(experiment_warnings(experiment))
 
 
 @pytest.mark.parametrize("split", [None, "iid", "label", "dirichlet", "similarity"])
@@ -92,8 +95,10 @@ def test_says_which_split_a_key_needs(key: str, needed: str, split: str | None) 
 
     warnings = warnings_of(problem=problem)
 
-    expected = f'[problem] {key} has no effect unless you set problem.split = "{needed}"'
-    assert warnings == ([] if split == needed else [expected])
+    assert codes(warnings) == ["split-key-unused"] * (split != needed)
+    for warning in warnings:
+        assert warning.text.startswith(f"[problem] {key} ")
+        assert f'problem.split = "{needed}"' in warning.text
 
 
 @pytest.mark.parametrize("setting", [{"alpha": 0.1}, {"similarity": 0.1}, {"data_seed": 1}])
@@ -102,7 +107,8 @@ def test_says_that_federated_data_is_not_split(setting: dict[str, float]) -> Non
 
     (warning,) = warnings_of(problem=problem, coding=None)
 
-    assert f'{next(iter(setting))} has no effect with data = "devices"' in warning
+    assert warning.code == "split-key-without-split"
+    assert next(iter(setting)) in warning.text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -140,7 +146,8 @@ def test_warns_if_silent_attackers_can_stall_a_run_with_more_than_3f_devices(
     warnings = experiment_warnings(read_experiment(defended(rule, **devices)))
 
     assert len(warnings) == (key is not None)
-    assert all(key and each.startswith(key) and "attackers" in each for each in warnings)
+    assert all(key and each.text.startswith(key) for each in warnings)
+    assert set(codes(warnings)) <= {"silence-stalls-aggregator", "silence-skips-rounds"}
 
 
 @pytest.mark.parametrize(

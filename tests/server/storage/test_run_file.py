@@ -4,6 +4,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from support.notices import only_notice
+
 import comlad
 from comlad.experiment import Experiment, read_experiment
 from comlad.rounds.stages import ScriptSettings
@@ -90,7 +92,7 @@ def test_the_history_omits_unchanged_settings_and_repeated_rounds() -> None:
 
 def test_the_server_records_a_command_only_if_it_is_run(monkeypatch: Any, caplog: Any) -> None:
     assert _without_unused_command(SCRIPTS).devices.command is None
-    assert "use [script]" in caplog.text
+    assert "[script]" in only_notice(caplog, "server-ignores-command").text
 
     monkeypatch.setenv("COMLAD_STARTS_SCRIPTS", "1")
     assert _without_unused_command(SCRIPTS) == SCRIPTS

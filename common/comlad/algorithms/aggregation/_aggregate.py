@@ -104,7 +104,7 @@ def aggregate(
     require(not is_rounded_to_zero, "f", f, requirement)
     _check_non_finite(matrix, context, unit)
     if warning := aggregation.warning(total, context.f, unit):
-        warnings.warn(warning, stacklevel=2)
+        warnings.warn(warning.text, stacklevel=2)
 
     return to_type_of(vectors, aggregation(matrix, context))
 

@@ -49,7 +49,7 @@ from comlad.config import (
     invalid_value_error,
     require,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,7 +225,7 @@ class Aggregation:
         # Probe with a single vector that is Byzantine: only a chain without a limit accepts it.
         return self.shortfall(1, 1) is not None
 
-    def warning(self, n: int, f: int, unit: str = "vectors") -> str | None:
+    def warning(self, n: int, f: int, unit: str = "vectors") -> Notice | None:
         """Return a warning if the aggregator is configured to remove fewer than f outliers.
 
         `unit` is the plural noun for the things that n and f count: "vectors" or "samples".
@@ -237,9 +237,10 @@ class Aggregation:
         removed = removed_count(n, f)
         if removed >= f:
             return None
-        return (
+        return Notice(
+            "aggregator-removes-too-few",
             f"{self.rule} withstands only {removed} of {n} {unit}, but f = {f} may be Byzantine, "
-            "so attackers can move the aggregate arbitrarily far; the default setting withstands f"
+            "so attackers can move the aggregate arbitrarily far; the default setting withstands f",
         )
 
     @property

@@ -17,7 +17,7 @@ from comlad.algorithms.aggregation._aggregation import Aggregation
 from comlad.algorithms.aggregation._coordinate_wise import Mean
 from comlad.algorithms.aggregation._copies import Weights, tolerated_count
 from comlad.config import require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 
 # The description of a valid sample count, for error messages.
 SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
@@ -221,11 +221,15 @@ class Weighting:
             limit = (self.total - 1) // 2
         return [device for device, weight in self.weights.items() if weight > limit]
 
-    def warnings(self, aggregation: Aggregation) -> list[str]:
+    def warnings(self, aggregation: Aggregation) -> list[Notice]:
         """Warn about devices that overstate their samples, are capped, or remain too large."""
         overstated = [
-            f"{self.noun} {device} reports {reported:,} samples "
-            f"but is certified for only {certified:,}"
+            Notice(
+                "samples-overstated",
+                f"{self.noun} {device} reports {reported:,} samples "
+                f"but is certified for only {certified:,}",
+                devices=(device,),
+            )
             for device, (reported, certified) in self.overstated.items()
         ]
         limit_warnings = _truncated(overstated) + _truncated(self._cap_warnings())
@@ -238,7 +242,10 @@ class Weighting:
             general.append(warning)
         if self.is_unbounded:
             general.append(
-                f"any {self.noun} can overstate its samples to gain weight; {_LIMIT_ADVICE}"
+                Notice(
+                    "weights-unbounded",
+                    f"any {self.noun} can overstate its samples to gain weight; {_LIMIT_ADVICE}",
+                )
             )
 
         tolerated = self._tolerated_weight(aggregation)
@@ -247,21 +254,29 @@ class Weighting:
         else:
             comparison = f"more than the {self._percent(tolerated)} that may be Byzantine"
         unprotected = [
-            f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
-            f"{comparison}; the aggregator cannot defend against it"
+            Notice(
+                "weight-too-large",
+                f"{self.noun} {device} has {self._percent(self.weights[device])} of the samples, "
+                f"{comparison}; the aggregator cannot defend against it",
+                devices=(device,),
+            )
             for device in self.unprotected(aggregation)
         ]
         return general + limit_warnings + _truncated(unprotected)
 
-    def _cap_warnings(self) -> list[str]:
+    def _cap_warnings(self) -> list[Notice]:
         """Name the devices that lose weight although the user has not set a cap."""
         if not self.has_default_cap:
             return []
         cap = _default_cap(int(self.tolerate), max(len(self.weights), 1))
         return [
-            f"{self.noun} {device} reports {count:,} samples, but its weight is capped at "
-            f"{100 * cap:.3g} % of the total because the counts are unverified; "
-            "to lift the cap, set devices.samples to verified counts"
+            Notice(
+                "weight-capped",
+                f"{self.noun} {device} reports {count:,} samples, but its weight is capped at "
+                f"{100 * cap:.3g} % of the total because the counts are unverified; "
+                "to lift the cap, set devices.samples to verified counts",
+                devices=(device,),
+            )
             for device, count in self.capped.items()
         ]
 
@@ -323,10 +338,10 @@ def _weight_limit(weights: Collection[int], cap: float) -> int:
     return max(valid_limit_count, 1)
 
 
-def _truncated(warnings: list[str]) -> list[str]:
+def _truncated(warnings: list[Notice]) -> list[Notice]:
     """Replace all but the first `_MAX_SIMILAR_WARNINGS` warnings with a note."""
     shown = warnings[:_MAX_SIMILAR_WARNINGS]
     hidden = len(warnings) - len(shown)
     if hidden:
-        shown.append(f"{hidden} similar warnings are not shown")
+        shown.append(Notice("weight-warnings-omitted", f"{hidden} similar warnings are not shown"))
     return shown

@@ -38,6 +38,7 @@ from comlad.algorithms.compression._protocol import (
     wrong_size,
 )
 from comlad.config import Validated, require
+from comlad.errors import Notice, log_notice
 
 # With more levels, a value would take more than 17 bits.
 _Levels = Annotated[int, lambda levels: 1 <= levels < 2**16, "must be from 1 to 65535"]
@@ -322,11 +323,13 @@ class StochasticQuantization(Quantizer):
     def check(self, dimension: int) -> None:
         """Log a warning if the range is fixed. Vectors of any dimension can be compressed."""
         if self.range != "data":
-            logger.warning(
-                "stochastic-quantization clips coordinates outside the fixed range %s, so it is "
-                'biased and has no variance bound δ; use range = "data" to avoid this',
-                list(self.range),
+            notice = Notice(
+                "fixed-quantization-range",
+                "stochastic-quantization clips coordinates outside the fixed range "
+                f"{list(self.range)}, so it is biased and has no variance bound δ; use range = "
+                '"data" to avoid this',
             )
+            log_notice(logger, notice)
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         low = float(vector.min())

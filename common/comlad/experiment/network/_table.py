@@ -20,7 +20,7 @@ from comlad.config import (
     require,
     write_fields,
 )
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
 from comlad.rng import RandomStream, server_generator
 
@@ -252,7 +252,7 @@ class Network(_LinkKeys):
                     raise ConfigError(f"{message}; {fix}", key="devices", code="conflict")
             owners |= dict.fromkeys(ids, name)
 
-    def simulation_warnings(self) -> list[str]:
+    def simulation_warnings(self) -> list[Notice]:
         """A warning about the keys that the simulated clock ignores, if any is set."""
         keys = [key for key in ("loss", "queue_ms") if self._is_set(key)]
         if self.congestion:
@@ -261,7 +261,12 @@ class Network(_LinkKeys):
             return []
 
         problem = f"[network] {', '.join(keys)}: packet loss, queues and TCP are not simulated"
-        return [f'{problem}, so the simulated time may be too short; use the engine "processes"']
+        return [
+            Notice(
+                "tcp-not-simulated",
+                f'{problem}, so the simulated time may be too short; use the engine "processes"',
+            )
+        ]
 
     def check_emulated(self) -> None:
         """Raise ConfigError if a key is set that only the in-process engine supports."""

@@ -15,6 +15,8 @@ import torch
 from torch import nn
 from torch.func import functional_call, grad, vmap
 
+from comlad.errors import Notice, log_notice
+
 logger = logging.getLogger(__name__)
 
 # Layers without parameters that process each sample independently.
@@ -110,7 +112,10 @@ class SampleClipper:
             return _clipped_sum(self._compute_gradients(module, inputs, targets), max_norms)
         except Exception as error:
             if not self._has_warned:
-                logger.warning("ignoring samples on which the model fails (%s)", error)
+                notice = Notice(
+                    "model-fails-on-samples", f"ignoring samples on which the model fails ({error})"
+                )
+                log_notice(logger, notice)
             self._has_warned = True
 
         samples = zip(inputs.split(1), targets.split(1), strict=True)

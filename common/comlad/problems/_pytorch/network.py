@@ -15,7 +15,7 @@ import torch
 
 from comlad.arrays.tensors import views
 from comlad.config import loaded_function
-from comlad.errors import ConfigError, join_names
+from comlad.errors import ConfigError, Notice, join_names, log_notice
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
 from comlad.problems._protocol import Vector
@@ -140,7 +140,7 @@ class FlatModule:
             parameter.dtype.itemsize < _FLOAT32_BYTES for parameter in module.parameters()
         )
         for warning in _warnings(module, self.buffers):
-            logger.warning("%s: %s", self._name, warning)
+            log_notice(logger, warning.with_prefix(f"{self._name}: "))
 
         parameters = _trainable(module)
         self._shapes = {
@@ -269,7 +269,12 @@ class FlatModule:
         if unreached:
             problem = "these trainable parameters got no gradient from a trial batch"
             fix = "use them in the loss, or freeze them"
-            _warn_once(f"{self._name}: {problem}: {join_names(unreached)}; {fix}")
+            _warn_once(
+                Notice(
+                    "parameters-without-gradient",
+                    f"{self._name}: {problem}: {join_names(unreached)}; {fix}",
+                )
+            )
         return _Inspection(module.to(self.device), buffers, output_shape, check_result)
 
     def _run_in_mode(self, module: Any, *, training: bool) -> Snapshot:
@@ -349,9 +354,9 @@ class FlatModule:
 
 
 @lru_cache(16)
-def _warn_once(message: str) -> None:
+def _warn_once(notice: Notice) -> None:
     """Log a warning. The cache skips repeats, which occur because a run builds several modules."""
-    logger.warning(message)
+    log_notice(logger, notice)
 
 
 def _hookable_layers(module: Any) -> list[Any]:
@@ -375,16 +380,22 @@ def _with_gradient_tracking(value: Any) -> Any:
     return value + value.new_zeros((), requires_grad=True)
 
 
-def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[str]:
+def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[Notice]:
     is_old_cpu = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     cpu_dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_cpu}
     if is_old_cpu and torch.bfloat16 in cpu_dtypes:
-        yield 'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"'
+        yield Notice(
+            "slow-bfloat16",
+            'bfloat16 can be ten times slower on this CPU; set [problem] dtype = "float32"',
+        )
 
     variances = [buffer for name, buffer in module.named_buffers() if name.endswith("running_var")]
     are_frozen = bool(variances) and not mutable_buffers.names
     if are_frozen and all((variance == 1).all() for variance in variances):
-        yield "BatchNorm statistics are untrained and frozen; use a pretrained model or train them"
+        yield Notice(
+            "untrained-batch-norm",
+            "BatchNorm statistics are untrained and frozen; use a pretrained model or train them",
+        )
 
 
 def has_layer(reference: str, substring: str) -> bool:

@@ -8,6 +8,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.errors import Notice
 from comlad.problems.datasets._encoding import Encoding
 
 # The training arrays that are not indexed by sample.
@@ -44,7 +45,7 @@ class Data:
     held_out: Arrays = field(default_factory=dict)
     copies: tuple[int, ...] = ()
     encoding: Encoding | None = None
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Notice, ...] = ()
     validation: Arrays = field(default_factory=dict)
 
     @property

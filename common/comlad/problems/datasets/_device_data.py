@@ -13,11 +13,13 @@ whose scale the experiment does not set. `scales_to_report` computes this report
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from typing import TypeVar
 
 import numpy as np
 
 from comlad.config import DEVICE_ID, invalid_value_error, load_references, require
+from comlad.errors import Notice
 from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding, Scales
 from comlad.problems.datasets._plausibility import FAR, class_warnings, column_warnings, far_columns
@@ -74,13 +76,13 @@ def read_device_samples(
     return samples
 
 
-def device_column_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[str]:
+def device_column_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[Notice]:
     """Warn about id columns and outliers in the result of `read_device_samples`."""
     encoding = described_encoding(problem)
-    warnings: set[str] = set()
+    warnings: set[Notice] = set()
     for device_samples in samples.values():
         warnings.update(column_warnings(encoding, device_samples))
-    return sorted(warnings)
+    return sorted(warnings, key=str)
 
 
 def device_arrays(problem: SampleData, samples: Mapping[int, Samples], subsets: int) -> Arrays:
@@ -167,7 +169,7 @@ def hold_out(
     return train, held_out
 
 
-def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
+def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[Notice, ...]]:
     """Read and arrange the server's test set.
 
     Returns:
@@ -182,7 +184,7 @@ def read_test_samples(problem: T) -> tuple[T, Samples | None, tuple[str, ...]]:
     if source is None:
         return problem, None, ()
 
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[Notice, ...] = ()
     with reading_test_set():
         samples = problem.read_source(source).test_set()
         if problem.columns is None and problem.shape is None:
@@ -286,7 +288,7 @@ def scales_to_report(problem: SampleData, samples: Samples) -> Scales | None:
     return Scales(rounded_means, rounded_deviations)
 
 
-def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tuple[T, list[str]]:
+def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tuple[T, list[Notice]]:
     """Set the missing scales by robustly aggregating the devices' reports.
 
     The mean is the trimmed mean of the reported means. The variance is the trimmed mean of the
@@ -323,15 +325,21 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
     varies_rarely = (common_deviation == 0) & squared_distances.any(axis=0)
     if rare := names_where(names, varies_rarely):
         warnings.append(
-            f"{rare}: not scaled, because it varies on at most {f} devices, which could be "
-            f"Byzantine. A robust aggregator may keep its weight at 0; {_SET_SCALES_HINT}"
+            Notice(
+                "column-varies-rarely",
+                f"{rare}: not scaled, because it varies on at most {f} devices, which could be "
+                f"Byzantine. A robust aggregator may keep its weight at 0; {_SET_SCALES_HINT}",
+            )
         )
     if test is not None and test.features.ndim == 2:
         is_constant_in_test = _compute_missing_scales(problem, test).deviations == 0
         if untested := names_where(names, is_constant_in_test & (common_deviation > 0)):
             warnings.append(
-                f"{untested}: constant in the test set but not on the devices, so the test metrics "
-                "may not be representative"
+                Notice(
+                    "column-constant-only-in-test-set",
+                    f"{untested}: constant in the test set but not on the devices, so the test "
+                    "metrics may not be representative",
+                )
             )
 
     # A deviation of 0 would disable the column, which may vary on trimmed or future devices.
@@ -341,8 +349,12 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
         device_names = tuple(str(device) for device in devices)
         far_devices = names_where(device_names, is_far.any(axis=1))
         warnings.append(
-            f"{far}: devices {far_devices} report values more than {FAR} standard deviations from "
-            f"the common mean; {_CHECK_UNITS_HINT}, or {_SET_SCALES_HINT}"
+            Notice(
+                "device-scales-differ",
+                f"{far}: devices {far_devices} report values more than {FAR} standard deviations "
+                f"from the common mean; {_CHECK_UNITS_HINT}, or {_SET_SCALES_HINT}",
+                devices=tuple(compress(devices, is_far.any(axis=1))),
+            )
         )
 
     problem = _with_scales(problem, Scales(common_mean, common_deviation))
@@ -350,23 +362,30 @@ def with_common_scales(problem: T, reports: Mapping[int, Scales], f: int) -> tup
         far = far_columns(described_encoding(problem), test.features)
         if far:
             warnings.append(
-                f"{far}: the test set differs greatly from the devices; check the units"
+                Notice(
+                    "test-set-scales-differ",
+                    f"{far}: the test set differs greatly from the devices; check the units",
+                )
             )
     return problem, warnings
 
 
-def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tuple[T, list[str]]:
+def _with_fallback_scales(problem: T, test: Samples | None, reason: str) -> tuple[T, list[Notice]]:
     """Take the missing scales from the test set. Without one, leave those columns unscaled."""
     if test is not None:
         problem, warnings = with_test_scales(problem, test)
-        return problem, [f"{reason}; standardizing with the test set instead", *warnings]
+        fallback = Notice(
+            "scales-from-test-set", f"{reason}; standardizing with the test set instead"
+        )
+        return problem, [fallback, *warnings]
 
     count = len(columns_without_scales(problem))
     identity = Scales(means=np.zeros(count), deviations=np.ones(count))
-    return _with_scales(problem, identity), [f"{reason}, so nothing is scaled; {_SET_SCALES_HINT}"]
+    unscaled = Notice("nothing-scaled", f"{reason}, so nothing is scaled; {_SET_SCALES_HINT}")
+    return _with_scales(problem, identity), [unscaled]
 
 
-def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
+def with_test_scales(problem: T, test: Samples) -> tuple[T, list[Notice]]:
     """Set the missing scales from the server's arranged test samples.
 
     Returns:
@@ -375,13 +394,18 @@ def with_test_scales(problem: T, test: Samples) -> tuple[T, list[str]]:
     means, deviations = _compute_missing_scales(problem, test)
     warnings = []
     if constant := names_where(columns_without_scales(problem), deviations == 0):
-        warnings.append(f"{constant}: not scaled (constant in the test set); {_SET_SCALES_HINT}")
+        warnings.append(
+            Notice(
+                "column-constant-in-test-set",
+                f"{constant}: not scaled (constant in the test set); {_SET_SCALES_HINT}",
+            )
+        )
 
     scales = Scales(means, np.where(deviations > 0, deviations, 1))
     return _with_scales(problem, scales), warnings
 
 
-def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[str]:
+def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[Notice]:
     """Warn about features of the devices' arranged samples that do not fit the problem's scales."""
     encoding = described_encoding(problem)
     if encoding.scales is None or len(encoding.shape) > 1:
@@ -398,11 +422,19 @@ def scale_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[
     names = encoding.feature_names
     warnings = []
     if ignored := names_where(names, is_far & (deviations == 0)):
-        warnings.append(f"{ignored}: varies in --data, but [problem] deviations = 0 disables it")
+        warnings.append(
+            Notice(
+                "column-disabled",
+                f"{ignored}: varies in --data, but [problem] deviations = 0 disables it",
+            )
+        )
     if far := names_where(names, is_far & (deviations > 0)):
         warnings.append(
-            f"{far}: values in --data are more than {FAR} standard deviations from the "
-            f"experiment's mean; {_CHECK_UNITS_HINT}"
+            Notice(
+                "data-scales-differ",
+                f"{far}: values in --data are more than {FAR} standard deviations from the "
+                f"experiment's mean; {_CHECK_UNITS_HINT}",
+            )
         )
     return warnings
 

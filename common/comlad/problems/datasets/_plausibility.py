@@ -4,7 +4,7 @@ from collections import defaultdict
 
 import numpy as np
 
-from comlad.errors import join_names
+from comlad.errors import Notice, join_names
 from comlad.problems.datasets._encoding import REGRESSION_HINT, Encoding
 from comlad.problems.datasets._samples import Array, Samples, names_where
 
@@ -21,7 +21,7 @@ _MAX_SPREAD_RATIO = 3
 _MANY_CLASSES = 20
 
 
-def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
+def column_warnings(encoding: Encoding, samples: Samples) -> list[Notice]:
     """Warn about table columns that look like row ids, or that have extreme outliers.
 
     The samples must be arranged and still in file order, because ids are detected by their order.
@@ -38,8 +38,11 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
     is_id[is_sorted] = (values[:, is_sorted] % 1 == 0).all(axis=0)
     if ids := names_where(names, is_id):
         warnings.append(
-            f"{ids}: the values are sorted, distinct integers; remove id columns, because they can "
-            "leak the label"
+            Notice(
+                "id-column",
+                f"{ids}: the values are sorted, distinct integers; remove id columns, because "
+                "they can leak the label",
+            )
         )
 
     is_regression = encoding.classes is None and not encoding.raw_labels
@@ -50,8 +53,11 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[str]:
     has_outliers = (high > low) & (values.std(axis=0) > _MAX_SPREAD_RATIO * (high - low))
     if outlier_columns := names_where(names, has_outliers):
         warnings.append(
-            f"{outlier_columns}: a few outliers dominate the scale; replace them if they mark "
-            "missing values (such as -999), otherwise try the logarithm"
+            Notice(
+                "column-outliers",
+                f"{outlier_columns}: a few outliers dominate the scale; replace them if they mark "
+                "missing values (such as -999), otherwise try the logarithm",
+            )
         )
     return warnings
 
@@ -78,7 +84,7 @@ def regression_hint(classes: tuple[str, ...]) -> str:
     return REGRESSION_HINT if are_integers and len(classes) > _MANY_CLASSES else ""
 
 
-def class_warnings(encoding: Encoding) -> tuple[str, ...]:
+def class_warnings(encoding: Encoding) -> tuple[Notice, ...]:
     """Warn about labels that were probably not meant to be separate classes."""
     classes = encoding.classes or ()
     spellings = defaultdict(list)
@@ -90,14 +96,20 @@ def class_warnings(encoding: Encoding) -> tuple[str, ...]:
     for names in spellings.values():
         if len(names) > 1:
             warnings.append(
-                f"the labels {join_names(names)} differ only in case or spacing, but are separate "
-                "classes"
+                Notice(
+                    "similar-labels",
+                    f"the labels {join_names(names)} differ only in case or spacing, but are "
+                    "separate classes",
+                )
             )
 
     hint = regression_hint(classes)
     if hint and len(encoding.shape) == 1:
         warnings.append(
-            f"each of the {len(classes)} integer labels from {classes[0]} to {classes[-1]} is "
-            f"treated as a class; {hint}; otherwise set classes to confirm"
+            Notice(
+                "many-integer-classes",
+                f"each of the {len(classes)} integer labels from {classes[0]} to {classes[-1]} is "
+                f"treated as a class; {hint}; otherwise set classes to confirm",
+            )
         )
     return tuple(warnings)

@@ -12,7 +12,7 @@ from typing import Annotated, ClassVar, Literal, Self, TypeGuard
 import numpy as np
 
 from comlad.config import NonNegativeInt, PositiveFloat, Probability, Validated, require
-from comlad.errors import ConfigError, join_names
+from comlad.errors import ConfigError, Notice, join_names
 from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding, Scales, class_names, normalized_label
 from comlad.problems.datasets._plausibility import class_warnings, column_warnings
@@ -289,7 +289,7 @@ class SampleData(Validated):
             counts = self._class_counts(data.train["labels"], sizes, len(encoding.classes))
             train["class_weights"] = balanced_weights(counts)
 
-        warnings: list[str] = []
+        warnings: list[Notice] = []
         if not self.classes:
             warnings.extend(class_warnings(encoding))
         warnings.extend(column_warnings(encoding, samples))

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad.config import is_reference
-from comlad.errors import join_names
+from comlad.errors import Notice, join_names, log_notice
 from comlad.problems.datasets._array_files import read_arrays
 from comlad.problems.datasets._samples import Array, Samples, as_data_error, check_data, data_error
 from comlad.problems.datasets._sources import call_function
@@ -35,7 +35,7 @@ _ARRAY_NAMES = ("input_ids", "attention_mask", "labels")
 # The number of characters to tokenize at once; a tokenizer needs far more memory than its input.
 _PIECE_CHARACTERS = 2**20
 _NOT_SPACE = re.compile(r"\S")
-_warn_once = lru_cache(16)(logging.getLogger(__name__).warning)
+_warn_once = lru_cache(16)(partial(log_notice, logging.getLogger(__name__)))
 
 
 class _RecordForm(NamedTuple):
@@ -236,7 +236,11 @@ def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Arra
     if isinstance(record.get("prompt"), list):  # unlike a plain prompt, a chat can have tools
         used_keys.add("tools")
     if ignored := [key for key in keys if key not in used_keys]:
-        _warn_once(f"ignoring these keys of JSON records: {join_names(ignored)}")
+        _warn_once(
+            Notice(
+                "record-keys-ignored", f"ignoring these keys of JSON records: {join_names(ignored)}"
+            )
+        )
 
     try:
         return _tokenize_record(form.name, record, tokenizer)
@@ -313,7 +317,12 @@ def _render_chat(
     """
     options = {"tools": tools, "tokenize": False}
     if not tokenizer.chat_template:
-        _warn_once("the tokenizer has no chat template, so each turn becomes 'ROLE:\\nCONTENT\\n'")
+        _warn_once(
+            Notice(
+                "no-chat-template",
+                "the tokenizer has no chat template, so each turn becomes 'ROLE:\\nCONTENT\\n'",
+            )
+        )
         options["chat_template"] = _PLAIN_TEMPLATE
 
     first_target = max(first_target, 1)  # message 0 is never predicted, because it has no prompt

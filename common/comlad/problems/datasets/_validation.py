@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 
 from comlad.config import error_context
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding
 from comlad.problems.datasets._sample_data import SampleData
@@ -43,7 +43,7 @@ def with_validation_samples(problem: SampleData, data: Data) -> Data:
     return replace(data, validation=validation, warnings=(*data.warnings, *warnings))
 
 
-def _overlap_warnings(validation: Arrays, test: Arrays) -> list[str]:
+def _overlap_warnings(validation: Arrays, test: Arrays) -> list[Notice]:
     """Warn if many validation samples are test samples; raise ConfigError if the sets are equal."""
     if not test:
         return []
@@ -57,7 +57,12 @@ def _overlap_warnings(validation: Arrays, test: Arrays) -> list[str]:
     if shared_count <= _MAX_SHARED_FRACTION * len(validation_keys):
         return []
     overlap = f"{shared_count} of its {len(validation_keys)} samples are also in the test set"
-    return [f"[problem] validation: {overlap}; remove them from one set, because {_WHY_SEPARATE}"]
+    return [
+        Notice(
+            "validation-overlaps-test-set",
+            f"[problem] validation: {overlap}; remove them from one set, because {_WHY_SEPARATE}",
+        )
+    ]
 
 
 def _sample_keys(samples: Arrays) -> list[int]:
@@ -65,7 +70,7 @@ def _sample_keys(samples: Arrays) -> list[int]:
     return [hash((features.tobytes(), label.tobytes())) for features, label in pairs]
 
 
-def _class_warnings(labels: Array, encoding: Encoding) -> list[str]:
+def _class_warnings(labels: Array, encoding: Encoding) -> list[Notice]:
     if encoding.classes is None or labels.ndim != 1:
         return []
     counts = np.bincount(labels.astype(np.intp), minlength=len(encoding.classes))
@@ -73,8 +78,11 @@ def _class_warnings(labels: Array, encoding: Encoding) -> list[str]:
     if not missing:
         return []
     return [
-        f"[problem] validation has no samples of the classes {missing}, so the devices that have "
-        "them lose weight; add samples of every class"
+        Notice(
+            "validation-lacks-classes",
+            f"[problem] validation has no samples of the classes {missing}, so the devices that "
+            "have them lose weight; add samples of every class",
+        )
     ]
 
 

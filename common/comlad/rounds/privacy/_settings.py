@@ -14,7 +14,7 @@ from typing import Any, Literal, cast
 import numpy as np
 
 from comlad.config import overrides_without, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.problems import PROBLEMS, ClippingObjective, Objective, Problem
 from comlad.problems.datasets import columns_without_scales, is_on_devices
 from comlad.rounds.privacy._mechanism import (
@@ -182,11 +182,16 @@ class Privacy:
             code="conflict",
         )
 
-    def warnings(self) -> list[str]:
+    def warnings(self) -> list[Notice]:
         """Return a warning if ε is too large to be a meaningful guarantee."""
         if self.epsilon <= _WEAK_EPSILON:
             return []
-        return [f"[privacy] epsilon = {self.epsilon:g} is a weak guarantee; aim for 10 or less"]
+        return [
+            Notice(
+                "weak-epsilon",
+                f"[privacy] epsilon = {self.epsilon:g} is a weak guarantee; aim for 10 or less",
+            )
+        ]
 
     def describe(
         self, rounds: int, dimension: int, devices: int, records: Sequence[int], spent: str = ""

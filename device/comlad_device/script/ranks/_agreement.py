@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from comlad.arrays.tensors import to_numpy
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX
 from comlad_device.script._site import RANKS_LOGGER
 from comlad_device.script.model import ModelTensors, local_shard, shard_position
@@ -59,9 +59,12 @@ class Agreement:
                 if first_checksums.setdefault((name, position), checksum) != checksum:
                     self._has_warned_of_replicas = True
                     self._warn(
-                        f"the ranks have trained different values of {name!r}, and those of rank "
-                        f"{rank} are not sent; wrap the model in DistributedDataParallel or "
-                        "fully_shard, and call the wrapped model in the training loop"
+                        Notice(
+                            "rank-weights-differ",
+                            f"the ranks have trained different values of {name!r}, and those of "
+                            f"rank {rank} are not sent; wrap the model in DistributedDataParallel "
+                            "or fully_shard, and call the wrapped model in the training loop",
+                        )
                     )
                     return
 
@@ -77,15 +80,18 @@ class Agreement:
                     self._has_warned_of_metrics = True
                     on_leader = "missing" if sent is None else f"{sent:.6g}"
                     self._warn(
-                        f"the metric {name!r} is {value:.6g} on rank {rank}, but {on_leader} on "
-                        "rank 0, and only rank 0 is reported; combine the ranks' results first, "
-                        "for example with torch.distributed.all_reduce"
+                        Notice(
+                            "rank-metrics-differ",
+                            f"the metric {name!r} is {value:.6g} on rank {rank}, but {on_leader} "
+                            "on rank 0, and only rank 0 is reported; combine the ranks' results "
+                            "first, for example with torch.distributed.all_reduce",
+                        )
                     )
                     return
 
-    def _warn(self, text: str) -> None:
+    def _warn(self, notice: Notice) -> None:
         if self._group.rank == 0:
-            logger.warning("comlad: %s", text)
+            log_notice(logger, notice.with_prefix("comlad: "))
 
 
 def _check_options(messages: Sequence[Mapping[str, Any]]) -> None:

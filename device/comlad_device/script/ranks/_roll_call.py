@@ -15,7 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from comlad.errors import ComladError, join_names
+from comlad.errors import ComladError, Notice, join_names, log_notice
 
 logger = logging.getLogger("comlad")
 
@@ -137,6 +137,9 @@ class _Patience:
 
         if waited_s > self._warn_after_s:
             self._warn_after_s += _WARNING_INTERVAL_S
-            text = "comlad: rank %d is waiting: %s; every rank must call it"
-            logger.warning(text, self._rank, problem)
+            notice = Notice(
+                "waiting-for-ranks",
+                f"comlad: rank {self._rank} is waiting: {problem}; every rank must call it",
+            )
+            log_notice(logger, notice)
         time.sleep(_POLL_S)

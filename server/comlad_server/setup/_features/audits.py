@@ -7,7 +7,7 @@ from typing import Any, cast
 from comlad.algorithms.aggregation import AdaptiveRobustClipping, Clipping, Mean, MeanOfSenders
 from comlad.algorithms.coding import Cyclic, DecodableCoding
 from comlad.config import error_context, require
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.problems import rounding_bound
 from comlad.problems.datasets import weights_by_samples
@@ -47,7 +47,7 @@ class Audits(Feature):
         audit = self.settings.resolved(experiment.device_state, rounding, devices.participants)
         return {"audit": audit}
 
-    def method_warnings(self, method: Method) -> Iterator[str]:
+    def method_warnings(self, method: Method) -> Iterator[Notice]:
         experiment = self.experiment
         aggregator = self.experiment.aggregator
         has_clipping = any(
@@ -59,29 +59,33 @@ class Audits(Feature):
             and not has_clipping
             and not has_decoder
         ):
-            yield (
-                "[audit] with an unclipped mean: one update with a large norm can ruin the model "
-                'before its sender is caught; set aggregator.before = [{ kind = "arc" }]'
+            yield Notice(
+                "audit-without-clipping",
+                "[audit] with an unclipped mean: one update with a large norm can ruin the "
+                'model before its sender is caught; set aggregator.before = [{ kind = "arc" }]',
             )
 
         keeps_all_data = reassigns_subsets(experiment) or self.run.data.copies
         if experiment.keeps_subsets and not keeps_all_data:
-            yield (
-                "[audit] with fixed tasks: the data of an excluded device is lost for training; to "
-                'reassign it, set audit.reassign = true and remove problem.weights = "samples" and '
-                'downlink.permutation = "own"'
+            yield Notice(
+                "audit-loses-data",
+                "[audit] with fixed tasks: the data of an excluded device is lost for "
+                "training; to reassign it, set audit.reassign = true and remove "
+                'problem.weights = "samples" and downlink.permutation = "own"',
             )
 
         if method.state.has_optimizer:
             yield from self._upload_warnings(method)
         elif self.settings.heterogeneous and not has_negligible_tolerance(method):
-            yield (
+            yield Notice(
+                "audit-tolerance-exploitable",
                 "[audit] heterogeneous: these devices can shift every coordinate by at least "
-                f"{2 * method.local.rounding:.1e} of the largest gradient in each round without "
-                "failing an audit; list only devices whose hardware differs from the server's"
+                f"{2 * method.local.rounding:.1e} of the largest gradient in each round "
+                "without failing an audit; list only devices whose hardware differs from the "
+                "server's",
             )
 
-    def _upload_warnings(self, method: Method) -> Iterator[str]:
+    def _upload_warnings(self, method: Method) -> Iterator[Notice]:
         """Warn if the device states that audits need are larger than all updates together."""
         rounds = self.experiment.rounds
         participants = self.experiment.devices.participants
@@ -91,11 +95,12 @@ class Audits(Feature):
         audit_bytes = audit_count * state_bytes
         update_bytes = rounds * participants * method.max_payload_bytes
         if audit_bytes > update_bytes:
-            yield (
+            yield Notice(
+                "audit-uploads-large",
                 f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
                 f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
                 "as all updates; on slow links, reduce per_round, alert and closing, or use a "
-                "robust aggregator instead"
+                "robust aggregator instead",
             )
 
     def adapt(self, method: Method) -> Method:

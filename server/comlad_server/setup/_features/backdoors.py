@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import numpy as np
 
 from comlad.config import error_context
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, can_evaluate
 from comlad_server.setup._loaded import Feature
 from comlad_server.stages import Method
@@ -37,11 +37,14 @@ class Backdoors(Feature):
                 raise ConfigError(f"{message}; {example}", key="trigger", code="conflict")
 
     @staticmethod
-    def warnings(experiment: Experiment) -> Iterator[str]:
+    def warnings(experiment: Experiment) -> Iterator[Notice]:
         if not can_evaluate(experiment.problem):
-            yield "the server cannot measure attack_success_rate without data; set problem.test"
+            yield Notice(
+                "backdoor-not-measured",
+                "the server cannot measure attack_success_rate without data; set problem.test",
+            )
 
-    def method_warnings(self, method: Method) -> Iterator[str]:
+    def method_warnings(self, method: Method) -> Iterator[Notice]:
         data = self.run.all_data
         encoding = data.encoding
         samples = data.train or data.held_out
@@ -54,7 +57,9 @@ class Backdoors(Feature):
 
         largest = pixels.max(initial=0)
         if largest > _MAX_PIXEL:
-            yield (
-                "the trigger is nearly invisible, because its brightness is at most 1 and pixels "
-                f"reach {largest:.3g}; store the images as uint8, or scale them to [0, 1]"
+            yield Notice(
+                "trigger-invisible",
+                "the trigger is nearly invisible, because its brightness is at most 1 and "
+                f"pixels reach {largest:.3g}; store the images as uint8, or scale them to [0, "
+                "1]",
             )

@@ -8,7 +8,7 @@ from comlad.algorithms.aggregation import MeanOfSenders
 from comlad.algorithms.compression import TopK, chain_stages, mask_scope
 from comlad.algorithms.estimators import Ef14
 from comlad.algorithms.optimizers import Sgd, StreamingSgd
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad_server.setup._loaded import Feature
 from comlad_server.stages import Method
@@ -28,12 +28,12 @@ class LocalSteps(Feature):
             raise ConfigError(message, key="local.learning_rate", code="missing")
         return {"local": replace(local, learning_rate=step.learning_rate)}
 
-    def method_warnings(self, method: Method) -> Iterator[str]:
+    def method_warnings(self, method: Method) -> Iterator[Notice]:
         yield from _learning_rate_warnings(self.experiment)
         yield from _compression_warnings(self.experiment)
 
 
-def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
+def _learning_rate_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn if the server's step is much longer or shorter than averaging the local models."""
     local = experiment.local
     step = experiment.step
@@ -49,31 +49,34 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[str]:
     min_factor = 0.05 * (1 - step.momentum)
     if not min_factor <= factor <= max_factor:
         effect = "may diverge" if factor > max_factor else "will barely progress"
-        yield (
-            f"[step] learning_rate = {step.learning_rate:g} moves the model {factor:.3g} times as "
-            f"far as the local steps, so training {effect}; a rate of {averaging_rate:g} averages "
-            "the models"
+        yield Notice(
+            "server-step-far-from-average",
+            f"[step] learning_rate = {step.learning_rate:g} moves the model {factor:.3g} "
+            f"times as far as the local steps, so training {effect}; a rate of "
+            f"{averaging_rate:g} averages the models",
         )
 
 
-def _compression_warnings(experiment: Experiment) -> Iterator[str]:
+def _compression_warnings(experiment: Experiment) -> Iterator[Notice]:
     step = experiment.step
     estimator = experiment.estimator
     has_mask = mask_scope(experiment.compressor) == "round"
     is_top_k = _sends_top_k(experiment)
     if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
-        yield (
-            "[estimator] ef14 with local steps and a common mask accumulates the same change in "
-            f"every round until a coordinate is sent; {USE_ROUND_ROBIN}"
+        yield Notice(
+            "error-feedback-with-common-mask",
+            "[estimator] ef14 with local steps and a common mask accumulates the same change "
+            f"in every round until a coordinate is sent; {USE_ROUND_ROBIN}",
         )
     if not sends_model_changes(experiment):
         return
     is_streaming = isinstance(step, StreamingSgd)
     if isinstance(step, Sgd) and step.momentum and not is_streaming and (has_mask or is_top_k):
-        yield (
+        yield Notice(
+            "momentum-with-error-feedback",
             f"[step] momentum = {step.momentum} multiplies the learning rate by "
-            f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = 0, "
-            "because error feedback already acts as momentum"
+            f"{1 / (1 - step.momentum):.3g} and makes the downlink dense; set step.momentum = "
+            "0, because error feedback already acts as momentum",
         )
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, cast
 
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.rounds.privacy import NO_REPORTS, Privacy, check_delta, with_noise
 from comlad_server.records import Totals
@@ -37,7 +37,7 @@ class DifferentialPrivacy(Feature):
         return [f"privacy: {line}" for line in lines]
 
     @staticmethod
-    def warnings(experiment: Experiment) -> list[str]:
+    def warnings(experiment: Experiment) -> list[Notice]:
         return cast("Privacy", experiment.privacy).warnings()
 
     def adapt(self, method: Method) -> Method:

@@ -8,7 +8,7 @@ from typing import cast
 import numpy as np
 
 from comlad.algorithms.estimators import Vector
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.problems import HELD_OUT_LOSS, ExternalObjective, NeuralNetwork, Problem
 from comlad.problems.datasets import SampleData, evaluation_data
@@ -18,11 +18,12 @@ from comlad_server.stages import ValidationLoss
 
 class Validation(Feature):
     @staticmethod
-    def warnings(experiment: Experiment) -> Iterator[str]:
+    def warnings(experiment: Experiment) -> Iterator[Notice]:
         if not experiment.aggregator.uses_validation:
-            yield (
-                "[problem] validation has no effect, because the aggregator does not use it; set "
-                'aggregator = { kind = "validated-weights" }'
+            yield Notice(
+                "validation-unused",
+                "[problem] validation has no effect, because the aggregator does not use it; "
+                'set aggregator = { kind = "validated-weights" }',
             )
 
     def describe(self) -> Iterator[str]:

@@ -3,17 +3,22 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.problems.datasets import weights_by_samples
 from comlad_server.records import Totals
+from comlad_server.records.notices import notices_to_json
 from comlad_server.setup._loaded import Feature, LoadedRun
 
 
 class SampleWeights(Feature):
     @staticmethod
-    def warnings(experiment: Experiment) -> Iterator[str]:
+    def warnings(experiment: Experiment) -> Iterator[Notice]:
         if hasattr(experiment.attack, "aggregator"):
-            yield "[attack] is optimized against the unweighted aggregator, so it may be weak here"
+            yield Notice(
+                "attack-ignores-weights",
+                "[attack] is optimized against the unweighted aggregator, so it may be weak here",
+            )
 
     def describe(self) -> list[str]:
         devices = self.experiment.devices
@@ -38,7 +43,7 @@ class SampleWeights(Feature):
             "unprotected": weighting.unprotected(aggregation),
             "overstated": sorted(weighting.overstated),
             "capped": sorted(weighting.capped),
-            "warnings": weighting.warnings(aggregation),
+            **notices_to_json(weighting.warnings(aggregation)),
         }
         return {"weights": weights} if samples else {}
 

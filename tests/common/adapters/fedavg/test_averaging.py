@@ -6,10 +6,11 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 
 from comlad.adapters.fedavg import GlobalModel, RobustAveraging
 from comlad.algorithms.aggregation import Aggregation
-from comlad.errors import ConfigError, MessageError
+from comlad.errors import ConfigError, MessageError, Notice
 
 
 def arrays(weight: float, variance: float, batches: int = 7) -> dict[str, Any]:
@@ -20,8 +21,8 @@ def arrays(weight: float, variance: float, batches: int = 7) -> dict[str, Any]:
 MODEL = GlobalModel(arrays(1, 1))
 
 
-def weighted(rule: Any, f: float, **options: Any) -> tuple[RobustAveraging, list[str]]:
-    log: list[str] = []
+def weighted(rule: Any, f: float, **options: Any) -> tuple[RobustAveraging, list[Notice]]:
+    log: list[Notice] = []
     rule = Aggregation.of(rule)
     return RobustAveraging(rule, f, log.append, "node", is_weighted=True, **options), log
 
@@ -68,7 +69,8 @@ def test_trims_samples_of_metrics_and_names_large_clients_once() -> None:
         assert run(averaging, [85, 5, 5, 5], replies)[0] == 2
 
     assert averaging.average_metrics() == {"loss": 2}
-    assert [line[:30] for line in log[1:]] == ["node 0 has 85 % of the samples"]
+    assert codes(log[1:]) == ["weight-too-large"]
+    assert log[1].text.startswith("node 0 has 85 %")
 
 
 def test_a_missing_client_does_not_lower_f() -> None:
@@ -76,7 +78,7 @@ def test_a_missing_client_does_not_lower_f() -> None:
     run(averaging, [70, 20, 10], [arrays(2, 1)] * 3)
 
     assert run(averaging, [70, 20, 10], [None, arrays(-9, 1), arrays(2, 1)]) == []
-    assert "20 of the 30 samples" in log[-1]
+    assert "20 of the 30 samples" in log[-1].text
 
 
 def test_the_weight_follows_the_latest_count_up_to_the_certified_one() -> None:
@@ -100,4 +102,5 @@ def test_an_impossible_number_of_samples_is_one_of_the_f(count: Any) -> None:
     averaging, log = weighted("trimmed-mean", 1)
 
     assert run(averaging, [30, 10.0, count], [arrays(w, 1) for w in (0, 4, 99)])[0] == 1
-    assert log[0].startswith("the reply of node 2 is rejected: n")
+    assert log[0].code == "adapter-reply-rejected"
+    assert log[0].text.startswith("the reply of node 2 is rejected: n")

@@ -39,9 +39,10 @@ def test_names_the_capped_device_and_the_fix_even_for_the_mean() -> None:
     (warning,) = weighting.warnings(Aggregation(Mean()))
 
     assert [*weighting.weights.values()] == [300, 300, 300, 300, 400]
-    assert warning.startswith("device 4 reports 1,000,000 samples")
-    assert "25 %" in warning
-    assert "devices.samples" in warning
+    assert (warning.code, warning.devices) == ("weight-capped", (4,))
+    assert "1,000,000" in warning.text
+    assert "25 %" in warning.text
+    assert "devices.samples" in warning.text
 
 
 @pytest.mark.parametrize(

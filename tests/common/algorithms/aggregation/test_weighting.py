@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import only_notice
 
 from comlad.algorithms.aggregation import Aggregation, Weighting, aggregate
 
@@ -43,7 +44,7 @@ def test_names_the_devices_that_the_aggregator_must_trust() -> None:
     assert weighting.unprotected(TRIMMED) == [0, 1, 2]
     assert weighting.unprotected(CLIPPED) == [0]
     assert weighting.warnings(Aggregation.of("mean")) == []
-    assert re.search(r"device 1 .*17\.6 %.*9\.97 %", weighting.warnings(TRIMMED)[1])
+    assert re.search(r"device 1 .*17\.6 %.*9\.97 %", weighting.warnings(TRIMMED)[1].text)
 
 
 def test_a_share_as_trim_takes_the_place_of_f() -> None:
@@ -51,14 +52,17 @@ def test_a_share_as_trim_takes_the_place_of_f() -> None:
     rule = Aggregation.of({"kind": "phocas", "trim": 0.1})
 
     assert weighting.unprotected(rule) == [0, 1, 2]
-    assert "withstands only 34 of 341 samples" in weighting.warnings(rule)[0]
+    assert (
+        "34 of 341 samples"
+        in only_notice(weighting.warnings(rule), "aggregator-removes-too-few").text
+    )
 
 
 def test_names_the_remedy_if_stated_numbers_are_not_bounded() -> None:
     weighting = Weighting.from_counts(SITES | {7: 10**9}, 1)
     remedy = "`samples`"
 
-    assert remedy in weighting.warnings(CLIPPED)[0]
+    assert remedy in only_notice(weighting.warnings(CLIPPED), "weights-unbounded").text
     assert Weighting.from_counts(weighting.weights, 1, cap=0.3).warnings(CLIPPED) == []
     assert re.search(f"device 7 .*{remedy}", weighting.shortfall(TRIMMED, "tolerate") or "")
 
@@ -76,7 +80,8 @@ def test_takes_the_lesser_of_the_stated_and_the_certified_number() -> None:
 
     assert weighting.weights == {0: 9, 1: 11, 2: 12}
     (warning,) = weighting.warnings(TRIMMED)
-    assert re.search(r"device 1 .*5,000 .* 11", warning)
+    assert (warning.code, warning.devices) == ("samples-overstated", (1,))
+    assert re.search(r"5,000 .* 11", warning.text)
 
 
 @pytest.mark.parametrize(("stated", "limit"), [(2, 65), (500, 113), (2**53, 113)])

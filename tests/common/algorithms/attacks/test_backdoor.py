@@ -9,6 +9,7 @@ import pytest
 from numpy.testing import assert_allclose
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
+from support.notices import codes
 from support.parity import compare_engines, run_simulated
 from support.samples import first_plan, payloads_for
 
@@ -111,7 +112,7 @@ def test_plants_a_backdoor_and_keeps_the_accuracy(kind: str, tmp_path: Path) -> 
 
     assert summary["metrics"]["attack_success_rate"] > 0.9
     assert summary["accuracy"] > 0.85
-    assert any("backdoor" in warning for warning in summary["warnings"])
+    assert "backdoor-succeeded" in codes(summary)
 
 
 @pytest.mark.long

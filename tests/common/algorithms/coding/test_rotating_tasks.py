@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 from support.samples import permutation_of, small
 
 from comlad.algorithms.coding import Cyclic, possible_subsets
@@ -12,7 +13,7 @@ from comlad.errors import ConfigError
 from comlad.rounds import RoundPlan, ServerState, draw_tasks
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.rounds import plan_round
-from comlad_server.setup import PreparedRun, run_warnings
+from comlad_server.setup import PreparedRun
 
 
 def rotating(*assignments: str, count: int = 5, load: int = 2, **changes: Any) -> PreparedRun:
@@ -86,4 +87,4 @@ def test_is_refused_where_a_device_must_keep_its_subset() -> None:
 def test_warns_that_the_tasks_cannot_be_hidden(tasks: str, count: int) -> None:
     prepared = small(f"coding.tasks={tasks}", "downlink.permutation=own")
 
-    assert sum("does not hide" in warning for warning in run_warnings(prepared)) == count
+    assert codes(prepared.warnings).count("permutation-reveals-tasks") == count

@@ -8,9 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.notices import only_notice
 from support.samples import fresh_rng
 
-from comlad.errors import ErrorCode
+from comlad.errors import ErrorCode, Notice
 from comlad.problems._regression import RidgeRegression
 from comlad.problems.datasets import (
     Arrays,
@@ -262,13 +263,13 @@ def column(*values: float) -> Samples:
     return Samples(np.array(values)[:, None], np.zeros(len(values)))
 
 
-def common(f: int, *stated: tuple[float, float]) -> tuple[float, float, str]:
+def common(f: int, *stated: tuple[float, float]) -> tuple[float, float, list[Notice]]:
     """The common mean and deviation, and the warnings."""
     scales = {i: Scales(*np.array(each, float)[:, None]) for i, each in enumerate(stated)}
     problem, warnings = with_common_scales(PROBLEM, scales, f)
     (mean,) = problem.means or ()
     (deviation,) = problem.deviations or ()
-    return mean, deviation, "\n".join(warnings)
+    return mean, deviation, warnings
 
 
 def test_a_device_states_rounded_numbers_of_five_samples_or_more() -> None:
@@ -304,31 +305,35 @@ def test_f_devices_cannot_leave_the_honest_range(attack: tuple[float, float]) ->
 
 
 def test_a_column_that_varies_on_one_device_is_kept() -> None:
-    mean, deviation, warning = common(1, *[(0.1, 0)] * 4, (0.5, 0.5))
+    mean, deviation, warnings = common(1, *[(0.1, 0)] * 4, (0.5, 0.5))
 
     assert (mean, deviation) == (0.1, 1)
-    assert warning.startswith("weight: ")
+    assert only_notice(warnings, "column-varies-rarely").text.startswith("weight: ")
 
 
 def test_warns_of_another_unit() -> None:
     scaled = replace(PROBLEM, means=(70,), deviations=(10,))
 
-    assert common(1, (70, 9), (70_000, 9000), (72, 9))[2].startswith("weight: devices 1 ")
-    assert scale_warnings(scaled, {1: column(60_000, 80_000)})[0].startswith("weight: ")
+    _, _, (warning,) = common(1, (70, 9), (70_000, 9000), (72, 9))
+    assert (warning.code, warning.devices) == ("device-scales-differ", (1,))
+    assert warning.text.startswith("weight: devices 1 ")
+    assert scale_warnings(scaled, {1: column(60_000, 80_000)})[0].text.startswith("weight: ")
     assert scale_warnings(scaled, {1: column(40, 140)}) == []
 
 
 def test_too_few_devices_set_no_scale() -> None:
-    mean, deviation, warning = common(1, (70, 9), (1e9, 1e9))
+    mean, deviation, warnings = common(1, (70, 9), (1e9, 1e9))
 
     assert (mean, deviation) == (0, 1)
-    assert "[problem] means and deviations" in warning
+    assert "[problem] means and deviations" in only_notice(warnings, "nothing-scaled").text
 
 
 def test_warns_of_a_column_that_is_constant_at_the_server() -> None:
     problem, (warning,) = with_test_scales(PROBLEM, column(0, 0))
 
     assert problem.deviations == (1,)
-    assert warning.startswith("weight: ")
+    assert warning.code == "column-constant-in-test-set"
+    assert warning.text.startswith("weight: ")
     (warning,) = scale_warnings(replace(problem, deviations=(0,)), {0: column(0, 1)})
-    assert warning.startswith("weight: ")
+    assert warning.code == "column-disabled"
+    assert warning.text.startswith("weight: ")

@@ -3,7 +3,9 @@
 from typing import Any
 
 import pytest
+from support.notices import codes
 
+from comlad.errors import Notice
 from comlad.problems.datasets import _tokens
 
 MESSAGES = [{"role": "user", "content": "a"}]
@@ -22,10 +24,10 @@ MESSAGES = [{"role": "user", "content": "a"}]
 def test_only_chats_use_tools(
     monkeypatch: pytest.MonkeyPatch, record: dict[str, Any], is_ignored: bool
 ) -> None:
-    warnings: list[str] = []
+    warnings: list[Notice] = []
     monkeypatch.setattr(_tokens, "_warn_once", warnings.append)
     monkeypatch.setattr(_tokens, "_tokenize_record", lambda *_: None)
 
     _tokens._encode_record("line 1", record | {"tools": []}, None)
 
-    assert bool(warnings) == is_ignored
+    assert codes(warnings) == ["record-keys-ignored"] * is_ignored

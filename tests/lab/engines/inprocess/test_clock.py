@@ -7,9 +7,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import notices_in
 
 from comlad.config import with_assignments
-from comlad.errors import ConfigError, RoundError
+from comlad.errors import ConfigError, Notice, RoundError
 from comlad.experiment import read_experiment
 from comlad.experiment.network._link import packet_bytes
 from comlad_lab.engines.inprocess import Simulation
@@ -299,16 +300,17 @@ def test_counts_the_message_bytes_of_a_reply_that_arrives_too_late() -> None:
     ],
 )
 def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> None:
-    def warnings(*more: str) -> list[str]:
+    def warnings(*more: str) -> list[Notice]:
         slow = "network.compute_s=[1, 1, 1, 1, 50]", 'coding.tasks="fixed"', f"devices.{setting}"
         records(simulation := Simulation(experiment(*slow, *more)))
-        found = simulation.session.summary("inprocess", 0, {}).get("warnings", ())
-        return [each for each in found if each.startswith("device")]
+        found = notices_in(simulation.session.summary("inprocess", 0, {}))
+        return [each for each in found if each.devices]
 
     (warning,) = warnings()
 
-    assert warning.startswith("device 4 counted in 0 of 4 rounds")
-    assert f"[devices] {key}" in warning
+    assert (warning.code, warning.devices) == ("replies-mostly-missing", (4,))
+    assert "0 of 4 rounds" in warning.text
+    assert f"[devices] {key}" in warning.text
     assert not warnings(f"devices.{key}=60")
     assert not warnings('coding.tasks="rotating"')  # other devices train on its data
 
