@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.nn.modules.batchnorm import _BatchNorm
 
+from comlad.arrays.torch_internals import in_place_changes, is_batch_norm
 from comlad.problems._neural_network import setting_error
 from comlad.problems._protocol import NO_BUFFERS, Vector
 
@@ -123,7 +123,7 @@ def snapshot(module: Any) -> Snapshot:
             states[name] = _BufferState(
                 tensor=buffer,
                 values=buffer.clone(),
-                version=buffer._version,
+                version=in_place_changes(buffer),
                 is_tracked=id(buffer) in tracked_ids,
             )
     return states
@@ -131,7 +131,7 @@ def snapshot(module: Any) -> Snapshot:
 
 def _check_running_statistics(model_name: str, module: Any) -> None:
     for name, layer in module.named_modules():
-        if isinstance(layer, _BatchNorm) and layer.running_mean is None:
+        if is_batch_norm(layer) and layer.running_mean is None:
             reason = (
                 f"has no running statistics in its layer {name!r}, so a prediction would "
                 "depend on the other samples in its batch; remove track_running_stats=False"

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.func import functional_call, grad, vmap
 
+from comlad.arrays.torch_internals import has_hooks
 from comlad.errors import Notice, log_notice
 
 logger = logging.getLogger(__name__)
@@ -259,7 +260,8 @@ def _is_plain_sequence(module: Any, inputs: Any) -> bool:
 
 def _is_modified(layer: Any) -> bool:
     """Return True if the layer has hooks or a replaced `forward`."""
-    return any(value for name, value in vars(layer).items() if name.endswith(("_hooks", "forward")))
+    replacements = [value for name, value in vars(layer).items() if name.endswith("forward")]
+    return has_hooks(layer) or any(replacements)
 
 
 def _is_supported_layer(layer: Any, ndim: int) -> bool:

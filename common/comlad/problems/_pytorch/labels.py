@@ -9,9 +9,9 @@ from typing import Any, Self
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
+from comlad.arrays.torch_internals import tree_leaves
 from comlad.config import is_reference, loaded_function, unknown_name_error
 from comlad.errors import ConfigError
 from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from comlad.arrays.tensors import views
+from comlad.arrays.torch_internals import scripted_class_name
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, join_names, log_notice
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
@@ -416,7 +417,7 @@ def _layer_classes(name: str, build: Callable[[], Any]) -> set[str]:
     names: set[str] = set()
     for layer in module.modules():
         names.update(base.__name__ for base in type(layer).__mro__ if "torch." in base.__module__)
-        names.add(getattr(layer, "original_name", ""))  # the class before TorchScript compiled it
+        names.add(scripted_class_name(layer))
     return names
 
 

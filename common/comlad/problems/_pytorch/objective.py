@@ -21,9 +21,9 @@ from weakref import WeakValueDictionary
 import numpy as np
 import torch
 from numpy.random import Generator, SeedSequence
-from torch.utils._pytree import tree_map
 
 from comlad.arrays.tensors import to_numpy
+from comlad.arrays.torch_internals import tree_map
 from comlad.config import is_reference, loaded_function
 from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained

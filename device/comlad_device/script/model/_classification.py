@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from comlad.arrays.tensors import is_buffer, is_floating, is_torch
+from comlad.arrays.torch_internals import uncompiled_name
 from comlad.errors import ConfigError
 
 
@@ -137,7 +138,7 @@ def _plain_name(name: str, wrapped: list[str]) -> str:
     for path in reversed(wrapped):
         if name.startswith(f"{path}module."):
             name = path + name.removeprefix(f"{path}module.")
-    return name.replace("_orig_mod.", "")
+    return uncompiled_name(name)
 
 
 def _to_real_tensor(name: object, value: Any) -> Any:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from comlad.arrays.tensors import is_torch
+from comlad.arrays.torch_internals import without_broadcasts
 from comlad_device.script.model._classification import is_ddp
 from comlad_device.script.model._tensors import ModelTensors
 
@@ -27,7 +28,7 @@ def without_side_effects(model: Any, keep_local: Iterable[str]) -> Iterator[None
             stack.enter_context(_evaluation_mode(model))
             stack.enter_context(_without_gradients(model))
             for wrapper in filter(is_ddp, model.modules()):
-                stack.enter_context(_without_broadcasts(wrapper))
+                stack.enter_context(without_broadcasts(wrapper))
         yield
 
 
@@ -86,21 +87,3 @@ def _without_gradients(model: Any) -> Iterator[None]:
 
     for parameter, gradient in gradients:
         parameter.grad = gradient
-
-
-@contextmanager
-def _without_broadcasts(wrapper: Any) -> Iterator[None]:
-    """Let some ranks call a DistributedDataParallel module while the other ranks do not.
-
-    Its forward pass broadcasts the buffers, and decides whether the next pass does so. All ranks
-    therefore take part in that broadcast now, and later forget the passes of the block.
-    """
-    if wrapper.will_sync_module_buffers():
-        wrapper._sync_buffers()
-    broadcasts_buffers = wrapper.broadcast_buffers
-    is_broadcast_due = wrapper.require_forward_param_sync
-    wrapper.broadcast_buffers = False
-    yield
-
-    wrapper.broadcast_buffers = broadcasts_buffers
-    wrapper.require_forward_param_sync = is_broadcast_due

@@ -14,6 +14,7 @@ import numpy as np
 
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, Shapes, is_floating, is_torch, to_numpy, views
+from comlad.arrays.torch_internals import inner_tensors
 from comlad.errors import ConfigError
 from comlad_device.script.model._classification import classify, matching_names
 from comlad_device.script.model._sharded import assign, full_value
@@ -211,15 +212,12 @@ def _holds_exactly(tensor: Any, dtype: np.dtype[Any]) -> bool:
 def plain_parts(tensor: Any) -> Iterator[Any]:
     """Yield the ordinary real-valued PyTorch tensors that store a tensor's values.
 
-    A subclass, such as a quantized weight of torchao, may support few operations itself. It lists
-    its inner tensors through the protocol that `torch.compile` also uses.
+    A subclass, such as a quantized weight of torchao, may support few operations itself.
     """
-    if hasattr(tensor, "__tensor_flatten__"):
-        attributes, _ = tensor.__tensor_flatten__()
-        for attribute in attributes:
-            inner = getattr(tensor, attribute)
-            if is_torch(inner):
-                yield from plain_parts(inner)
+    wrapped = inner_tensors(tensor)
+    if wrapped is not None:
+        for inner in filter(is_torch, wrapped):
+            yield from plain_parts(inner)
         return
 
     torch = sys.modules["torch"]

@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from comlad.arrays.tensors import Array
+from comlad.arrays.torch_internals import gloo_group
 from comlad.errors import ComladError
 from comlad_device.script.ranks._roll_call import RankStore
 
@@ -33,7 +33,7 @@ class RankGroup:
     def __init__(self, ranks: RankStore) -> None:
         self.rank = ranks.rank
         self.size = ranks.size
-        self._gloo: Any = dist.ProcessGroupGloo(ranks.store, ranks.rank, ranks.size, _TIMEOUT)
+        self._gloo = gloo_group(ranks.store, ranks.rank, ranks.size, _TIMEOUT)
 
     def exchange(self, step: str, value: T) -> list[T]:
         """Return the small values of all ranks, after checking that all are at the same `step`."""

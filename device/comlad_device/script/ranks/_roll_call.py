@@ -15,6 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from comlad.arrays.torch_internals import default_group_store, launcher_has_store
 from comlad.errors import ComladError, Notice, join_names, log_notice
 
 logger = logging.getLogger("comlad")
@@ -41,18 +42,16 @@ def default_store() -> RankStore:
     Lightning, `Trainer` and accelerate may initialize the process group only after `comlad.join`.
     """
     if dist.is_initialized():
-        store = dist.distributed_c10d._get_default_store()
-        return RankStore(store, dist.get_rank(), dist.get_world_size())
+        return RankStore(default_group_store(), dist.get_rank(), dist.get_world_size())
 
     rank = int(os.environ["RANK"])
-    launcher_has_store = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
     address = os.environ["MASTER_ADDR"]
     port = int(os.environ["MASTER_PORT"])
     try:
         store = dist.TCPStore(
             address,
             port,
-            is_master=rank == 0 and not launcher_has_store,
+            is_master=rank == 0 and not launcher_has_store(),
             timeout=timedelta(seconds=_TIMEOUT_S),
             wait_for_workers=False,
             multi_tenant=True,  # `init_process_group` will use the same port

@@ -1,0 +1,122 @@
+"""Every private or undocumented name of PyTorch that comlad uses.
+
+PyTorch may change these names in any release, and comlad sets no upper bound on its version. Each
+function therefore has a test of the behavior that comlad relies on, and raises ConfigError if the
+installed version lacks a name. A different test keeps such names out of all other modules.
+
+Importing this module does not import PyTorch, because scripts without PyTorch load it too.
+"""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib import import_module
+from typing import Any
+
+from comlad.errors import ConfigError
+
+TESTED_VERSION = "2.13.0"
+_HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+
+
+def in_place_changes(tensor: Any) -> int:
+    """A counter that grows when a tensor is changed in place, even to the same values."""
+    return int(_attribute(tensor, "_version"))
+
+
+def inner_tensors(tensor: Any) -> list[Any] | None:
+    """The values that a tensor subclass wraps; None if it does not list any.
+
+    A subclass lists them through the protocol that `torch.compile` also uses.
+    """
+    if not hasattr(tensor, "__tensor_flatten__"):
+        return None
+    attributes, _ = tensor.__tensor_flatten__()
+    return [getattr(tensor, attribute) for attribute in attributes]
+
+
+def tree_leaves(tree: Any) -> list[Any]:
+    """The leaves of nested tuples, lists, dicts and the outputs of Hugging Face models."""
+    return list(_imported("torch.utils._pytree", "tree_leaves")(tree))
+
+
+def tree_map(function: Callable[..., Any], *trees: Any) -> Any:
+    """Call `function` with the corresponding leaves of the trees, and keep their structure."""
+    return _imported("torch.utils._pytree", "tree_map")(function, *trees)
+
+
+def is_batch_norm(layer: Any) -> bool:
+    """Return True for every kind of BatchNorm, including the lazy and synchronized ones."""
+    return isinstance(layer, _imported("torch.nn.modules.batchnorm", "_BatchNorm"))
+
+
+def has_hooks(layer: Any) -> bool:
+    """Return True if any kind of hook is registered on the layer itself."""
+    for name in _HOOK_TABLES:  # a renamed table would otherwise look like a layer without hooks
+        _attribute(layer, name)
+    return any(hooks for name, hooks in vars(layer).items() if name.endswith("_hooks"))
+
+
+def scripted_class_name(layer: Any) -> str:
+    """The name of a layer's class before TorchScript compiled it; empty for any other layer."""
+    if not isinstance(layer, _imported("torch.jit", "ScriptModule")):
+        return ""
+    return str(_attribute(layer, "original_name"))
+
+
+def uncompiled_name(name: str) -> str:
+    """Remove what `torch.compile` adds to the name of a tensor in a `state_dict`."""
+    return name.replace("_orig_mod.", "")
+
+
+@contextmanager
+def without_broadcasts(wrapper: Any) -> Iterator[None]:
+    """Let some ranks call a DistributedDataParallel module while the other ranks do not.
+
+    Its forward pass broadcasts the buffers, and decides whether the next pass does so. All ranks
+    therefore take part in that broadcast now, and later forget the passes of the block.
+    """
+    if _attribute(wrapper, "will_sync_module_buffers")():
+        _attribute(wrapper, "_sync_buffers")()
+    broadcasts_buffers = _attribute(wrapper, "broadcast_buffers")
+    is_broadcast_due = _attribute(wrapper, "require_forward_param_sync")
+    wrapper.broadcast_buffers = False
+    yield
+
+    wrapper.broadcast_buffers = broadcasts_buffers
+    wrapper.require_forward_param_sync = is_broadcast_due
+
+
+def default_group_store() -> Any:
+    """The key-value store of the default process group, which must be initialized."""
+    return _imported("torch.distributed.distributed_c10d", "_get_default_store")()
+
+
+def launcher_has_store() -> bool:
+    """Return True if torchrun serves the store at MASTER_PORT, so that rank 0 must not."""
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+
+
+def gloo_group(store: Any, rank: int, size: int, timeout: Any) -> Any:
+    """Create a Gloo process group that needs no default group; `timeout` is a `timedelta`."""
+    return _imported("torch.distributed", "ProcessGroupGloo")(store, rank, size, timeout)
+
+
+def _attribute(owner: Any, name: str) -> Any:
+    try:
+        return getattr(owner, name)
+    except AttributeError as error:
+        raise _missing_name_error(f"{type(owner).__name__}.{name}") from error
+
+
+def _imported(module: str, name: str) -> Any:
+    try:
+        return getattr(import_module(module), name)
+    except (ImportError, AttributeError) as error:
+        raise _missing_name_error(f"{module}.{name}") from error
+
+
+def _missing_name_error(name: str) -> ConfigError:
+    problem = f"comlad needs {name}, which PyTorch {import_module('torch').__version__} lacks"
+    fix = f"upgrade comlad, or install torch=={TESTED_VERSION}"
+    return ConfigError(f"{problem}; {fix}", code="unavailable")
