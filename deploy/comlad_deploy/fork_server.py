@@ -43,8 +43,7 @@ _PRELOADED = (
     "comlad_server.cli",
     "comlad_server._server",
     "comlad_device.cli",
-    "comlad_device._client",
-    "comlad_device._participation",
+    "comlad_device.client",
 )
 _MAX_REQUEST_BYTES = 2**18
 

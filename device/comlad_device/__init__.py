@@ -1,5 +1,6 @@
 """The programs comlad-device and comlad-byzantine: gRPC clients that compute and send updates.
 
+    client      joins a run, replies to its rounds, and reconnects
     connection  connects to the server, downloads from it, and decodes its rounds
     training    paces and schedules the device's work; `comlad.rounds` does the arithmetic
     privacy     secret noise, and the ledger of the privacy budget
@@ -7,8 +8,7 @@
     launcher    starts and supervises a user's training script
     script      `comlad.join`: the code that runs inside that script
 
-Read `_client.py` first: it joins a run and replies to its rounds. `cli.py` builds a client from the
-command line.
+Read `client` first. `cli.py` builds a client from the command line.
 """
 
 ATTACK_FAILED = 3  # the exit status after an AttackError

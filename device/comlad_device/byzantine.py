@@ -1,6 +1,7 @@
 """The comlad-byzantine command, which runs attacking devices."""
 
 import argparse
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,28 +15,30 @@ from comlad.experiment import (
     read_experiment_file,
     secrets_of,
 )
-from comlad_device.cli import device_parser, honest_client, run_program
+from comlad_device.cli import device_parser, run_program, shared_options
 
 if TYPE_CHECKING:
-    from comlad_device._client import Client
+    from comlad_device.client import ClientOptions
 
 
 def main(arguments: list[str] | None = None) -> None:
-    run_program("comlad-byzantine", _parser().parse_args(arguments), _client)
+    run_program("comlad-byzantine", _parser().parse_args(arguments), _byzantine_options)
 
 
-def _client(options: argparse.Namespace) -> "Client":
-    client = honest_client(options)
+def _byzantine_options(options: argparse.Namespace) -> "ClientOptions":
+    honest = shared_options(options)
     if options.experiment is None:
-        _set_attack_from_options(client, options)
+        client = _with_attack_from_options(honest, options)
     else:
-        _set_attack_from_experiment(client, options)
+        client = _with_attack_from_experiment(honest, options)
     if isinstance(client.attack, Filter):
         client.attack.check_program()
     return client
 
 
-def _set_attack_from_options(client: "Client", options: argparse.Namespace) -> None:
+def _with_attack_from_options(
+    honest: "ClientOptions", options: argparse.Namespace
+) -> "ClientOptions":
     """Configure the attack from --attack and --set alone."""
     if options.attack is None:
         message = "no attack is set: pass --attack KIND or --experiment FILE"
@@ -53,11 +56,12 @@ def _set_attack_from_options(client: "Client", options: argparse.Namespace) -> N
         message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
         raise ConfigError(message, key="--experiment", code="missing")
 
-    client.attack = attack
-    client.attack_options = attack_options
+    return replace(honest, attack=attack, attack_options=attack_options)
 
 
-def _set_attack_from_experiment(client: "Client", options: argparse.Namespace) -> None:
+def _with_attack_from_experiment(
+    honest: "ClientOptions", options: argparse.Namespace
+) -> "ClientOptions":
     """Configure the attack and its secrets from --experiment, changed by --attack and --set."""
     assignments = []
     if options.attack is not None:
@@ -79,9 +83,12 @@ def _set_attack_from_experiment(client: "Client", options: argparse.Namespace) -
         message = f"{options.experiment} has no [attack] kind; add one, or pass --attack KIND"
         raise ConfigError(message, key="--attack", code="missing")
 
-    client.attack = experiment.attack
-    client.attack_options = experiment.attack_options
-    client.secrets = secrets_of(experiment)
+    return replace(
+        honest,
+        attack=experiment.attack,
+        attack_options=experiment.attack_options,
+        secrets=secrets_of(experiment),
+    )
 
 
 def _parser() -> argparse.ArgumentParser:

@@ -8,6 +8,7 @@ from argparse import SUPPRESS, ArgumentParser, Namespace
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -34,7 +35,7 @@ from comlad_device.privacy.ledger import Ledger
 from comlad_device.training.pacing import Slowdown
 
 if TYPE_CHECKING:  # modules that import gRPC may be loaded only after `configure_grpc`
-    from comlad_device._client import Client
+    from comlad_device.client import Client, ClientOptions
 
 try:
     from uvloop import new_event_loop
@@ -62,7 +63,7 @@ def main(arguments: list[str] | None = None) -> None:
         "run",
     )
     _add_privacy_options(parser)
-    run_program("comlad-device", parser.parse_args(arguments), _client_with_privacy)
+    run_program("comlad-device", parser.parse_args(arguments), _device_options)
 
 
 def _add_privacy_options(parser: ArgumentParser) -> None:
@@ -95,21 +96,32 @@ def _add_privacy_options(parser: ArgumentParser) -> None:
     )
 
 
-def _client_with_privacy(options: Namespace) -> "Client":
+def _device_options(options: Namespace) -> "ClientOptions":
+    """Check all options of comlad-device."""
     from comlad_device.connection.downloads import FinalModelRequest
 
-    client = honest_client(options)
+    shared = shared_options(options)
+    final = None
     if options.save or options.report:
-        client.final = FinalModelRequest(options.save, is_per_run=options.keep_running)
-    client.reports = options.report
-    client.simulates_privacy = options.simulate_privacy
+        final = FinalModelRequest(options.save, is_per_run=options.keep_running)
+    return replace(
+        shared,
+        final=final,
+        reports=options.report,
+        simulates_privacy=options.simulate_privacy,
+        ledger=_open_ledger(options, shared.devices),
+    )
+
+
+def _open_ledger(options: Namespace, devices: tuple[int, ...]) -> Ledger | None:
+    """Check the options of the privacy budget, and open its ledger if there is one."""
     if options.ledger is None and options.max_epsilon is None:
-        return client
+        return None
 
     if None in (options.ledger, options.max_epsilon, options.data):
         message = "a privacy budget requires all of --ledger, --max-epsilon and --data"
         raise ConfigError(message, code="missing")
-    if DEVICE_ID in options.data and not client.devices:
+    if DEVICE_ID in options.data and not devices:
         problem = f"--device is required with --ledger if --data contains {DEVICE_ID}"
         reason = "otherwise, the server could select data that belongs to a different ledger"
         raise ConfigError(f"{problem}; {reason}", key="--device", code="missing")
@@ -119,8 +131,7 @@ def _client_with_privacy(options: Namespace) -> "Client":
         message = "--simulate-privacy cannot be combined with --ledger"
         raise ConfigError(message, key="--simulate-privacy", code="conflict")
 
-    client.ledger = Ledger(options.ledger, options.max_epsilon, options.delta)
-    return client
+    return Ledger(options.ledger, options.max_epsilon, options.delta)
 
 
 def device_parser(program: str, description: str) -> ArgumentParser:
@@ -233,9 +244,9 @@ def _add_file_options(parser: ArgumentParser) -> None:
     )
 
 
-def honest_client(options: Namespace) -> "Client":
-    """Check the options of `device_parser`, and create a client for honest devices."""
-    from comlad_device._client import Client
+def shared_options(options: Namespace) -> "ClientOptions":
+    """Check the options of `device_parser`, and return them as those of an honest client."""
+    from comlad_device.client import ClientOptions
     from comlad_device.connection.downloads import Datasets
     from comlad_device.connection.reconnect import Connector
 
@@ -260,7 +271,7 @@ def honest_client(options: Namespace) -> "Client":
         raise ConfigError(message, key="--device", code="missing")
     identity = PeerIdentity.of_devices(devices) if devices else None
 
-    return Client(
+    return ClientOptions(
         server=options.server,
         devices=devices,
         keys=key_directory(options.server, options.keys, identity, insecure=options.insecure),
@@ -296,7 +307,9 @@ def key_directory(
     return None if keys is None else read_keys(keys, identity).directory
 
 
-def run_program(program: str, options: Namespace, create: Callable[[Namespace], "Client"]) -> None:
+def run_program(
+    program: str, options: Namespace, read_options: Callable[[Namespace], "ClientOptions"]
+) -> None:
     """Run a client until the run is over, or with --keep-running until it is stopped.
 
     Exits with 2 for invalid options, with 3 if the attack fails, with 4 if the training script
@@ -307,7 +320,7 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
     configure_grpc()
     skip_collection_at_exit()
 
-    from comlad_device._participation import describe_failure
+    from comlad_device.client import Client, describe_failure
 
     scripts = ScriptLauncher()
     client = None
@@ -321,11 +334,9 @@ def run_program(program: str, options: Namespace, create: Callable[[Namespace], 
         elif options.command or options.for_parent:
             scripts.start()
         _fill_in_options(options, scripts.join_options)
-        client = create(options)
+        start_script = scripts.start if options.command else None
+        client = Client(read_options(options), script=scripts.current, start_script=start_script)
         scripts.tell_server = client.report_failure
-        client.script = scripts.current
-        if options.command:
-            client.start_script = scripts.start
 
         threadpool_limits(1)  # the number of BLAS threads affects floating-point rounding
         return_freed_memory()
@@ -368,10 +379,12 @@ def _forwards_signals(options: Namespace) -> bool:
 
 def _report_early_failure(options: Namespace, failure: Failure) -> None:
     """Report a script that fails before `comlad.join`, if the server is known without that call."""
+    from comlad_device.client import Client
+
     options = copy(options)
     _fill_in_options(options, join_options={})
     with suppress(ConfigError):
-        honest_client(options).report_failure(failure)
+        Client(shared_options(options)).report_failure(failure)
 
 
 def _exit_status(error: Exception, *, has_started: bool) -> int:
@@ -413,13 +426,13 @@ def _apply_defaults(options: Namespace, defaults: dict[str, Any]) -> None:
 
 
 async def _run_until_signal(client: "Client", scripts: ScriptLauncher, options: Namespace) -> None:
-    from comlad_device._participation import join_one_run, keep_running
+    from comlad_device.client import join_one_run, keep_running
 
-    take_part = keep_running if client.keeps_running else join_one_run
+    take_part = keep_running if client.options.keeps_running else join_one_run
     with _handling_terminations(client, scripts, options):
         tasks = []
-        if client.keys:
-            tasks.append(asyncio.create_task(warn_before_expiry(client.keys)))
+        if client.options.keys:
+            tasks.append(asyncio.create_task(warn_before_expiry(client.options.keys)))
         try:
             await take_part(client, scripts)
         finally:

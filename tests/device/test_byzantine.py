@@ -13,14 +13,14 @@ from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.rng import device_key
 from comlad.rounds import byzantine_devices
-from comlad_device._client import Client
-from comlad_device.byzantine import _client, _parser
+from comlad_device.byzantine import _byzantine_options, _parser
+from comlad_device.client import ClientOptions
 
 PEER = ("--server", "localhost:1", "--device", "3")
 
 
-def client(*options: str) -> Client:
-    return _client(_parser().parse_args([*PEER, *options]))
+def client(*options: str) -> ClientOptions:
+    return _byzantine_options(_parser().parse_args([*PEER, *options]))
 
 
 def written(directory: Path, *assignments: str) -> str:

@@ -7,11 +7,11 @@ from typing import Any
 import grpc
 import grpc.aio
 import pytest
+from support.clients import new_client
 from support.reply_samples import messages_to
 from support.samples import small
 
 from comlad.wire import encode_dataset, encode_finished
-from comlad_device._client import Client
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_server.messages import encode_welcome
 from comlad_server.session import Session
@@ -32,7 +32,7 @@ async def take_part(train: Any, fetch: Callable[..., Any] | None = None) -> int:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
-        return await asyncio.wait_for(Client(f"127.0.0.1:{port}", (0,)).run(), PATIENCE_S)
+        return await asyncio.wait_for(new_client(f"127.0.0.1:{port}", (0,)).run(), PATIENCE_S)
     finally:
         await server.stop(grace=None)
 

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 from support.breaking_link import breaking_link
+from support.clients import new_client
 from support.cluster import PATIENCE_S, SMALL, devices, serving, wait_until
 from support.loopback import LoopbackServer, loopback_server
 from support.parity import replay
 
 from comlad.rounds import CommittedStates
 from comlad_deploy.keys._authority import make_keys
-from comlad_device._client import Client
 from comlad_lab.commands.verify import verify
 
 pytestmark = pytest.mark.integration
@@ -120,7 +120,7 @@ def test_a_device_is_reinstated_even_if_the_open_round_needs_it(
 
 def test_a_debt_survives_restarts_of_both_sides(tmp_path: Path, delivers: Event) -> None:
     def start_debtor(server: LoopbackServer) -> Any:
-        return server.run(Client(server.address, (0,), state=tmp_path / "state"))
+        return server.run(new_client(server.address, (0,), state=tmp_path / "state"))
 
     with loopback_server(ENDLESS, tmp_path) as server, server.devices([1, 2, 3]):
         start_debtor(server)

@@ -156,7 +156,7 @@ def test_refuses_a_device_without_audit_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "comlad_device._client.encode_ready", lambda *_: encode_ready(ReadyClaims())
+        "comlad_device.client._joining.encode_ready", lambda *_: encode_ready(ReadyClaims())
     )
 
     with loopback_server(HONEST, tmp_path) as server:

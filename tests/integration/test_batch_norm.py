@@ -5,6 +5,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.clients import new_client
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.loopback import loopback_server
@@ -13,7 +14,6 @@ from support.parity import compare_engines, run_simulated
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
-from comlad_device._client import Client
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_lab.prediction import load_model
 from comlad_server.setup import PreparedRun, prepare
@@ -162,8 +162,8 @@ def test_the_best_model_and_a_device_s_copy_include_the_buffers(tmp_path: Path) 
     run = prepared('evaluation.minimize="loss"')
 
     with loopback_server(run, tmp_path) as server:
-        client = Client(server.address, (0, 1, 2), code=(FILE.parent,))
-        client.final = FinalModelRequest(tmp_path / "saved")
+        final = FinalModelRequest(tmp_path / "saved")
+        client = new_client(server.address, (0, 1, 2), code=(FILE.parent,), final=final)
         server.run(client).result(PATIENCE_S)
         assert server.finish()["best"]["rounds"] == ROUNDS
 

@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 import tomli_w
 from safetensors.numpy import load_file
 from scripts import scoring_script
+from support.clients import new_client
 from support.cluster import PATIENCE_S, read_rounds, run_comlad, summary_in
 from support.expected_errors import raises
 from support.loopback import loopback_server
@@ -18,7 +20,7 @@ from support.loopback import loopback_server
 import comlad
 from comlad.experiment import read_experiment
 from comlad.experiment._presets import PRESETS
-from comlad_device._client import Client
+from comlad_device.client import Client
 from comlad_device.connection import downloads as _downloads
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_lab.engines.run import with_local_data
@@ -186,7 +188,7 @@ def test_built_in_problems_score_the_saved_models_even_after_a_resume(
 def site(address: str, devices: tuple[int, ...], directory: str | None) -> Client:
     final = FinalModelRequest(None if directory is None else Path(directory))
     data = os.path.abspath("own-{device}.npz")
-    return Client(address, devices, data=data, reports=True, final=final)
+    return new_client(address, devices, data=data, reports=True, final=final)
 
 
 def assert_same_best(directory: str) -> None:
@@ -233,9 +235,9 @@ def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
         killed = site(server.address, SITES, "saved")
         server.run(killed).result(PATIENCE_S)
         server.finish()
-    assert killed.final is not None
+    assert killed.options.final is not None
     with raises("unavailable", "--save"):
-        killed.final.check_saved()
+        killed.options.final.check_saved()
 
     with loopback_server(prepared, tmp_path / "other") as other, raises("exists", "--save"):
         other.run(site(other.address, SITES, "saved")).result(PATIENCE_S)
@@ -255,9 +257,9 @@ def test_a_site_that_keeps_running_completes_the_directory_of_its_killed_predece
 
     def take_part(**options: Any) -> None:
         with loopback_server(prepared, tmp_path, **options) as server:
-            client = site(server.address, SITES, None)
-            client.final = FinalModelRequest(Path("saved"), is_per_run=True)
-            server.run(client).result(PATIENCE_S)
+            final = FinalModelRequest(Path("saved"), is_per_run=True)
+            reporter = site(server.address, SITES, None).options
+            server.run(Client(replace(reporter, final=final))).result(PATIENCE_S)
             server.finish()
 
     with monkeypatch.context() as patch:

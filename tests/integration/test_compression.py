@@ -4,11 +4,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.clients import new_client
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import compare_engines, run_simulated
 from support.samples import small
 
-from comlad_device._client import Client
+from comlad_device.connection.reconnect import Connector
 from comlad_device.connection.round_decoder import _add_in_place
 from comlad_server.setup import PreparedRun
 
@@ -76,11 +77,13 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
 
 @pytest.mark.long
 def test_devices_keep_their_model_when_the_server_is_resumed(tmp_path: Path) -> None:
-    client = Client("", tuple(range(5)))
+    def to_latest_server(_: str, keys: Path | None, timeout_s: float | None) -> Connector:
+        return Connector(server.address, keys, timeout_s)
+
+    client = new_client("", tuple(range(5)), connector=to_latest_server)
 
     for rounds in (2, 4):
         with loopback_server(with_updates(rounds), tmp_path, resume=True) as server:
-            client.server = server.address
             server._start(client.run()).result(60)
             summary = server.finish()
 

@@ -7,12 +7,12 @@ import grpc
 import numpy as np
 import pytest
 from scripts.stranger import Stranger
+from support.clients import new_client
 from support.cluster import PATIENCE_S, SMALL, wait_until
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import run_simulated
 
 from comlad.experiment import read_experiment
-from comlad_device._client import Client
 from comlad_device.connection.downloads import Datasets
 from comlad_server.connections import _datasets, _downloads
 from comlad_server.setup import prepare
@@ -47,7 +47,7 @@ def test_a_device_that_timed_out_reconnects_and_finishes(
                 super()._open(size)
 
         monkeypatch.setattr(_downloads, "_SILENCE_S", 0.2)
-        client = Client(server.address, (0, 1, 2, 3), datasets=SlowDatasets(tmp_path / "cache"))
+        client = new_client(server.address, (0, 1, 2, 3), datasets=SlowDatasets(tmp_path / "cache"))
         asyncio.run(asyncio.wait_for(client.run(), PATIENCE_S))
 
         assert server.finish()["rounds"] == TABLES["rounds"]

@@ -15,7 +15,7 @@ from support.notices import codes, only_notice
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
-from comlad_device._client import Client
+from comlad_device.client import ClientOptions
 from comlad_device.storage.kept_states import KeptStates
 from comlad_device.storage.state_files import StateFiles
 from comlad_lab.engines.device_states import Resume, networked_resume, state_directory
@@ -59,14 +59,14 @@ def with_estimator(estimator: str, attack: str) -> dict[str, Any]:
 
 def serve(run: PreparedRun, directory: Path, *, saves: bool = True) -> dict[str, Any]:
     """Start or resume a run with fresh clients that have the options of `comlad run`."""
-    create = LoopbackServer._client
+    create = LoopbackServer._client_options
     state = state_directory(run.experiment, directory / "out") if saves else None
 
-    def deferring(*arguments: Any) -> Client:
+    def deferring(*arguments: Any) -> ClientOptions:
         return replace(create(*arguments), state=state, defers_saving=True)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LoopbackServer, "_client", deferring)
+        patch.setattr(LoopbackServer, "_client_options", deferring)
         with loopback_server(run, directory, resume=True, checkpoint_every=4) as server:
             clients = [server.connect(group) for group in ((0, 1, 2), (3, 4))]
             summary = server.finish()

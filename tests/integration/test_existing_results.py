@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.clients import new_client
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.loopback import loopback_server
@@ -14,7 +15,6 @@ from support.samples import small
 
 import comlad
 from comlad.errors import ComladError
-from comlad_device._client import Client
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.cli import main
@@ -308,7 +308,7 @@ def test_a_restarted_server_sends_the_final_model_with_the_reported_scales(tmp_p
 
     with loopback_server(tables, tmp_path, resume=True, stay_s=PATIENCE_S) as server:
         final = FinalModelRequest(tmp_path / "saved")
-        server.run(Client(server.address, (0, 1, 2), data=data, final=final)).result(PATIENCE_S)
+        server.run(new_client(server.address, (0, 1, 2), data=data, final=final)).result(PATIENCE_S)
         server.finish()
 
     saved, own = (json.loads((tmp_path / x / "model.json").read_bytes()) for x in ("saved", "out"))
@@ -320,7 +320,7 @@ def test_a_restarted_server_still_refuses_a_banned_device(tmp_path: Path) -> Non
     comlad.run(write_experiment_file(tmp_path, prepared.experiment), out=tmp_path / "out")
 
     with loopback_server(prepared, tmp_path, resume=True, stay_s=PATIENCE_S) as server:
-        client = Client(server.address, (1,), final=FinalModelRequest(tmp_path / "saved"))
+        client = new_client(server.address, (1,), final=FinalModelRequest(tmp_path / "saved"))
         with pytest.raises(ServerRefusedError, match="excluded by an audit"):
             server.run(client).result(PATIENCE_S)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from support.clients import new_client
 from support.cluster import (
     PATIENCE_S,
     SMALL,
@@ -20,7 +21,6 @@ from support.cluster import (
 )
 from support.loopback import loopback_server
 
-from comlad_device._client import Client
 from comlad_device.connection.reconnect import NoServerError
 from comlad_server.cli import main as server_main
 
@@ -92,7 +92,7 @@ def test_a_device_waits_for_a_server_that_starts_later(tmp_path: Path) -> None:
 
 
 def test_a_device_gives_up_if_it_reaches_no_server_in_time() -> None:
-    client = Client("127.0.0.1:1", (0,), connect_timeout_s=0.3)
+    client = new_client("127.0.0.1:1", (0,), connect_timeout_s=0.3)
 
     with pytest.raises(NoServerError, match=r"127\.0\.0\.1:1\b.* 0\.3 s"):
         asyncio.run(client.run())

@@ -9,13 +9,13 @@ from typing import Any
 
 import grpc
 import pytest
+from support.clients import new_client
 from support.cluster import PATIENCE_S, devices, serving, summary_in, wait_until
 from support.loopback import loopback_server
 from support.notices import only_notice
 
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ReadyClaims, encode_join, encode_ready
-from comlad_device._client import Client
 from comlad_device.connection import pending_reply
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server.coordinator import Coordinator, events
@@ -141,7 +141,7 @@ def test_a_device_shows_that_it_is_working_on_the_final_model(
     monkeypatch.setattr(FinalModelRequest, "_save_and_evaluate", slow)
 
     with loopback_server(experiment(), tmp_path) as server:
-        client = server.run(Client(server.address, (0, 1, 2, 3, 4), final=FinalModelRequest()))
+        client = server.run(new_client(server.address, (0, 1, 2, 3, 4), final=FinalModelRequest()))
         assert client.result(PATIENCE_S) == 2
         summary = server.finish()
 

@@ -14,7 +14,7 @@ from support.simulated_rounds import simulate
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad.wire import state_chunks
-from comlad_device import _client
+from comlad_device.client import _stream, _trainer
 from comlad_device.connection import pending_reply, reconnect
 from comlad_server.records import model_sha256
 from comlad_server.setup import prepare
@@ -83,7 +83,7 @@ def test_an_audit_asks_again_after_a_disconnect(
             return []
         return state_chunks(request, state, offset)
 
-    monkeypatch.setattr(_client, "state_chunks", break_once)
+    monkeypatch.setattr(_stream, "state_chunks", break_once)
     with (
         loopback_server(tables | {"rounds": 4}, tmp_path) as server,
         server.devices((1, 2)),
@@ -113,7 +113,7 @@ class Computations:
 
 @pytest.fixture
 def computations(monkeypatch: pytest.MonkeyPatch) -> Iterator[Computations]:
-    monkeypatch.setattr(_client, "device_messages", held := Computations())
+    monkeypatch.setattr(_trainer, "device_messages", held := Computations())
     yield held
     held.release.set()
 

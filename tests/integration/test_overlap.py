@@ -20,7 +20,7 @@ from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad.rounds.stages import ScriptUpdate
 from comlad_deploy.scripts import running_scripts
-from comlad_device import _client
+from comlad_device.client import _trainer
 from comlad_device.connection import pending_reply
 from comlad_device.training.train_ahead import train_ahead
 from comlad_server.setup import prepare
@@ -91,8 +91,8 @@ def test_devices_train_while_their_reply_is_in_transit(
         assert event is None or await asyncio.to_thread(event.wait, PATIENCE_S)
         await send(reply, *arguments)
 
-    monkeypatch.setattr(_client, "train_ahead", announce)
-    monkeypatch.setattr(_client, "device_messages", note)
+    monkeypatch.setattr(_trainer, "train_ahead", announce)
+    monkeypatch.setattr(_trainer, "device_messages", note)
     monkeypatch.setattr(pending_reply.PendingReply, "_send", send_late)
     tables = _BUILT_IN | {"devices": {"count": 2, "overlap": True}}
     compare_engines(prepare(read_experiment(tables)), tmp_path, per_process=2)

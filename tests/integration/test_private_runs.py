@@ -153,7 +153,7 @@ def test_the_server_refuses_a_device_without_noise(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "comlad_device._client.encode_ready", lambda *_: encode_ready(ReadyClaims())
+        "comlad_device.client._joining.encode_ready", lambda *_: encode_ready(ReadyClaims())
     )
 
     with loopback_server(simulated(tmp_path), tmp_path) as server:

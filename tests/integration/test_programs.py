@@ -372,7 +372,7 @@ def test_a_device_process_imports_no_large_packages() -> None:
         [
             sys.executable,
             "-c",
-            "import comlad_device.cli, comlad_device._client, sys; print(*sys.modules)",
+            "import comlad_device.cli, comlad_device.client, sys; print(*sys.modules)",
         ],
         capture_output=True,
         text=True,
@@ -384,6 +384,48 @@ def test_a_device_process_imports_no_large_packages() -> None:
         *("matplotlib", "rich", "sklearn", "scipy", "pandas", "click", "typer", "torch"),
         *("comlad_server", "comlad_deploy", "comlad_lab"),
     }
+
+
+# Imports every module, because a device imports many of them only when a run needs them.
+IMPORT_DEVICE_CODE = """
+import importlib, pathlib, sys
+import comlad, comlad_device
+
+comlad.join, comlad.save_initial
+for package in (comlad, comlad_device):
+    folder = pathlib.Path(package.__file__).parent
+    for file in sorted(folder.rglob("*.py")):
+        parts = file.relative_to(folder.parent).with_suffix("").parts
+        if parts[-1] == "__main__" or "adapters" in parts:
+            continue
+        try:
+            importlib.import_module(".".join(parts).removesuffix(".__init__"))
+        except ModuleNotFoundError as error:
+            if error.name != "torch":
+                raise
+print(*sys.modules)
+"""
+
+
+@pytest.mark.long
+def test_a_device_imports_nothing_that_only_the_server_needs() -> None:
+    command = [sys.executable, "-c", IMPORT_DEVICE_CODE]
+
+    loaded = set(subprocess.check_output(command, text=True).split())
+
+    assert {"comlad_device.cli", "comlad_device.byzantine", "comlad_device.script._run"} < loaded
+    packages = {name.partition(".")[0] for name in loaded}
+    assert not packages & {"comlad_server", "comlad_deploy", "comlad_lab"}
+
+
+@pytest.mark.long
+def test_a_script_imports_neither_pytorch_nor_grpc() -> None:
+    command = [sys.executable, "-c", "import sys, comlad; comlad.join; print(*sys.modules)"]
+
+    loaded = set(subprocess.check_output(command, text=True).split())
+
+    assert "comlad.arrays.torch_internals" in loaded
+    assert not loaded & {"torch", "grpc"}
 
 
 @pytest.mark.long

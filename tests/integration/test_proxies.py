@@ -12,6 +12,7 @@ from typing import Any
 
 import grpc
 import pytest
+from support.clients import new_client
 from support.cluster import (
     PATIENCE_S,
     SMALL,
@@ -31,7 +32,6 @@ from support.system_hosts import installed
 from comlad.config import split_address
 from comlad.experiment import read_experiment
 from comlad_deploy.keys._authority import make_keys
-from comlad_device._client import Client
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_server.setup import prepare
 
@@ -83,7 +83,7 @@ def test_nginx_passes_a_run_on(
 
     with ThreadPoolExecutor() as threads, nginx(block, tmp_path, listen) as address:
         device = threads.submit(
-            asyncio.run, Client(address, (0, 1, 2, 3), connect_timeout_s=PATIENCE_S).run()
+            asyncio.run, new_client(address, (0, 1, 2, 3), connect_timeout_s=PATIENCE_S).run()
         )
         wait_until(lambda: "a load balancer returned an HTTP error" in caplog.text, "a warning")
         with loopback_server(LARGE, tmp_path, listen=listen) as server:

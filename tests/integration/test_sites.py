@@ -9,13 +9,14 @@ from typing import Any
 import grpc.aio
 import numpy as np
 import pytest
+from support.clients import new_client
 from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
 from support.expected_errors import raises
 from support.loopback import loopback_server, run_on_loopback
 
 import comlad
 from comlad.experiment import HeldOutEvaluator, read_experiment
-from comlad_device._client import Client
+from comlad_device.client import Client
 from comlad_device.connection import downloads, rpc
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_lab.cli import main
@@ -152,7 +153,7 @@ def test_a_study_uses_site_metrics_if_the_server_has_none(data: str, tmp_path: P
 
 
 def saving(address: str, devices: tuple[int, ...], data: str, directory: Path) -> Client:
-    return Client(address, devices, data=data, final=FinalModelRequest(directory))
+    return new_client(address, devices, data=data, final=FinalModelRequest(directory))
 
 
 @pytest.mark.long
@@ -164,7 +165,9 @@ def test_a_device_saves_the_model_of_the_server_that_it_confirms(data: str, tmp_
         experiment = tables(data, rounds=1, devices={"count": 3}, step={"learning_rate": rate})
         del experiment["attack"]
         with loopback_server(experiment, tmp_path / str(rate)) as server:
-            server.run(Client(server.address, (0, 1, 2), data=data, final=final)).result(PATIENCE_S)
+            server.run(new_client(server.address, (0, 1, 2), data=data, final=final)).result(
+                PATIENCE_S
+            )
             server.finish()
 
         saved = (tmp_path / "saved/model.npy").read_bytes()

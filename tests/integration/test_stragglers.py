@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from scripts.stranger import Stranger, request
 from support.breaking_link import breaking_link
+from support.clients import new_client
 from support.cluster import wait_until
 from support.feature_pairs import BASE, FEATURES
 from support.loopback import LoopbackServer, loopback_server, run_on_loopback
@@ -21,8 +22,7 @@ from support.simulated_rounds import simulate
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
-from comlad_device import _client
-from comlad_device._client import Client
+from comlad_device.client import _stream, _trainer
 from comlad_device.connection import pending_reply
 from comlad_device.connection.rpc import fetch_estimator_state
 from comlad_device.privacy.ledger import Ledger
@@ -93,7 +93,7 @@ class Delays:
 
 @pytest.fixture
 def delays(monkeypatch: pytest.MonkeyPatch) -> Iterator[Delays]:
-    monkeypatch.setattr(_client, "device_messages", held := Delays())
+    monkeypatch.setattr(_trainer, "device_messages", held := Delays())
     monkeypatch.setattr(pending_reply, "_LONG_COMPUTATION_S", -1.0)  # always use a thread
     yield held
     held.ended.set()
@@ -161,7 +161,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
             await asyncio.sleep(0.002)
         return await fetch_estimator_state(*arguments)
 
-    monkeypatch.setattr(_client, "fetch_estimator_state", fetch)
+    monkeypatch.setattr(_stream, "fetch_estimator_state", fetch)
     with loopback_server(prepared, tmp_path) as first, first.devices((2, 3), *OTHERS[1:]):
         with first.devices((0, 1)):
             first.wait_for_rounds(3)
@@ -320,7 +320,7 @@ def test_a_straggler_spends_privacy_only_on_the_rounds_that_it_computes(
         server = stack.enter_context(loopback_server(tables, tmp_path))
         delays.slow_down(server, {0: 4})
         clients = [
-            server.run(Client(server.address, (device,), data=data, ledger=ledger))
+            server.run(new_client(server.address, (device,), data=data, ledger=ledger))
             for device, ledger in enumerate(ledgers)
         ]
         summary = server.finish()

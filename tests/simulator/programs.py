@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 from unittest.mock import patch
 
 import numpy as np
@@ -23,8 +23,9 @@ from scripts.filter_program import filter_table
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import RoundError
 from comlad.rounds import NO_STATE, Assignment, DeviceGroup, Devices, DeviceStates
-from comlad_device._client import Client
-from comlad_device._participation import keep_running
+from comlad_device.client import Client, ClientOptions, keep_running
+from comlad_device.client._attempt import Attempt
+from comlad_device.client._trainer import Trainer
 from comlad_device.connection.diagnosis import Cause, Failure
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.pending_reply import Computed
@@ -149,7 +150,7 @@ class Server(Program):
 
     @contextmanager
     def without_sockets(self) -> Iterator[None]:
-        """Let `serve` listen on the simulated network during the block."""
+        """Let `serve` and the clients use the simulated network and the oracles in the block."""
         slots = SimpleNamespace(monitor=lambda: asyncio.sleep(0))
         no_server = Failure(Cause.ABSENT, "nothing listens")
         with (
@@ -157,6 +158,7 @@ class Server(Program):
             patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),
             patch("comlad_device.connection.reconnect.explain_failure", lambda *_: no_server),
             patch("comlad_device.connection.reconnect.proxy_for", lambda _: None),
+            patch("comlad_device.client._stream.Trainer", _Trainer),
         ):
             yield
 
@@ -240,22 +242,23 @@ class Device(Program):
         has_estimator = scenario.tables["estimator"]["kind"] != "plain"
         has_state = site.keeps_state or has_estimator or scenario.overlaps
         scripts = _Launcher(site, self._oracles)
-        client = _Client(
+        options = _Options(
             server=_ADDRESS,
             devices=site.devices,
             attack=_attack_of(site),
             connector=lambda *options: _Connector(*options, device=self),
             state=self.directory if has_state else None,
             final=FinalModelRequest() if site.wants_model else None,
-            start_script=scripts.start if scenario.uses_scripts else None,
             keeps_running=site.keeps_running,
+            slowdown=cast(Slowdown, _ChangingSlowdown()),
+            device=self,
+            oracles=self._oracles,
         )
-        client.device = self
-        client.oracles = self._oracles
-        with closing_attack(client.attack):
+        client = Client(options, start_script=scripts.start if scenario.uses_scripts else None)
+        with closing_attack(options.attack):
             return await self._take_part(client, scripts)
 
-    async def _take_part(self, client: "_Client", scripts: "_Launcher") -> bool:
+    async def _take_part(self, client: Client, scripts: "_Launcher") -> bool:
         site = self.site
         if site.keeps_running:
             await keep_running(client, scripts)
@@ -288,11 +291,33 @@ class _Connector(Connector):
         yield
 
 
-class _Client(Client):
-    """The real client, which also tells the oracles from which model each update was computed."""
+class _ChangingSlowdown:
+    """Stands in for a `Slowdown`, because faults change a device's speed while it runs."""
+
+    def __init__(self) -> None:
+        self.current = Slowdown()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.current, name)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Options(ClientOptions):
+    """A client's options, through which its `_Trainer` finds the simulation."""
 
     device: Device
     oracles: Oracles
+
+
+class _Trainer(Trainer):
+    """The real trainer, which also tells the oracles from which model each update was computed."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        super().__init__(attempt)
+        options = cast(_Options, attempt.process.options)
+        self.device = options.device
+        self.oracles = options.oracles
+        self.slowdown = cast(_ChangingSlowdown, options.slowdown)
 
     def _compute(
         self,
@@ -303,12 +328,12 @@ class _Client(Client):
     ) -> Computed:
         self.device.log(f"computes round {assignment.round}")
         self.oracles.device_assigned(group, assignment)
-        self.slowdown = Slowdown(
+        self.slowdown.current = Slowdown(
             step_seconds=self.device.compute_s / group.method.local.settings.steps
         )
         computed = super()._compute(group, assignment, before, ahead)
 
-        script = self.script
+        script = self._attempt.script
         states = [before.get(device, NO_STATE).estimator for device in group.devices]
         batch = group.method.start.add_to(group.tasks(assignment), states)
         if ahead is not None and ahead.result is not None:

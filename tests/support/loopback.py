@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
 from threading import Thread
@@ -19,7 +20,7 @@ from comlad.errors import RoundError
 from comlad.experiment import ExternalAttack, code_directories, read_experiment, secrets_of
 from comlad.rounds import process_groups
 from comlad.system.tls import PeerIdentity, read_keys
-from comlad_device._client import Client
+from comlad_device.client import Client, ClientOptions
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
@@ -120,9 +121,8 @@ class LoopbackServer:
         self, group: Iterable[int], keys: Path | None = None, address: str = ""
     ) -> Future[int]:
         """Start a client, optionally with its own keys or route; it returns the round count."""
-        client = self._client(tuple(group), keys or self._keys)
-        client.server = address or self.address
-        return self.run(client)
+        options = self._client_options(tuple(group), keys or self._keys)
+        return self.run(Client(replace(options, server=address or self.address)))
 
     def run(self, client: Client) -> Future[int]:
         """Start a client with custom settings."""
@@ -150,25 +150,27 @@ class LoopbackServer:
         if event["event"] == "listening":
             self._addresses.put(event["address"])
 
-    def _client(self, group: tuple[int, ...], keys: Path | None) -> Client:
+    def _client_options(self, group: tuple[int, ...], keys: Path | None) -> ClientOptions:
         experiment = self._prepared.experiment
         code = tuple(code_directories(experiment))
         data = self._prepared.device_source or None
         if keys is not None and group:
             keys = read_keys(keys, PeerIdentity.of_devices(group)).directory
-        client = Client(
+        options = ClientOptions(
             self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
         )
         if self._prepared.held_out_by_device.keys() & {*group}:
-            client.reports = True
-            client.final = FinalModelRequest()
+            options = replace(options, reports=True, final=FinalModelRequest())
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)
         if group[:1] in byzantine:
             assert not isinstance(experiment.attack, ExternalAttack)
-            client.attack = experiment.attack
-            client.attack_options = experiment.attack_options
-            client.secrets = secrets_of(experiment)
-        return client
+            options = replace(
+                options,
+                attack=experiment.attack,
+                attack_options=experiment.attack_options,
+                secrets=secrets_of(experiment),
+            )
+        return options
 
 
 @contextmanager

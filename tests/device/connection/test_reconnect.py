@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 from scripts.stranger import Stranger
+from support.clients import new_client
 from support.cluster import PATIENCE_S, SMALL, free_address, wait_until
 from support.loopback import loopback_server
 from support.viewing import watch
 
 from comlad_deploy.keys._authority import make_keys
-from comlad_device._client import Client
 from comlad_device.connection import reconnect
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
 from comlad_lab.commands.watch import WatchError
@@ -46,7 +46,7 @@ def test_keys_that_do_not_fit_give_one_message_in_either_order(
     def run_device() -> str:
         with pytest.raises(ServerRefusedError, match=reason) as caught:
             asyncio.run(
-                Client(
+                new_client(
                     address, (0,), keys=own and own / "device-0", connect_timeout_s=PATIENCE_S
                 ).run()
             )
@@ -74,7 +74,7 @@ def test_a_device_outlasts_a_server_with_other_keys_and_the_loss_of_its_own(
     with ThreadPoolExecutor() as threads:
         with loopback_server(SMALL, tmp_path, listen=address, keys=keys) as server:
             device = threads.submit(
-                asyncio.run, Client(address, keys=own, connect_timeout_s=PATIENCE_S).run()
+                asyncio.run, new_client(address, keys=own, connect_timeout_s=PATIENCE_S).run()
             )
             wait_until(lambda: server.count("ready") > 0, "the device")
             server.stop()
@@ -100,7 +100,7 @@ def test_a_device_waits_until_an_older_stream_with_its_id_has_ended(
     with loopback_server(SMALL, tmp_path) as server:
         with Stranger(server.address, [2]):
             with pytest.raises(NoServerError):
-                asyncio.run(Client(server.address, (2,), connect_timeout_s=0.3).run())
+                asyncio.run(new_client(server.address, (2,), connect_timeout_s=0.3).run())
             caplog.clear()
             device = server.connect(range(4))
             logged(caplog, "yet: device 2 ")

@@ -7,7 +7,7 @@ import os
 import tracemalloc
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,7 @@ from comlad.rng import Purpose, device_generator, device_key
 from comlad.rounds.privacy import Privacy
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_dataset, encode_finished
-from comlad_device._client import Client
+from comlad_device.client import Client, ClientOptions
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_device.privacy import protection
 from comlad_device.privacy.ledger import Ledger
@@ -78,7 +78,9 @@ class Hostile:
         **options: Any,
     ) -> None:
         ledger = None if budget is None else Ledger(self.directory / "ledger", budget, 1e-5)
-        client = Client("", (0, 1), data=write_records(self.directory), ledger=ledger, **options)
+        client = ClientOptions(
+            "", (0, 1), data=write_records(self.directory), ledger=ledger, **options
+        )
         with (self.directory / "0.csv").open("a") as file:
             file.write(self.last_row)
         with closing(ledger) if ledger else nullcontext():
@@ -88,7 +90,9 @@ class Hostile:
         lines = (self.directory / "ledger").read_text().splitlines()
         return sum(json.loads(line)["rounds"] for line in lines)
 
-    async def _serve(self, client: Client, first: pb.Welcome, rounds: Sequence[pb.Round]) -> None:
+    async def _serve(
+        self, client: ClientOptions, first: pb.Welcome, rounds: Sequence[pb.Round]
+    ) -> None:
         async def train(_: object, context: Any) -> None:
             await context.read()  # Join
             for response in (
@@ -111,10 +115,10 @@ class Hostile:
         methods: dict[str, Any] = {"Train": grpc.stream_stream_rpc_method_handler(train)}
         service = grpc.method_handlers_generic_handler("comlad.v1.TrainingService", methods)
         server.add_generic_rpc_handlers((service,))
-        client.server = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+        address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
         await server.start()
         try:
-            await client.run()
+            await Client(replace(client, server=address)).run()
         finally:
             await server.stop(None)
 
@@ -236,7 +240,7 @@ def test_fails_if_other_code_asks_for_a_gradient(
     def bypass(group: Any, assignment: Any, *_: object) -> None:
         group.method.local.objective.gradients(assignment.model, assignment.tasks)
 
-    monkeypatch.setattr("comlad_device._client.device_messages", bypass)
+    monkeypatch.setattr("comlad_device.client._trainer.device_messages", bypass)
 
     with raises("conflict", "--ledger"):
         server.run(welcome(), [round_of(0)])

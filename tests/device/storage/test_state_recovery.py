@@ -9,6 +9,7 @@ import grpc
 import grpc.aio
 import numpy as np
 import pytest
+from support.clients import new_client
 from support.reply_samples import messages_to, reply_to
 from support.samples import initial_state, small
 
@@ -28,7 +29,7 @@ from comlad.rounds import (
 )
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_dataset, encode_estimator_state, encode_finished
-from comlad_device._client import Client
+from comlad_device.client._trainer import Trainer
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.rounds import plan_round
@@ -101,7 +102,7 @@ class FakeServer:
         port = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         try:
-            client = Client(f"127.0.0.1:{port}", devices, attack)
+            client = new_client(f"127.0.0.1:{port}", devices, attack)
             return await asyncio.wait_for(client.run(), PATIENCE_S)
         finally:
             await server.stop(grace=None)
@@ -226,16 +227,16 @@ def test_requests_again_after_a_reply_of_another_process() -> None:
 
 
 def test_keeps_its_state_before_sending() -> None:
-    client = Client("nowhere:0", (0,))
+    client = new_client("nowhere:0", (0,))
     group = group_of(0)
     assignment = plan_round(PREPARED.method, initial_state(PREPARED)).assignment_for([0])
 
-    client._compute(group, assignment, {})  # none of its messages is sent
+    Trainer(client._attempt)._compute(group, assignment, {})  # none of its messages is sent
 
     _, expected = device_messages(group, assignment, {})
     checksum = fingerprint(expected[0].estimator, group.method.estimator.replicated) or 0
     accepted = replace(assignment, round=1, last_accepted=(LastAccepted(1, checksum),))
-    history = client._states.history
+    history = client._process.states.history
     states, lost = history.states_before(accepted, group.devices, group.method.state)
     assert not lost
     estimate = expected[0].estimator["estimate"]

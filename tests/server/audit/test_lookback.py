@@ -97,7 +97,10 @@ def test_catches_it_over_a_network_as_in_one_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared = unaudited("byz-dm21", "audit.keep_replies=true")
-    for module in ("comlad_lab.engines.inprocess._simulated_devices", "comlad_device._client"):
+    for module in (
+        "comlad_lab.engines.inprocess._simulated_devices",
+        "comlad_device.client._trainer",
+    ):
         forge(monkeypatch, module, -1000)
 
     with loopback_server(prepared, tmp_path) as server, server.devices([0, 1, 3, 4]):

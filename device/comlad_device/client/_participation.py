@@ -17,7 +17,7 @@ from typing import Any
 
 from comlad.algorithms.attacks import closing_attack
 from comlad.errors import AttackError, ConfigError, Notice, describe_exception, log_notice
-from comlad_device._client import Client
+from comlad_device.client._client import Client
 from comlad_device.connection.reconnect import NoServerError, ServerRefusedError
 from comlad_device.launcher.launcher import ScriptLauncher
 from comlad_device.launcher.process import RunReplacedError, ScriptError
@@ -46,16 +46,17 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
         NoServerError: The server was unreachable for the client's `connect_timeout_s`.
         ScriptError: A signal has closed `scripts`.
     """
-    logger.info("waiting for a run at %s", client.server)
+    logger.info("waiting for a run at %s", client.options.server)
     pause_s = 0.0
     while not scripts.is_closed:
         started = monotonic()
         earlier_run = client.run_id
         try:
-            with closing_attack(client.attack):
+            with closing_attack(client.options.attack):
                 await _join_next_run(client, scripts)
         except Exception as error:
-            has_timed_out = isinstance(error, NoServerError) and bool(client.connect_timeout_s)
+            timeout_s = client.options.connect_timeout_s
+            has_timed_out = isinstance(error, NoServerError) and bool(timeout_s)
             if has_timed_out or scripts.is_closed:
                 raise
             if client.run_id != earlier_run or monotonic() - started >= _STABLE_S:
@@ -65,7 +66,7 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
         else:
             pause_s = 0.0
             await asyncio.sleep(_POLL_S * random.uniform(1, 2))
-        client.reset()
+        client.begin_next_attempt()
     raise ScriptError("the device is stopping")
 
 
@@ -83,7 +84,7 @@ async def _join_next_run(client: Client, scripts: ScriptLauncher) -> None:
     rounds = await _train(client, scripts)
     if client.has_joined:
         await _complete(client, scripts, rounds)
-        logger.info("waiting for the next run at %s", client.server)
+        logger.info("waiting for the next run at %s", client.options.server)
 
 
 async def _train(client: Client, scripts: ScriptLauncher) -> int:
@@ -106,8 +107,7 @@ async def _train(client: Client, scripts: ScriptLauncher) -> int:
 async def _complete(client: Client, scripts: ScriptLauncher, rounds: int) -> None:
     logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
     await asyncio.to_thread(scripts.wait)
-    if client.final is not None:
-        client.final.check_saved()
+    client.check_saved()
 
 
 async def _recover(
@@ -115,7 +115,7 @@ async def _recover(
 ) -> None:
     """Log a failure, end the script, and pause before the next attempt."""
     logger.debug("failed", exc_info=error)
-    reason = describe_failure(error, client.server)
+    reason = describe_failure(error, client.options.server)
     if isinstance(error, RunReplacedError):
         notice = Notice(
             "script-replaced-for-new-run",

@@ -1,0 +1,22 @@
+"""The client of a device process: joins a run, replies to its rounds, and reconnects.
+
+Values with the same lifetime share an object, and a new lifetime is a new object:
+
+    ClientOptions  the process; frozen
+    ProcessState   the process; the devices' states, and the reply in progress
+    Attempt        until --keep-running waits for the next run; the script
+    JoinedRun      until the training settings change; the local data and the model's copy
+    Admission      until the server cannot resume a round; the device group and the decoder
+    Stream         one connection
+
+No object outlasts those above it. Read `_stream.py` first: it replies to the server's messages.
+`_client.py` reconnects, and `_participation.py` implements --keep-running.
+
+This package imports gRPC, so import it only after `configure_grpc`.
+"""
+
+from comlad_device.client._client import Client
+from comlad_device.client._options import ClientOptions
+from comlad_device.client._participation import describe_failure, join_one_run, keep_running
+
+__all__ = ["Client", "ClientOptions", "describe_failure", "join_one_run", "keep_running"]

@@ -1,0 +1,138 @@
+"""One attempt to take part in a run, with its training script.
+
+A process makes a single attempt, unless it has --keep-running. An attempt spans any number of
+streams and server restarts. The next attempt starts a fresh script and reads the data again.
+"""
+
+import asyncio
+import logging
+
+from comlad.errors import ConfigError, Notice, log_notice
+from comlad.rounds import DeviceGroup
+from comlad.rounds.stages import ScriptUpdate
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import Welcome, decode_welcome
+from comlad_device.client._joined_run import Admission, JoinedRun
+from comlad_device.client._process import ProcessState
+from comlad_device.launcher.process import OutdatedScriptError, ScriptProcess
+from comlad_device.privacy.protection import check_privacy
+from comlad_device.script import RunFacts
+
+logger = logging.getLogger(__name__)
+
+
+class ChangedScriptError(Exception):
+    """A fresh script has a different version or state, so the device must join again."""
+
+
+class Attempt:
+    """Owns the script, and decides which values of earlier streams a new stream may use.
+
+    Attributes:
+        process: The state that outlasts this attempt.
+        script: The training script; None until a run needs one.
+        run: The joined run; None until a server has admitted the devices.
+        admission: The admission that a new stream can resume; None if it must join again.
+    """
+
+    def __init__(self, process: ProcessState, script: ScriptProcess | None = None) -> None:
+        self.process = process
+        self.script = script
+        self.run: JoinedRun | None = None
+        self.admission: Admission | None = None
+
+    @property
+    def script_version(self) -> str:
+        return "" if self.script is None else self.script.version
+
+    @property
+    def script_signature(self) -> str:
+        return "" if self.script is None else self.script.snapshots.signature
+
+    def accept_welcome(self, sent: pb.Welcome) -> tuple[Welcome, JoinedRun]:
+        """End the previous admission, check the Welcome, and return it with its run.
+
+        Raises:
+            ConfigError: The run conflicts with the client's options.
+            MessageError: The Welcome is invalid.
+        """
+        process = self.process
+        options = process.options
+        self.admission = None
+        process.states.begin_stream()
+
+        welcome = decode_welcome(sent, process.devices, options.code)
+        check_privacy(
+            welcome,
+            attack=options.attack,
+            ledger=options.ledger,
+            simulates=options.simulates_privacy,
+            reports=options.reports,
+        )
+
+        if welcome.run_id != process.run_id:
+            process.begin_run(welcome)
+        if self.run is None or not self.run.matches(welcome):
+            self.run = JoinedRun(welcome, options)
+        process.devices = welcome.devices
+        return welcome, self.run
+
+    async def attach_script(self, welcome: Welcome, group: DeviceGroup) -> None:
+        """Let the script check the server's model, and make it compute the device's updates."""
+        stage = group.method.local
+        has_script = self.script is not None or self.process.start_script is not None
+        if not isinstance(stage, ScriptUpdate):
+            if has_script:
+                message = 'a training script can only join a run with [problem] kind = "external"'
+                raise ConfigError(message, key="problem.kind", code="conflict")
+            return
+        if not has_script or len(group.devices) > 1:
+            problem = "each device of this run needs its own training script"
+            fix = "pass one --device, and append the script's command, as in: -- python train.py"
+            raise ConfigError(f"{problem}; {fix}", key="--device", code="missing")
+        welcome.check_compatibility(self.process.options.attack)
+
+        await asyncio.to_thread(self._welcome_script, welcome, stage)
+
+    def replace_script(self, error: OutdatedScriptError) -> None:
+        """Start a fresh script without leaving the round.
+
+        Raises:
+            OutdatedScriptError: This process cannot start scripts.
+            ChangedScriptError: The fresh script cannot continue the round.
+        """
+        if self.process.start_script is None:
+            raise error
+        notice = Notice(
+            "script-replaced-after-resume",
+            "starting a fresh script, because the resumed run has changed",
+        )
+        log_notice(logger, notice)
+        assert self.admission is not None
+        stage = self.admission.group.method.local
+        assert isinstance(stage, ScriptUpdate)
+
+        previous = (self.script_version, self.script_signature)
+        self.script = None
+        self._welcome_script(self.admission.welcome, stage)
+        if (self.script_version, self.script_signature) != previous:
+            self.admission = None
+            raise ChangedScriptError("the fresh script differs from the previous one")
+
+    def _welcome_script(self, welcome: Welcome, stage: ScriptUpdate) -> None:
+        """Start the script if there is none, and tell it about the run."""
+        if self.script is None:
+            assert self.process.start_script is not None
+            self.script = self.process.start_script()
+
+        facts = RunFacts(
+            id=welcome.run_id,
+            name=welcome.run_name,
+            rounds=welcome.rounds,
+            device_count=welcome.device_count,
+            config=welcome.script_settings.to_table(),
+        )
+        device = welcome.devices[0]
+        self.script.welcome(stage, device, welcome.keys[0], facts)
+        self.script.evaluation_every = welcome.evaluation_every
+        stage.scripts[device] = self.script

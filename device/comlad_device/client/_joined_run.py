@@ -1,0 +1,120 @@
+"""The values that a client derives from a Welcome, and keeps across reconnections.
+
+A `JoinedRun` lasts as long as the server sends the same training settings, even if it restarts. An
+`Admission` lasts only as long as the server offers each new stream to resume its round.
+"""
+
+from dataclasses import dataclass
+
+from comlad.problems import Arrays
+from comlad.rounds import Arithmetic, Assignment, DeviceGroup
+from comlad.rounds.privacy import NoisyGradients
+from comlad.rounds.stages import LocalUpdate
+from comlad.wire import ReadyClaims, Welcome
+from comlad_device.client._options import ClientOptions
+from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_device.launcher.process import ScriptProcess
+from comlad_device.privacy.protection import protected_group
+from comlad_device.training.own_data import OwnData
+
+
+class JoinedRun:
+    """The values that depend only on a run's training settings. Each is computed on first use.
+
+    Attributes:
+        model: The devices' copy of the model; None unless the downlink is compressed.
+    """
+
+    def __init__(self, welcome: Welcome, options: ClientOptions) -> None:
+        self.model: ModelCopy | None = None
+        self._settings = welcome.training_settings()
+        self._options = options
+        self._own_data: OwnData | None = None
+        self._arithmetic: Arithmetic | None = None  # cached, because it costs a gradient
+        self._protected_group: DeviceGroup | None = None
+
+    @property
+    def model_id(self) -> int | None:
+        """Identifies the copy of the model to the server; None if there is no copy."""
+        return None if self.model is None else self.model.id
+
+    def matches(self, welcome: Welcome) -> bool:
+        """Return True if a later Welcome has the same training settings.
+
+        The run ID is not enough, because a hostile server can change anything under the same ID.
+        """
+        return welcome.training_settings() == self._settings
+
+    def own_data(self, welcome: Welcome) -> OwnData:
+        """The devices' local data; raises the errors of `OwnData`."""
+        if self._own_data is None:
+            options = self._options
+            self._own_data = OwnData(welcome, options.data, options.attack, reports=options.reports)
+        return self._own_data
+
+    def group(self, welcome: Welcome, arrays: Arrays) -> DeviceGroup:
+        """Return the devices that train on `arrays`, with secret noise if there is a ledger."""
+        group = self._new_group(welcome, arrays)
+        ledger = self._options.ledger
+        if ledger is None:
+            return group
+
+        # This group is kept. It caches its last reply, so resending costs no privacy.
+        if self._protected_group is None:
+            self._protected_group = protected_group(welcome, group, arrays, ledger)
+        return self._protected_group
+
+    def adopt_scales(self, scaled: Welcome) -> DeviceGroup:
+        """Encode the local data with the scales that the server has added, and return its group."""
+        self._settings = scaled.training_settings()
+        own_data = self.own_data(scaled)
+        own_data.encode(scaled)
+        return self._new_group(scaled, own_data.arrays)
+
+    def claims(
+        self, welcome: Welcome, arrays: Arrays, local: LocalUpdate, script: ScriptProcess | None
+    ) -> ReadyClaims:
+        """The claims of the Ready message, about the devices' data and about this process."""
+        claims = self.own_data(welcome).claims(welcome, arrays)
+        if self._arithmetic is None:
+            self._arithmetic = welcome.arithmetic(local)
+        claims = claims._replace(
+            arithmetic=self._arithmetic,
+            audited=welcome.audited,
+            script_version="" if script is None else script.version,
+            wants_unused=True,
+            adds_noise=isinstance(local, NoisyGradients),
+            has_local_tensors=script is not None and script.has_local_tensors,
+        )
+        if welcome.downlink_bits is None:
+            return claims
+
+        if self.model is None:
+            script_weights = None if script is None else script.initial
+            self.model = ModelCopy(welcome, local.objective, script_weights)
+        return claims._replace(model_id=self.model.id)
+
+    def _new_group(self, welcome: Welcome, arrays: Arrays) -> DeviceGroup:
+        options = self._options
+        return welcome.group(arrays, options.attack, options.secrets, options.attack_options)
+
+
+@dataclass
+class Admission:
+    """The result of one exchange of Welcome and Ready. A stream that resumes a round reuses it.
+
+    Attributes:
+        run: The run that the devices have joined.
+        welcome: The server's settings, including the scales of the columns.
+        claims: The contents of the Ready message.
+        group: The devices of this process.
+        decoder: Decodes the rounds, and keeps a round that has arrived only in part.
+        assignment: A round whose computation has not begun.
+    """
+
+    run: JoinedRun
+    welcome: Welcome
+    claims: ReadyClaims
+    group: DeviceGroup
+    decoder: RoundDecoder
+    assignment: Assignment | None = None

@@ -1,0 +1,64 @@
+"""The options of a client, which are fixed for the life of its process."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Literal
+
+from comlad.algorithms.attacks import Attack
+from comlad.rounds import AttackOptions, Secrets
+from comlad_device.connection.downloads import Datasets, FinalModelRequest
+from comlad_device.connection.reconnect import Connector
+from comlad_device.privacy.ledger import Ledger
+from comlad_device.training.pacing import Slowdown
+
+
+@dataclass(frozen=True)
+class ClientOptions:
+    """The choices of a device's operator. No server can change them.
+
+    Attributes:
+        server: The server's address, as HOST:PORT.
+        devices: The IDs of this process's devices; empty for all IDs in its certificate.
+        attack: The devices' attack; None if they are honest.
+        secrets: Tells an omniscient attacker about the other devices, and who is Byzantine in each
+            round. Without it, all devices of this process always attack.
+        attack_options: The settings that all attacks share, such as their schedule.
+        keys: The directory with the TLS keys; None disables TLS.
+        connect_timeout_s: How long the server may be unreachable; None keeps trying forever.
+        connector: Creates the `Connector` from `server`, `keys` and `connect_timeout_s`.
+        code: The directories with the files that the experiment refers to (--code).
+        data: The devices' local data (--data).
+        reports: Hold out part of `data`, and report metrics on it (--report).
+        state: Where the devices' states are saved; see `open_state_files`.
+        defers_saving: This process restarts only together with its server; see `KeptStates`.
+        ledger: Records the spent privacy budget. With a ledger, only protected runs are joined.
+        simulates_privacy: Allow local data in a run whose noise is derived from the seed.
+        datasets: Downloads and caches the dataset.
+        slowdown: Emulates slower hardware.
+        final: The request for the final model; None if this process does not need the model.
+        keeps_running: The process waits for the next run, which may extend the same run.
+    """
+
+    server: str
+    devices: tuple[int, ...] = ()
+    attack: Attack | None = None
+    secrets: Secrets | None = None
+    attack_options: AttackOptions | None = None
+    keys: Path | None = None
+    connect_timeout_s: float | None = None
+    connector: Callable[[str, Path | None, float | None], Connector] = Connector
+    code: tuple[Path, ...] = ()
+    data: str | None = None
+    reports: bool = False
+    state: Path | Literal["auto"] | None = None
+    defers_saving: bool = False
+    ledger: Ledger | None = None
+    simulates_privacy: bool = False
+    datasets: Datasets = field(default_factory=Datasets)
+    slowdown: Slowdown = field(default_factory=Slowdown)
+    final: FinalModelRequest | None = None
+    keeps_running: bool = False
+
+    def create_connector(self) -> Connector:
+        return self.connector(self.server, self.keys, self.connect_timeout_s)

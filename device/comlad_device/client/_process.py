@@ -1,0 +1,79 @@
+"""The state of a client that lasts as long as its process, even from one run to the next."""
+
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import PROCESS_KEY_BYTES, Welcome
+from comlad_device.client._options import ClientOptions
+from comlad_device.connection.downloads import FinalModelRequest
+from comlad_device.connection.pending_reply import PendingReply
+from comlad_device.launcher.process import ScriptProcess
+from comlad_device.storage.kept_states import KeptStates
+from comlad_device.training.ahead import TrainingAhead
+from comlad_device.training.unused import UnusedLog
+from comlad_device.training.utilization import UtilizationMeter
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class KnownRun:
+    """A run ID that a server has announced. It stays the same if the run is resumed or extended."""
+
+    id: str
+    utilization: UtilizationMeter = field(default_factory=UtilizationMeter)
+
+
+class ProcessState:
+    """The state that all attempts and streams of a client share.
+
+    Args:
+        options: The client's options.
+        start_script: See `Client`.
+        has_script: A script computes the updates, and therefore needs the final model.
+
+    Attributes:
+        key: A random secret, by which the server recognizes this process on a new stream.
+        devices: The IDs in the options, or those of the latest Welcome.
+        final: The request for the final model; None if this process does not need the model.
+        known_run: The run of the latest Welcome; None before the first one.
+        finished_run: The last run that these devices saw to its end.
+    """
+
+    def __init__(
+        self,
+        options: ClientOptions,
+        start_script: Callable[[], ScriptProcess] | None,
+        *,
+        has_script: bool,
+    ) -> None:
+        self.options = options
+        self.start_script = start_script
+        self.key = os.urandom(PROCESS_KEY_BYTES)
+        self.devices = options.devices
+        self.final = options.final
+        if has_script and self.final is None:
+            self.final = FinalModelRequest()
+
+        self.states = KeptStates(options.state, may_defer=options.defers_saving)
+        self.pending = PendingReply()
+        self.ahead = TrainingAhead()
+        self.unused = UnusedLog()
+        self.known_run: KnownRun | None = None
+        self.finished_run: pb.FinishedRun | None = None
+
+    @property
+    def run_id(self) -> str | None:
+        return None if self.known_run is None else self.known_run.id
+
+    def begin_run(self, welcome: Welcome) -> None:
+        """Switch to a run with a new ID, which must not use anything from an earlier run."""
+        self.known_run = KnownRun(welcome.run_id)
+        logger.info("the server runs %r, with the id %s", welcome.run_name[:100], welcome.run_id)
+        if self.final is not None:
+            self.final.check_run(welcome.run_id)
+            self.final.reset()
+        self.states.begin_run(welcome)

@@ -1,0 +1,252 @@
+"""One Train stream: join or resume, and then reply to the server's messages."""
+
+import logging
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+
+from comlad.errors import MessageError, Notice, Status, log_notice
+from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, StateRequest
+from comlad.system.allocator import return_freed_memory
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import encode_join, encode_ready, parse_response, state_chunks
+from comlad_device.client._attempt import Attempt
+from comlad_device.client._joined_run import Admission
+from comlad_device.client._joining import join_run
+from comlad_device.client._trainer import Trainer
+from comlad_device.connection.pending_reply import Computed
+from comlad_device.connection.reconnect import Connector
+from comlad_device.connection.rpc import (
+    TrainStream,
+    TransferLog,
+    fetch_estimator_state,
+    report_lost_final_state,
+)
+
+logger = logging.getLogger(__name__)
+
+
+class UnknownStateError(Exception):
+    """The server does not recognize a device's state, which must therefore be fetched again."""
+
+
+class Stream:
+    """The conversation with the server over one connection.
+
+    It keeps nothing that a later stream needs, because the connection may break at any `await`.
+    """
+
+    def __init__(self, call: TrainStream, connector: Connector, attempt: Attempt) -> None:
+        self._call = call
+        self._connector = connector
+        self._attempt = attempt
+        self._trainer = Trainer(attempt)
+
+        process = attempt.process
+        self._states = process.states
+        self._pending = process.pending
+        self._ahead = process.ahead
+        self._unused = process.unused
+        self._final = process.final
+
+    async def train(self) -> int:
+        """Reply to rounds until the run is over, and return its number of rounds.
+
+        Raises:
+            grpc.aio.AioRpcError: The connection broke, or the server refused the devices.
+            MessageError: The server sent an invalid message.
+            ChangedScriptError, ModelMismatchError, UnknownStateError: A new stream is needed.
+        """
+        process = self._attempt.process
+        join = encode_join(
+            process.devices,
+            process.key,
+            wants_model=self._final is not None,
+            last_run=process.finished_run,
+        )
+        await self._call.write([join])
+
+        response = parse_response(await self._call.read())
+        event = response.WhichOneof("event")
+        if event == "finished":  # the run ended without these devices
+            return self._conclude(response.finished)
+        if event != "welcome":
+            reason = "the first message is not a Welcome"
+            raise MessageError(reason, key="event", code="unexpected")
+
+        welcome = response.welcome
+        self._call.token = welcome.token
+        admission = self._attempt.admission
+        if admission is not None and welcome.HasField("resume"):
+            await self._resume(admission, welcome.resume)
+        else:
+            admission = await join_run(self._attempt, self._call, self._connector, welcome)
+            self._attempt.admission = admission
+        return await self._reply_to_rounds(admission)
+
+    async def _resume(self, admission: Admission, offer: pb.Resume) -> None:
+        """Continue an interrupted round on a new stream.
+
+        The `Ready` message tells the server how much of the round this process has received. If the
+        process had begun its reply, it then sends the rest, from the offset in `offer`.
+        """
+        has_reply = self._pending.plan_id == offer.plan_id
+        resume = admission.decoder.incomplete
+        if has_reply or admission.assignment is not None:
+            resume = pb.Resume(plan_id=offer.plan_id, has_round=True)
+
+        claims = admission.claims._replace(
+            model_id=admission.run.model_id,
+            resume=resume,
+            script_version=self._attempt.script_version,
+        )
+        await self._call.write([encode_ready(claims)])
+
+        self._connector.admitted()
+        logger.info("reconnected; continuing the unfinished round")
+        if has_reply:
+            await self._pending.send(self._call, offer.offset)
+
+    async def _reply_to_rounds(self, admission: Admission) -> int:
+        decoder = admission.decoder
+        download_log = None
+        while True:
+            if admission.assignment is not None:
+                await self._answer(admission, admission.assignment)
+
+            event = decoder.decode(await self._call.read())
+            match event:
+                case Assignment():  # a Round: the model, and these devices' tasks
+                    admission.assignment = event
+                    download_log = None
+                    self._unused.round_started(event.round)
+                    await self._pending.discard()
+                    if self._final is not None:
+                        self._final.training_continues()
+                case None:  # a chunk of the next Round, so the last reply is no longer needed
+                    await self._pending.discard()
+                    done, total = decoder.progress
+                    if download_log is None:
+                        download_log = TransferLog("downloading the model", total, done)
+                    download_log.advance(done - download_log.done)
+                case pb.Checkpoints(rounds=rounds):
+                    self._states.keep_checkpoints(tuple(rounds))
+                case pb.StateRequest():
+                    await self._upload_state(event)
+                case pb.Unused():
+                    self._unused.unused(event)
+                case pb.Rejection():
+                    self._handle_rejection(event)
+                case pb.FinalModel() if self._final is not None:
+                    local = admission.group.method.local
+                    await self._restore_final_state(admission.group, event)
+                    return_freed_memory()  # makes room for the download
+                    await self._final.receive(self._call, event, admission.welcome, local)
+                case pb.Finished():
+                    await self._call.finish()
+                    return self._conclude(event)
+            del event  # the next model can reuse this one's memory
+
+    async def _answer(self, admission: Admission, assignment: Assignment) -> None:
+        """Compute and send the reply to one round."""
+        if not await self._ahead.wait(self._call):
+            return
+        group = admission.group.select_slots(assignment.slots)
+        states = await self._states_before(group, assignment)
+        ahead = await self._ahead.take()
+        if states is None:
+            # `Computed()` is an empty reply, which asks the server for the next round.
+            self._pending.start(assignment, compute=Computed)
+        else:
+            if ahead is not None and not ahead.fits(assignment, states):
+                logger.info("discarding the training ahead for round %d", ahead.assignment.round)
+                ahead = None
+            overlaps = group.method.start.overlaps
+            compute = partial(self._trainer.reply, group, assignment, states, ahead)
+            may_block = overlaps or group.method.local.evaluator is not None
+            reply = self._pending.start(assignment, compute, may_block=may_block)
+            if overlaps:
+                without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
+                rounds = admission.welcome.rounds
+                train = partial(self._trainer.train_ahead, group, without_model, rounds)
+                self._ahead.follow(reply, train)
+        admission.assignment = None
+        await self._pending.send(self._call)
+
+    async def _states_before(
+        self, group: DeviceGroup, assignment: Assignment
+    ) -> DeviceStates | None:
+        """Return the devices' states before a round, fetching lost states from the server.
+
+        The result is None if the round closes before a lost state has been downloaded.
+        """
+        history = self._states.history
+        states, lost = history.states_before(assignment, group.devices, group.method.state)
+        lost = tuple(slot for slot in lost if group.method.lacks_state(group.devices[slot], {}))
+        if not lost:
+            return states
+
+        for slot in lost:
+            assert assignment.last_accepted is not None  # only stateful devices can lose a state
+            device = group.devices[slot]
+            logger.info("device %d: fetching its lost estimator state from the server", device)
+            state = await fetch_estimator_state(self._call, group, assignment, slot)
+            if state is None:
+                return None
+            accepted = assignment.last_accepted[slot]
+            history.recover(device, accepted, state)
+            if self._attempt.script is not None:
+                log_notice(logger, _lost_script_state(device, accepted.next_round - 1))
+
+        states, _ = history.states_before(assignment, group.devices, group.method.state)
+        return states
+
+    async def _restore_final_state(self, group: DeviceGroup, offer: pb.FinalModel) -> None:
+        """Return a script to the state that belongs to the final model, or report its loss."""
+        if self._attempt.script is None:
+            return
+        await self._pending.discard()
+        await self._ahead.wait(self._call)  # the run may have stopped early
+        await self._ahead.take()
+
+        script = self._attempt.script  # the discarded computation may have replaced it
+        device = group.devices[0]
+        replies = map(LastAccepted, offer.last_accepted, offer.state_checksums)
+        accepted = next(replies, None)
+        state = self._states.history.final_state(device, accepted, group.method.state)
+        script.continue_from(state)
+
+        next_round = offer.rounds if accepted is None else accepted.next_round
+        if next_round and script.lacks_state(state):
+            log_notice(logger, _lost_script_state(device, next_round - 1))
+            await report_lost_final_state(self._call, device)
+
+    async def _upload_state(self, request: pb.StateRequest) -> None:
+        """Send the state that an audit asks for, or continue an interrupted upload."""
+        if not self._states.is_audited:
+            return
+        wanted = StateRequest(request.device_id, request.sha256)
+        await self._call.write(state_chunks(wanted, self._states.find(wanted), request.offset))
+
+    def _conclude(self, finished: pb.Finished) -> int:
+        """Handle the end of the run, and return its number of rounds."""
+        if self._final is not None:
+            self._final.conclude(finished)
+        return finished.rounds
+
+    def _handle_rejection(self, rejection: pb.Rejection) -> None:
+        self._unused.rejected(rejection)
+        if rejection.status == Status.ABORTED:  # the server does not recognize the state
+            self._states.forget()
+            raise UnknownStateError(rejection.reason)
+
+
+def _lost_script_state(device: int, round: int) -> Notice:
+    return Notice(
+        "script-state-lost",
+        f"device {device} has lost its state after round {round}, so its script continues from a "
+        "fresh state; restarts must use the same --state directory, and the same state= and "
+        "keep_local",
+        devices=(device,),
+    )
