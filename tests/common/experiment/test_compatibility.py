@@ -185,3 +185,8 @@ def test_refuses_a_new_estimator_with_privacy(monkeypatch: pytest.MonkeyPatch) -
 )
 def test_accepts(settings: str) -> None:
     prepare(read_experiment(with_assignments(BASE, settings.split())))
+
+
+def test_every_rule_names_a_setting_a_reason_and_a_fix() -> None:
+    assert all(rule.a.key and rule.reason and rule.fix for rule in CONFLICTS)
+    assert len({(rule.a, rule.b) for rule in CONFLICTS}) == len(CONFLICTS)
