@@ -12,7 +12,7 @@ from typing import Any
 
 import tomli_w
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import Filter, runs_program
 from comlad.config import format_ids, is_reference, read_toml, require, unreadable_file_error
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import (
@@ -213,7 +213,7 @@ class _PodFiles:
         devices = replace(experiment.devices, command=None, directory=None)
         tables = write_experiment(replace(experiment, network=None, devices=devices))
         validation = tables["problem"].pop("validation", None)
-        if isinstance(experiment.attack, Filter):
+        if runs_program(experiment.attack):
             del tables["attack"]["directory"]  # the default suits the pods
         for name, table in tables.items():
             if name != "script":  # a path in [script] is only a string to comlad
@@ -239,7 +239,7 @@ class _PodFiles:
             self._copy(path)
         if validation is not None:
             tables["problem"]["validation"] = self._relocated(validation)
-        if isinstance(experiment.attack, Filter) and experiment.devices.byzantine_count:
+        if runs_program(experiment.attack) and experiment.devices.byzantine_count:
             tables["attack"]["command"] = self._relocated_filter(experiment.attack)
         self.copied["experiment.toml"] = tomli_w.dumps(tables).encode()
 
@@ -311,7 +311,7 @@ def _describe(deployment: Deployment, files: _PodFiles, byzantine: Sequence[int]
         lines.insert(0, defense)
 
     attack = deployment.experiment.attack
-    if byzantine and isinstance(attack, Filter):
+    if byzantine and runs_program(attack):
         lines.insert(0, f"the image must be able to run the filter {attack.command[0]} (--image)")
 
     uploads = sorted(files.on_volume)

@@ -19,7 +19,7 @@ from subprocess import DEVNULL, PIPE
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import runs_program
 from comlad.config import format_ids, require
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
@@ -447,7 +447,7 @@ def _describe_early_exit(device: _DeviceCommand) -> str:
 
 def _device_exit_wait_s(experiment: Experiment) -> float:
     # A short run can end without its attackers before they have noticed that a filter has stalled.
-    if isinstance(experiment.attack, Filter):
+    if runs_program(experiment.attack):
         return _DEVICE_EXIT_WAIT_S + experiment.attack.timeout_s
     return _DEVICE_EXIT_WAIT_S
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comlad.algorithms.attacks import ATTACKS, Filter
+from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
 from comlad.config import error_context, load_references, parse_assignment, with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import (
@@ -31,7 +31,7 @@ def _byzantine_options(options: argparse.Namespace) -> "ClientOptions":
         client = _with_attack_from_options(honest, options)
     else:
         client = _with_attack_from_experiment(honest, options)
-    if isinstance(client.attack, Filter):
+    if runs_program(client.attack):
         client.attack.check_program()
     return client
 
@@ -49,10 +49,10 @@ def _with_attack_from_options(
         attack = ATTACKS.read(load_references(table))
 
     # With a script, the compatibility table explains why such an attack cannot work.
-    if getattr(attack, "uses_honest_vectors", False) and not options.command:
+    if AttackCapabilities.of(attack).uses_honest_vectors and not options.command:
         message = f"{options.attack} is omniscient; pass the server's file as --experiment"
         raise ConfigError(message, key="--experiment", code="missing")
-    if getattr(attack, "divides_trigger", False):
+    if AttackCapabilities.of(attack).divides_trigger:
         message = f"{options.attack} needs the ids of all attackers; pass --experiment FILE"
         raise ConfigError(message, key="--experiment", code="missing")
 

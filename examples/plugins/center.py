@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.problems import Objective, clipped_sum
+from comlad.problems import Objective, ObjectiveCapabilities, clipped_sum
 from comlad.problems.datasets import SampleData
 
 
@@ -15,6 +15,8 @@ class Center(SampleData):
 
 
 class Distances(Objective):
+    capabilities = ObjectiveCapabilities(clips_each_record=True)
+
     def __init__(self, train):
         self.rows = train["features"].reshape(len(train["labels"]), -1)
         self.sizes, self.scales = train["sizes"], 1 / np.maximum(train["sizes"], 1)

@@ -2,12 +2,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from comlad.algorithms.attacks import AttackCapabilities
+
 
 @dataclass(frozen=True)
 class Edge:
     """Send, in each coordinate, the honest value that most opposes the honest mean."""
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def __call__(self, view):
         honest = view.honest_vectors

@@ -14,7 +14,7 @@ from support.notices import codes, only_notice
 from support.parity import compare_engines
 
 import comlad
-from comlad.algorithms.aggregation import Context
+from comlad.algorithms.aggregation import AggregatorCapabilities, Context
 from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
@@ -249,7 +249,7 @@ def test_refuses_a_broken_function_before_the_run(result: str, code: Any) -> Non
 class ReplyCounter:
     """Aggregates to the number of rounds in which device 0 has replied."""
 
-    uses_state = True
+    capabilities = AggregatorCapabilities(uses_state=True)
 
     def shortfall(self, n: int, f: int) -> None:
         return None

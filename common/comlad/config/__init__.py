@@ -4,7 +4,7 @@ A dataclass defines the keys and types of each TOML table. Read _fields.py first
 to dataclasses. _registry.py selects the dataclass by the table's `kind`. _checks.py and _names.py
 build the error messages, and _installation.py says how to install a missing package.
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
-in a user's Python file.
+in a user's Python file. _capabilities.py defines how a component declares its fast paths.
 """
 
 from comlad.config._arguments import (
@@ -15,6 +15,7 @@ from comlad.config._arguments import (
     parse_ranges,
     split_address,
 )
+from comlad.config._capabilities import Capabilities, need, overrides_without, promise, shortcut
 from comlad.config._checks import (
     error_context,
     invalid_value_error,
@@ -50,11 +51,12 @@ from comlad.config._plugin_files import (
     source_digests,
     without_directories,
 )
-from comlad.config._registry import Registry, can_use_shortcut, overrides_without
+from comlad.config._registry import Registry
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
 __all__ = [
     "DEVICE_ID",
+    "Capabilities",
     "FiniteFloat",
     "Fraction",
     "MomentumFactor",
@@ -68,7 +70,6 @@ __all__ = [
     "Registry",
     "Validated",
     "add_change_options",
-    "can_use_shortcut",
     "check_address",
     "error_context",
     "format_ids",
@@ -80,16 +81,19 @@ __all__ = [
     "load_references",
     "load_server_references",
     "loaded_function",
+    "need",
     "overrides_without",
     "parse_assignment",
     "parse_ids",
     "parse_ranges",
+    "promise",
     "read_fields",
     "read_file",
     "read_toml",
     "referenced_files",
     "require",
     "require_packages",
+    "shortcut",
     "source_digests",
     "split_address",
     "unknown_name_error",

@@ -11,7 +11,6 @@ Python file ("./my_attack.py:Mirror"), or an entry point that an installed packa
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import MISSING, fields, is_dataclass
-from functools import cache
 from inspect import get_annotations, signature
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
@@ -147,6 +146,17 @@ class Registry(Generic[T]):
         """Convert a component to a table for `read`, including its defaults."""
         return {"kind": self.kind_of(component), **write_fields(component)}
 
+    def builtin_kind(self, component: object) -> str | None:
+        """The kind of a built-in component; None for a plug-in, even if it subclasses one."""
+        for kind, builtin_class in self.builtin.items():
+            if type(component) is builtin_class:
+                return kind
+        return None
+
+    def is_builtin(self, component: object) -> bool:
+        """Return True unless the component is a plug-in, whose code nobody has reviewed."""
+        return self.builtin_kind(component) is not None
+
     def kind_of(self, component: T) -> str:
         """The kind of a component's class; raises ConfigError if the class is not registered."""
         # Entry points come last, because reading them is slow.
@@ -176,32 +186,6 @@ class Registry(Generic[T]):
         from importlib.metadata import entry_points  # slow to import, and rarely needed
 
         return {entry.name: entry for entry in entry_points(group=self.group)}
-
-
-@cache
-def can_use_shortcut(component: type, method: str, shortcut: str) -> bool:
-    """Return True if a caller may use the method named `shortcut` in place of `method`.
-
-    A shortcut is an optional faster version of a method. It may be used only if the same class
-    defines both. If a subclass overrides only one of them, their results could differ.
-    """
-    for base in component.__mro__:
-        defines_method = method in vars(base)
-        defines_shortcut = shortcut in vars(base)
-        if defines_method or defines_shortcut:
-            return defines_method and defines_shortcut
-    return False
-
-
-def overrides_without(component: type, method: str, other: str) -> bool:
-    """Return True if a subclass overrides `method` but inherits the related method `other`."""
-    is_overridden = False
-    for base in component.__mro__:
-        if other in vars(base):
-            return is_overridden
-        if method in vars(base):
-            is_overridden = True
-    return False
 
 
 def _check_fields(component: type[Any]) -> None:

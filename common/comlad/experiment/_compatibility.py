@@ -10,8 +10,8 @@ from dataclasses import KW_ONLY, dataclass
 from typing import ClassVar, Literal, NamedTuple
 
 from comlad.algorithms.aggregation import Aggregation, UsesTrustedDevice
-from comlad.algorithms.attacks import PoisonsData
-from comlad.algorithms.coding import Coding, Cyclic, DecodableCoding
+from comlad.algorithms.attacks import AttackCapabilities, PoisonsData
+from comlad.algorithms.coding import CODINGS, Coding, Cyclic, DecodableCoding
 from comlad.algorithms.compression import (
     Compressor,
     RoundRobin,
@@ -243,7 +243,9 @@ _ONE_FIXED_SUBSET = Condition(
 )
 _DRACO = Condition("DRACO", lambda run: isinstance(run.coding, DecodableCoding), key="coding")
 _CUSTOM_CODING = Condition(
-    "a custom gradient code", lambda run: type(run.coding) is not Cyclic, key="coding.kind"
+    "a custom gradient code",
+    lambda run: CODINGS.builtin_kind(run.coding) != "cyclic",
+    key="coding.kind",
 )
 _MINIBATCHES = Condition(
     "[sampling] batch_size", lambda run: run.batch_size, key="sampling.batch_size"
@@ -301,7 +303,7 @@ _EXTERNAL_ATTACK = Condition(
 )
 _OMNISCIENT_ATTACK = Condition(
     "an omniscient attack",
-    lambda run: getattr(run.attack, "uses_honest_vectors", False),
+    lambda run: AttackCapabilities.of(run.attack).uses_honest_vectors,
     key="attack.kind",
 )
 _OMNISCIENT_ON_STATE = Condition(
@@ -385,7 +387,9 @@ _ANY_TRAINING = Condition(
 )
 _ATTACK_ON_DATA = Condition(
     "an attack on the data or its gradients",
-    lambda run: isinstance(run.attack, PoisonsData) or getattr(run.attack, "uses_gradients", False),
+    lambda run: (
+        isinstance(run.attack, PoisonsData) or AttackCapabilities.of(run.attack).uses_gradients
+    ),
     key="attack.kind",
 )
 _SCRIPT_PROCESSES = Condition(

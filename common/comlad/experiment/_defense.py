@@ -13,11 +13,9 @@ from contextlib import contextmanager
 from typing import Any
 
 from comlad.algorithms.aggregation import (
+    AGGREGATORS,
+    PREAGGREGATORS,
     Aggregation,
-    Bucketing,
-    Mean,
-    MeanOfSenders,
-    NearestNeighborMixing,
 )
 from comlad.algorithms.coding import Coding, DecodableCoding
 from comlad.errors import ConfigError
@@ -52,9 +50,10 @@ def is_unbounded_mean(aggregation: Aggregation) -> bool:
     Bucketing and NNM only average, so an attacker's vector keeps a share of the result. Plug-ins
     are not judged, even if they are subclasses of these components.
     """
-    averaging = (Mean, MeanOfSenders, Bucketing, NearestNeighborMixing)
-    components = (*aggregation.before, aggregation.rule)
-    return all(type(component) in averaging for component in components)
+    if AGGREGATORS.builtin_kind(aggregation.rule) not in ("mean", "mean-of-senders"):
+        return False
+    kinds_before = {PREAGGREGATORS.builtin_kind(component) for component in aggregation.before}
+    return kinds_before <= {"bucketing", "nnm"}
 
 
 def unnamed_aggregator_error(preset: str, *, has_table: bool) -> ConfigError:

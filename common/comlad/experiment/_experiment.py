@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from comlad.algorithms.aggregation import Aggregation, UsesTrustedDevice, Weighting
-from comlad.algorithms.attacks import Attack, ChecksDevices, Filter
+from comlad.algorithms.attacks import Attack, ChecksDevices, runs_program
 from comlad.algorithms.coding import Coding, Cyclic, DecodableCoding
 from comlad.algorithms.compression import Compressor
 from comlad.algorithms.estimators import Estimator
@@ -117,7 +117,7 @@ class Experiment:
 
     def check_attack_program(self) -> None:
         """Raise ConfigError if the attackers need a filter program that this machine lacks."""
-        if isinstance(self.attack, Filter) and self.devices.byzantine_count:
+        if runs_program(self.attack) and self.devices.byzantine_count:
             self.attack.check_program()
 
     def check_compatibility(self, runner: Runner | None = None, has_buffers: bool = False) -> None:

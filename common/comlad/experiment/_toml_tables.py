@@ -8,10 +8,10 @@ from copy import deepcopy
 from dataclasses import asdict, dataclass, fields, replace
 from itertools import groupby
 from pathlib import Path, PurePath
-from typing import Any
+from typing import Any, cast
 
 from comlad.algorithms.aggregation import AGGREGATORS, Aggregation
-from comlad.algorithms.attacks import ATTACKS, Attack, Filter
+from comlad.algorithms.attacks import ATTACKS, Attack, runs_program
 from comlad.algorithms.coding import CODINGS, Cyclic
 from comlad.algorithms.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
 from comlad.algorithms.estimators import ESTIMATORS
@@ -284,7 +284,7 @@ def fixed_settings(experiment: Experiment) -> Table:
     if experiment.privacy is None:
         del tables["rounds"]
 
-    if isinstance(experiment.attack, Filter):
+    if runs_program(experiment.attack):
         del tables["attack"]["timeout_s"]
         tables["attack"].pop("directory", None)
 
@@ -363,7 +363,8 @@ def _read_experiment(document: Mapping[str, Any], directory: PurePath | None) ->
         values["problem"] = problem.resolve_paths(directory)
 
     coding = values["coding"]
-    if type(coding) is Cyclic and coding.load > 1 and "tasks" not in tables["coding"]:
+    is_cyclic = CODINGS.builtin_kind(coding) == "cyclic"
+    if is_cyclic and cast("Cyclic", coding).load > 1 and "tasks" not in tables["coding"]:
         filled_in[f"coding.load = {coding.load}"] = ["coding.tasks"]
     return Experiment(**values, filled_in=filled_in)
 
@@ -577,6 +578,6 @@ def _read_attack(
     if "trigger" in tables.get("evaluation", {}):
         known["trigger"] = tables["evaluation"]["trigger"]
     attack = ATTACKS.read(ATTACKS.with_defaults(table, known), also=_field_names(AttackOptions))
-    if isinstance(attack, Filter):
+    if runs_program(attack):
         attack = attack.resolve_paths(directory or Path())
     return attack, options

@@ -12,6 +12,7 @@ The whole package uses this notation:
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, Protocol, runtime_checkable
 
@@ -19,6 +20,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.config import Capabilities, promise, shortcut
 from comlad.problems.datasets import Arrays, Data
 
 # Despite its name, this is an array of any shape and dtype, such as a matrix or a batch of images.
@@ -33,6 +35,22 @@ NO_BUFFERS: Vector = np.frombuffer(b"", np.float32)
 # The factor in `rounding_bound` is deliberately generous. A loose bound costs little accuracy, but
 # a tight bound accuses honest devices. docs/concepts/reproducibility.md measures both effects.
 _SAFETY_FACTOR = 64
+
+
+@dataclass(frozen=True, kw_only=True)
+class ObjectiveCapabilities(Capabilities):
+    """The declaration of an `Objective`.
+
+    Attributes:
+        partial_gradients: The class is a `PartialObjective`.
+        clips_each_record: The class is a `ClippingObjective`, and neither it nor its problem mixes
+            records, for example by scaling them with shared statistics. [privacy] requires this of
+            a custom problem. Built-in objectives do not declare it, because they cannot know how a
+            custom problem has prepared their data.
+    """
+
+    partial_gradients: bool = shortcut(bypasses=["gradients"], requires=["gradients_at"])
+    clips_each_record: bool = promise(bypasses=["gradients"], requires=["clipped_gradients"])
 
 
 class Objective(Protocol):

@@ -16,7 +16,7 @@ from numpy.random import Generator, Philox, SeedSequence
 from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt32, Validated, require
 from comlad.errors import ConfigError
 from comlad.problems._linear_models import LeastSquaresObjective, clipped_sum, row_products
-from comlad.problems._protocol import Floats, Indices, Objective
+from comlad.problems._protocol import Floats, Indices, Objective, ObjectiveCapabilities
 from comlad.problems._subsets import array_error, required_arrays
 from comlad.problems.datasets import Data, read_arrays
 from comlad.rng import RandomStream, server_generator
@@ -139,6 +139,8 @@ class LinearRegression(Validated):
 class LinearRegressionObjective(LeastSquaresObjective):
     """f_k(x) = (<x, z_k> − y_k)² / 2, or 0 for the subsets that this process lacks."""
 
+    capabilities = ObjectiveCapabilities(partial_gradients=True)
+
     def __init__(self, data: Data) -> None:
         features, targets = required_arrays(data.train, "features", "targets")
         sizes = data.train.get("sizes", np.ones(targets.size, np.intp))
@@ -260,6 +262,8 @@ class QuadraticObjective(Objective):
         key: Two non-negative integers from which all random values are derived.
         subsets: N, the number of subsets.
     """
+
+    capabilities = ObjectiveCapabilities(partial_gradients=True)
 
     def __init__(self, problem: Quadratic, key: tuple[int, int], subsets: int) -> None:
         self._key = key

@@ -19,8 +19,14 @@ from threadpoolctl import threadpool_info
 
 from comlad.algorithms.coding import possible_subsets
 from comlad.algorithms.optimizers import Optimizer
-from comlad.config import can_use_shortcut
-from comlad.problems import Arrays, FiniteSumObjective, Objective, PartialObjective, Problem
+from comlad.problems import (
+    Arrays,
+    FiniteSumObjective,
+    Objective,
+    ObjectiveCapabilities,
+    PartialObjective,
+    Problem,
+)
 from comlad.problems.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.rng import keyed_numbers
 from comlad.rounds.stages import LocalUpdate
@@ -80,8 +86,9 @@ class ArithmeticProbe:
             sampled = cast("FiniteSumObjective", objective)
             first_samples = np.arange(min(batch_size, sampled.sizes[subset]))
             return sampled.sampled_gradients(model, subsets, [first_samples])
-        if len(model) > _MAX_DISTINCT_VALUES and can_use_shortcut(
-            type(objective), "gradients", "gradients_at"
+        if (
+            len(model) > _MAX_DISTINCT_VALUES
+            and ObjectiveCapabilities.of(objective).partial_gradients
         ):
             partial = cast("PartialObjective", objective)
             return partial.gradients_at(model, subsets, np.arange(_PROBED_COORDINATES))

@@ -8,13 +8,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.attacks import (
     Attack,
+    AttackCapabilities,
     HonestVectors,
     PoisonsData,
     Schedule,
@@ -23,9 +24,9 @@ from comlad.algorithms.attacks import (
     View,
 )
 from comlad.algorithms.compression import (
+    CompressorCapabilities,
     Draws,
     Payload,
-    RoundRobin,
     chain_stages,
     matches_its_bytes,
 )
@@ -36,7 +37,6 @@ from comlad.algorithms.estimators import (
     keeps_own_model,
     sends_gradients,
 )
-from comlad.config import can_use_shortcut
 from comlad.errors import AttackError, ComladError, ConfigError, MessageError, describe_exception
 from comlad.problems import Objective
 from comlad.rng import Purpose, device_generator
@@ -114,11 +114,7 @@ def device_group(
 
 def _is_data_independent(method: DeviceMethod) -> bool:
     """Return True if the compressor reads only the coordinates that it draws."""
-    stage_type = type(chain_stages(method.compressor)[0])
-    # Sparsifiers that only define `draw_indices` inherit the same `compress` as `RoundRobin`.
-    if hasattr(stage_type, "draw_indices") and stage_type.compress is RoundRobin.compress:
-        return True
-    return can_use_shortcut(stage_type, "compress", "draw_indices")
+    return CompressorCapabilities.of(chain_stages(method.compressor)[0]).data_independent
 
 
 def is_omniscient(group: DeviceGroup) -> bool:
@@ -175,17 +171,17 @@ class _Attacker:
         self.secrets = secrets
         self.target = options.replaces or default_target(method.estimator)
         self.schedule = options.schedule or Schedule()
-        self.is_omniscient = bool(getattr(attack, "uses_honest_vectors", False))
+        capabilities = AttackCapabilities.of(attack)
+        self.is_omniscient = capabilities.uses_honest_vectors
+        self.divides_trigger = capabilities.divides_trigger
         self.has_state = isinstance(attack, StatefulAttack)
-        self.uses_uplink = bool(getattr(attack, "uses_uplink", False))
+        self.uses_uplink = capabilities.uses_uplink
         self.has_uplink_state = self.uses_uplink and has_uplink_state(method.estimator)
         self.poisons_data = isinstance(attack, PoisonsData)
-        self.scale_factor: float | None = (
-            None  # set if the attack only scales a device's own vector
-        )
-        only_scales = can_use_shortcut(type(attack), "__call__", "own_factor")
-        if only_scales and not (self.has_state or self.poisons_data):
-            self.scale_factor = getattr(attack, "own_factor", None)
+        # Set if the attack only scales a device's own vector.
+        self.scale_factor: float | None = None
+        if capabilities.scales_own_vector and not (self.has_state or self.poisons_data):
+            self.scale_factor = cast("Any", attack).own_factor
         # The clean and the poisoned objective, by the extra arguments of `PoisonsData.poisoned`.
         self._poisoned: dict[tuple[int, ...], tuple[Objective, Objective]] = {}
 
@@ -198,8 +194,7 @@ class _Attacker:
         `rank` is the attacker's position among the Byzantine ids. It matters only if the attack
         divides a backdoor trigger among the attackers.
         """
-        divides_trigger = getattr(self.attack, "divides_trigger", False)
-        trigger_part = (rank, attacker_count) if divides_trigger else ()
+        trigger_part = (rank, attacker_count) if self.divides_trigger else ()
         if trigger_part in self._poisoned:
             source, poisoned = self._poisoned[trigger_part]
             if source is clean:
@@ -447,8 +442,8 @@ class _AttackedRound(Interceptor):
         """Simulate this round's uplink once for all attackers with the same uplink state."""
         if not self.attacker.uses_uplink:
             message = (
-                "the attack reads view.uplink; set uses_uplink = True in its class, so that error "
-                "feedback is simulated in every round"
+                "the attack reads view.uplink; declare uses_uplink=True in its capabilities, so "
+                "that error feedback is simulated in every round"
             )
             raise ConfigError(message, key="attack", code="missing")
 
@@ -511,8 +506,8 @@ class _AttackedRound(Interceptor):
             raise ConfigError(message, key="attack", code="missing")
         if self.group.method.state.on_devices and not self.attacker.is_omniscient:
             message = (
-                "the attack reads view.honest_vectors; set uses_honest_vectors = True in its "
-                "class, so that the honest devices' state is simulated in every round"
+                "the attack reads view.honest_vectors; declare uses_honest_vectors=True in its "
+                "capabilities, so that the honest devices' state is simulated in every round"
             )
             raise ConfigError(message, key="attack", code="missing")
         return secrets

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Any
 
-from comlad.algorithms.estimators import ByzVrMarina
+from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.rounds.stages import StateLayout
@@ -134,4 +134,4 @@ def with_audit_defaults(
 
 def needs_commitments(state: StateLayout) -> bool:
     """Return True if devices have state that the server cannot derive, such as a momentum."""
-    return not state.is_recoverable and type(state.estimator) is not ByzVrMarina
+    return not state.is_recoverable and ESTIMATORS.builtin_kind(state.estimator) != "byz-vr-marina"

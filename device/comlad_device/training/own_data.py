@@ -7,7 +7,7 @@ Apart from their updates and metric reports, devices reveal only the statistics 
 import logging
 from contextlib import nullcontext
 
-from comlad.algorithms.attacks import Attack
+from comlad.algorithms.attacks import Attack, AttackCapabilities
 from comlad.config import error_context
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems import Arrays
@@ -53,7 +53,7 @@ class OwnData:
             message = "--data is required: in this experiment, each device has its own data"
             raise ConfigError(message, key="--data", code="missing")
 
-        is_omniscient = getattr(attack, "uses_honest_vectors", False)
+        is_omniscient = AttackCapabilities.of(attack).uses_honest_vectors
         devices = tuple(range(welcome.device_count)) if is_omniscient else welcome.devices
         is_protected = welcome.privacy is not None and welcome.privacy.is_protected
         private = is_protected and attack is None

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import AttackCapabilities, runs_program
 from comlad.config import (
     DEVICE_ID,
     error_context,
@@ -128,7 +128,7 @@ class Plan:
         attack = experiment.attack
         if isinstance(attack, ExternalAttack):
             what = f"the external device `{shlex.join(attack.command)}`"
-        elif isinstance(attack, Filter):
+        elif runs_program(attack):
             what = f"the filter `{shlex.join(attack.command)}`"
         else:
             table = write_experiment(experiment)["attack"]
@@ -203,7 +203,7 @@ def load_data(plan: Plan) -> PreparedRun:
         raise ConfigError(f"{error} ({hint})", key=error.key, code=error.code) from error
 
     prepared.check_weights()
-    is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
+    is_omniscient = AttackCapabilities.of(experiment.attack).uses_honest_vectors
     if is_omniscient and experiment.devices.byzantine_count and plan.data is not None:
         secrets_of(experiment).load_objective()  # raises the error that each attacker would
     return prepared
@@ -296,7 +296,7 @@ def _check_variables(plan: Plan) -> None:
     image = plan.image
     if image is None or isinstance(experiment.attack, ExternalAttack):
         return
-    if not isinstance(experiment.attack, Filter):
+    if not runs_program(experiment.attack):
         message = "ATTACK would not run a program of ATTACKER_IMAGE; set only one of them"
         raise ConfigError(message, code="conflict")
     if not image.has_comlad:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import runs_program
 from comlad.config import install_advice
 from comlad.errors import ConfigError
 from comlad.experiment import ExternalAttack
@@ -48,7 +48,7 @@ def check_attack(plan: Plan) -> None:
     attack = plan.experiment.attack
     if not plan.experiment.devices.byzantine_count:
         return
-    if isinstance(attack, Filter):
+    if runs_program(attack):
         obstacle = _obstacle(attack.command, Path(attack.directory or ""))
     elif isinstance(attack, ExternalAttack):
         obstacle = _obstacle(attack.command, Path(plan.attack_directory))

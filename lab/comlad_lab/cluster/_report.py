@@ -12,7 +12,7 @@ from io import StringIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import runs_program
 from comlad.config import DEVICE_ID
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, read_experiment_file
@@ -109,7 +109,7 @@ def replay_if_possible(
     was_interrupted = replayed.absences > 0 or "resumed" in run.final_summary()
     if was_interrupted and replayed.limitation:
         return f"inconclusive: {replayed.limitation}"
-    is_filter = isinstance(experiment.attack, Filter)
+    is_filter = runs_program(experiment.attack)
     if is_filter and replay_run(run, data).model_sha256 != replayed.model_sha256:
         return "inconclusive: the filter is not deterministic, because two replays differ"
     return replayed

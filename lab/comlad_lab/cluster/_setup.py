@@ -9,7 +9,7 @@ from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import runs_program
 from comlad.config import DEVICE_ID
 from comlad.errors import ConfigError
 from comlad.experiment import ExternalAttack, code_directories
@@ -192,7 +192,7 @@ def _attacker_services(plan: Plan) -> AttackerServices:
     ids = _attackers(plan)
     if plan.image is None:
         return AttackerServices(ids)
-    if isinstance(attack, Filter):
+    if runs_program(attack):
         return AttackerServices(ids, image=plan.image.name)
     assert isinstance(attack, ExternalAttack)
     return AttackerServices(

@@ -11,7 +11,7 @@ from random import SystemRandom
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import runs_program
 from comlad.algorithms.compression import Attachments
 from comlad.config import error_context, require
 from comlad.errors import ComladError, ConfigError, ErrorCode, MessageError
@@ -103,7 +103,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
 def _refuse_filter(prepared: PreparedRun, directory: Path) -> None:
     """Raise ConfigError if a replay would start a program that the unverified files name."""
     attack = prepared.experiment.attack
-    if isinstance(attack, Filter) and prepared.experiment.devices.byzantine_count:
+    if runs_program(attack) and prepared.experiment.devices.byzantine_count:
         command = printable(shlex.join(attack.command), _MAX_COMMAND_LENGTH)
         raise ConfigError(
             f"a replay would start the filter `{command}`, which only the run's files name; remove "

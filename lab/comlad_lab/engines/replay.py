@@ -8,7 +8,12 @@ from pathlib import Path
 
 from threadpoolctl import threadpool_limits
 
-from comlad.algorithms.attacks import Filter, StatefulAttack, closing_attack
+from comlad.algorithms.attacks import (
+    AttackCapabilities,
+    StatefulAttack,
+    closing_attack,
+    runs_program,
+)
 from comlad.config import error_context, format_ids
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, ExternalAttack, read_experiment
@@ -167,16 +172,16 @@ def _limitation(experiment: Experiment, participation: Sequence[Participation]) 
     was_networked = any(recorded.was_networked for recorded in participation)
     if was_networked and attackers_have_state(experiment):
         return _ATTACKER_STATE_LIMITATION
-    if isinstance(experiment.attack, Filter):
+    if runs_program(experiment.attack):
         return _FILTER_LIMITATION
     return ""
 
 
 def attackers_have_state(experiment: Experiment) -> bool:
     """Return True if attackers have their own state, or simulate that of the honest devices."""
-    is_omniscient = getattr(experiment.attack, "uses_honest_vectors", False)
+    is_omniscient = AttackCapabilities.of(experiment.attack).uses_honest_vectors
     simulates = is_omniscient and experiment.device_state.on_devices
-    uses_uplink = getattr(experiment.attack, "uses_uplink", False)
+    uses_uplink = AttackCapabilities.of(experiment.attack).uses_uplink
     predicts = uses_uplink and experiment.device_state.is_stateful
     return isinstance(experiment.attack, StatefulAttack) or bool(simulates or predicts)
 
@@ -213,7 +218,7 @@ def with_recorded_data(
         holding_out.update(recorded.held_out)
     reporting = frozenset(holding_out & accepted)
 
-    is_omniscient = getattr(prepared.experiment.attack, "uses_honest_vectors", False)
+    is_omniscient = AttackCapabilities.of(prepared.experiment.attack).uses_honest_vectors
     devices = None if is_omniscient else sorted(accepted)  # None loads every device
     return with_device_data(prepared, source, reporting, devices)
 

@@ -10,7 +10,6 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from comlad.algorithms.attacks import Filter
 from comlad.config import (
     error_context,
     invalid_value_error,
@@ -461,14 +460,8 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
 
 def _kinds_of(family: str) -> list[str]:
     """The kinds in a family, except the built-in ones that need validation data or a program."""
-    registry = REGISTRIES[family]
-    kinds = []
-    for kind in registry.kinds():
-        component = registry.builtin.get(kind)
-        needs_validation = getattr(component, "uses_validation", False)
-        if not (needs_validation or component is Filter):
-            kinds.append(kind)
-    return kinds
+    excluded = {"aggregators": "validated-weights", "attacks": "filter"}.get(family)
+    return [kind for kind in REGISTRIES[family].kinds() if kind != excluded]
 
 
 def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.attacks import Filter
+from comlad.algorithms.attacks import runs_program
 from comlad.arrays.tensor_files import files_of_model
 from comlad.config import (
     DEVICE_ID,
@@ -371,7 +371,7 @@ def result_key(
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
     tables["devices"].pop("directory", None)
-    if isinstance(experiment.attack, Filter):
+    if runs_program(experiment.attack):
         tables["attack"].pop("directory", None)
         tables["attack"]["files"] = [digest_of(path) for path in experiment.attack.files()]
     # Replace paths by the digests of their files, so that moving a study keeps its cache valid.

@@ -6,6 +6,8 @@ import numpy as np
 from networks import CLASSES
 from tasks import TASKS, current_run, federation, network_with
 
+from comlad.algorithms.attacks import AttackCapabilities
+
 # The norm of the attack, relative to the median honest norm.
 NORM_FACTOR = 1.5
 
@@ -31,7 +33,7 @@ class Disguised:
     cover: str = "none"
     share: float = 0.0
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def __call__(self, view):
         return view.honest_vectors.cached(self, lambda: self._vector(view))

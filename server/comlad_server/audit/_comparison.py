@@ -43,7 +43,7 @@ from comlad.algorithms.compression import (
     chain_stages,
 )
 from comlad.algorithms.estimators import ESTIMATORS, Vector
-from comlad.algorithms.optimizers import Sgd
+from comlad.algorithms.optimizers import STEPS
 from comlad.rounds import Arithmetic
 from comlad_server.stages import Method
 
@@ -72,7 +72,7 @@ def why_tolerance_is_unsafe(method: Method) -> str | None:
     """
     if risk := why_honest_hosts_may_fail(method):
         return risk
-    if type(method.optimizer.step) is not Sgd:
+    if STEPS.builtin_kind(method.optimizer.step) != "sgd":
         return (
             "a server optimizer other than SGD can amplify a rounding error to the size of a step"
         )
@@ -100,12 +100,12 @@ def why_honest_hosts_may_fail(method: Method) -> str | None:
 
 
 def _has_custom_component(method: Method) -> bool:
-    if type(method.estimator) not in ESTIMATORS.builtin.values():
+    if not ESTIMATORS.is_builtin(method.estimator):
         return True
     for stage in chain_stages(method.compressor):
-        if type(stage) not in COMPRESSORS.builtin.values():
+        if not COMPRESSORS.is_builtin(stage):
             return True
-    return type(method.aggregator.aggregation.rule) not in AGGREGATORS.builtin.values()
+    return not AGGREGATORS.is_builtin(method.aggregator.aggregation.rule)
 
 
 def has_same_arithmetic(

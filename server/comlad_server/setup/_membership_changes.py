@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from comlad.algorithms.attacks import AttackCapabilities
 from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
@@ -90,7 +91,7 @@ def _check_is_possible(experiment: Experiment, earlier_count: int) -> None:
         reason = "[coding] divides the scripts' data into one subset per device id"
     elif devices.redraw:
         reason = "[devices] redraw draws the attackers from all ids"
-    elif getattr(experiment.attack, "uses_honest_vectors", False):
+    elif AttackCapabilities.of(experiment.attack).uses_honest_vectors:
         reason = "an omniscient attack simulates a fixed set of devices"
     else:
         return

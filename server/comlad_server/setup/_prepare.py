@@ -1,15 +1,26 @@
 """Load an experiment's data, check its components, and fill in the data-dependent defaults."""
 
+from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.coding import DecodableCoding, coded_dtype
+from comlad.algorithms.aggregation import (
+    AGGREGATORS,
+    PREAGGREGATORS,
+    AggregatorCapabilities,
+    PreAggregatorCapabilities,
+    check_blockwise_aggregator,
+    check_blockwise_preaggregator,
+)
+from comlad.algorithms.attacks import AttackCapabilities
+from comlad.algorithms.coding import CodingCapabilities, DecodableCoding, coded_dtype
 from comlad.algorithms.compression import (
     COMPRESSORS,
     Buffer,
     Compressor,
+    CompressorCapabilities,
     Draws,
     HasErrorBounds,
     Identity,
@@ -25,16 +36,31 @@ from comlad.algorithms.estimators import (
     ESTIMATORS,
     CompressionBounds,
     Estimator,
+    EstimatorCapabilities,
     LocalGradient,
     ServerContext,
     Vector,
 )
-from comlad.algorithms.optimizers import DependsOnRounds
+from comlad.algorithms.optimizers import DependsOnRounds, StepCapabilities
 from comlad.arrays.tensors import Layout
-from comlad.config import error_context, invalid_value_error, overrides_without, unknown_name_error
+from comlad.config import (
+    Capabilities,
+    error_context,
+    invalid_value_error,
+    overrides_without,
+    unknown_name_error,
+)
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import Experiment
-from comlad.problems import Data, External, FiniteSumObjective, Objective, Pretrained, Problem
+from comlad.problems import (
+    Data,
+    External,
+    FiniteSumObjective,
+    Objective,
+    ObjectiveCapabilities,
+    Pretrained,
+    Problem,
+)
 from comlad.problems.datasets import SampleData, is_on_devices, with_validation_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import SITE_PREFIX, Evaluation
@@ -174,8 +200,7 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
         compressor = chain_compressors([*leading, last])
 
     compressor.check(width)
-    builtin = COMPRESSORS.builtin.values()
-    if any(type(stage) not in builtin for stage in chain_stages(compressor)):
+    if not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor)):
         _check_compressor_bytes(compressor, width, dtype)
     # A code that only needs devices to send equal vectors is checked by the compatibility table.
     # Other codes need a linear compressor.
@@ -234,7 +259,11 @@ def _check_linear(compressor: Compressor, parts: int) -> None:
 
 
 def _check_custom_components(experiment: Experiment, objective: Objective) -> None:
-    """Raise ConfigError if the run would bypass a method or state that a subclass defines."""
+    """Raise ConfigError if the run would bypass a method or state that a subclass defines.
+
+    It is also raised if a component declares its capabilities incorrectly.
+    """
+    _check_declarations(experiment, objective)
     with error_context("[problem]"):
         _require_both(objective, "gradients_at", "gradients")
         if experiment.sampling.batch_size is not None:
@@ -243,15 +272,48 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
         for component in (experiment.aggregator.rule, *experiment.aggregator.before):
             for shortcut in ("column_reducer", "column_transform", "aggregate_sparse"):
                 _require_both(component, shortcut, "__call__")
+        _check_blockwise(experiment)
     with error_context("[attack]"):
         _require_both(experiment.attack, "own_factor", "__call__")
     with error_context("[compressor]"):
         for stage in chain_stages(experiment.compressor)[:-1]:
             _require_both(stage, "read", "read_indices", "in the first of two stages")
-    if type(experiment.estimator) not in ESTIMATORS.builtin.values():
+    if not ESTIMATORS.is_builtin(experiment.estimator):
         with error_context(f"[estimator] {type(experiment.estimator).__name__}"):
             width = experiment.coding.width(objective.dimension)
             _check_state(experiment.estimator, objective, width)
+
+
+def _check_declarations(experiment: Experiment, objective: Objective) -> None:
+    """Read the capabilities of each component, so that no mistake first shows in a round."""
+    declarations: list[tuple[str, type[Capabilities], Iterable[object]]] = [
+        ("[problem]", ObjectiveCapabilities, [objective]),
+        ("[coding]", CodingCapabilities, [experiment.coding]),
+        ("[estimator]", EstimatorCapabilities, [experiment.estimator]),
+        ("[compressor]", CompressorCapabilities, chain_stages(experiment.compressor)),
+        ("[attack]", AttackCapabilities, [experiment.attack]),
+        ("[aggregator]", PreAggregatorCapabilities, experiment.aggregator.before),
+        ("[aggregator]", AggregatorCapabilities, [experiment.aggregator.rule]),
+        ("[step]", StepCapabilities, [experiment.step]),
+    ]
+    for table, family, components in declarations:
+        with error_context(table):
+            for component in components:
+                family.of(component)
+
+
+def _check_blockwise(experiment: Experiment) -> None:
+    """Try out each custom aggregator and pre-aggregator that declares `blockwise`."""
+    aggregation = experiment.aggregator
+    devices = experiment.devices
+    *counts_before, counts = aggregation.input_counts(
+        devices.aggregated, devices.tolerated_per_round
+    )
+    for component, (n, f) in zip(aggregation.before, counts_before, strict=True):
+        if not PREAGGREGATORS.is_builtin(component):
+            check_blockwise_preaggregator(component, n, f)
+    if not AGGREGATORS.is_builtin(aggregation.rule):
+        check_blockwise_aggregator(aggregation.rule, *counts)
 
 
 def _require_both(component: object, method: str, used: str, when: str = "in most runs") -> None:

@@ -17,11 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation import (
-    AGGREGATORS,
-    PREAGGREGATORS,
-    AdaptiveRobustClipping,
     Aggregation,
-    Clipping,
     Context,
     NormOverflowError,
     Rows,
@@ -40,7 +36,6 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators import Estimator, Vector, aggregates_messages
 from comlad.arrays.memory import is_large, recycled
-from comlad.config import can_use_shortcut
 from comlad.rng import RandomStream, server_generator
 from comlad_server.stages import _sparse
 from comlad_server.stages._collectors import MaskedMatrix, MaskedPayloads, Matrix, Payloads
@@ -247,23 +242,13 @@ def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> boo
         return False
     if isinstance(sparsifier, RoundRobin):  # it is defined to aggregate only the kept columns
         return True
-
-    # For other masks, leaving out the all-zero columns must not change the result. That is known
-    # only for built-in stages that do not use the previous aggregate.
-    builtin_types = {*AGGREGATORS.builtin.values(), *PREAGGREGATORS.builtin.values()}
-    stages = [aggregation.rule, *aggregation.before]
-    is_builtin = all(type(stage) in builtin_types for stage in stages)
-    return is_builtin and not aggregation.uses_previous
+    return aggregation.ignores_zero_columns
 
 
 def _can_aggregate_sparse(aggregation: Aggregation, sparsifier: Sparsifier, width: int) -> bool:
     """Return True if aggregating the vectors in sparse form is both supported and faster."""
-    clipping_types = (Clipping, AdaptiveRobustClipping)
-    if any(type(stage) not in clipping_types for stage in aggregation.before):
-        return False
-    if sparsifier.kept_count(width) > _MAX_DENSITY * width:
-        return False
-    return can_use_shortcut(type(aggregation.rule), method="__call__", shortcut="aggregate_sparse")
+    is_sparse = sparsifier.kept_count(width) <= _MAX_DENSITY * width
+    return is_sparse and aggregation.accepts_sparse_vectors
 
 
 @dataclass(frozen=True, eq=False)

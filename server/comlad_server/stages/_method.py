@@ -5,7 +5,13 @@ from functools import cached_property
 
 from numpy.random import Generator
 
-from comlad.algorithms.compression import RoundRobin, Sparsifier, chain_stages, mask_scope
+from comlad.algorithms.compression import (
+    COMPRESSORS,
+    RoundRobin,
+    Sparsifier,
+    chain_stages,
+    mask_scope,
+)
 from comlad.algorithms.estimators import aggregates_messages
 from comlad.rounds.stages import MASK_KEY_BYTES, DeviceMethod
 from comlad_server.stages._aggregator import RoundAggregator
@@ -56,7 +62,8 @@ class Method(DeviceMethod):
     @property
     def derives_mask_keys(self) -> bool:
         """True if devices compute each round's mask key from `RoundRobin.run_key`."""
-        return type(chain_stages(self.compressor)[0]) is RoundRobin  # a subclass may use other keys
+        # A subclass may use different keys.
+        return COMPRESSORS.builtin_kind(chain_stages(self.compressor)[0]) == "round-robin"
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
         """Draw the keys from which a sparsifier derives its random masks in this round.

@@ -8,11 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import Vector
-from comlad.algorithms.optimizers import Adam, MayPreserveZeros, Sgd, Step, StepState
+from comlad.algorithms.optimizers import Step, StepCapabilities, StepState
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import patched
 from comlad.arrays.patches import Patch
-from comlad.config import can_use_shortcut
 from comlad_server.stages._aggregator import Skipped
 
 # If a sum of float32 squares is below this value, some terms may have underflowed to zero.
@@ -36,17 +35,12 @@ class ServerOptimizer:
     @property
     def is_plain(self) -> bool:
         """True if a step can skip the coordinates in which the aggregate is zero."""
-        return type(self.step) is Sgd and self.step.preserves_zeros
+        return StepCapabilities.of(self.step).skips_zeros
 
     @property
     def preserves_zeros(self) -> bool:
         """True if a step changes the model only where the aggregate is not zero."""
-        step = self.step
-        # An inherited declaration need not hold for a subclass that computes its own step.
-        is_declared = can_use_shortcut(type(step), method="__call__", shortcut="preserves_zeros")
-        if is_declared and isinstance(step, MayPreserveZeros) and step.preserves_zeros:
-            return True
-        return self.is_plain
+        return StepCapabilities.of(self.step).preserves_zeros or self.is_plain
 
     def __call__(
         self,
@@ -75,9 +69,9 @@ class ServerOptimizer:
         old_values = model if columns is None else model[columns]
         rounded = aggregate.astype(model.dtype, copy=False)
         is_copy = rounded is not aggregate
-        # Only these exact types support `out`; a custom subclass may override `__call__`.
-        if (may_overwrite or is_copy) and (type(step) is Sgd or type(step) is Adam):
-            new_values, new_state = step(old_values, rounded, round, state, out=rounded)
+        if (may_overwrite or is_copy) and StepCapabilities.of(step).in_place:
+            in_place_step: Any = step
+            new_values, new_state = in_place_step(old_values, rounded, round, state, out=rounded)
         else:
             new_values, new_state = step(old_values, rounded, round, state)
             new_values = new_values.astype(model.dtype, copy=False)

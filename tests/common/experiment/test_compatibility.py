@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from support.expected_errors import raises
 
-from comlad.algorithms.aggregation import AGGREGATORS, Mean
+from comlad.algorithms.aggregation import AGGREGATORS, AggregatorCapabilities, Mean
 from comlad.algorithms.coding import CODINGS, Cyclic
 from comlad.algorithms.estimators import ESTIMATORS, Plain
 from comlad.config import with_assignments
@@ -106,7 +106,7 @@ FROM_SETTINGS = [row for row in CONFLICTS if "BatchNorm" not in row.a.name]
 
 @dataclass(frozen=True, slots=True)
 class Stateful(Mean):
-    uses_state = True
+    capabilities = AggregatorCapabilities(uses_state=True)
 
 
 @dataclass(frozen=True, slots=True)

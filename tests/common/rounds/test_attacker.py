@@ -20,7 +20,7 @@ from support.samples import (
 )
 from support.simulated_rounds import simulate
 
-from comlad.algorithms.attacks import ATTACKS, Attack, View
+from comlad.algorithms.attacks import ATTACKS, Attack, AttackCapabilities, View
 from comlad.algorithms.coding import Cyclic
 from comlad.algorithms.compression import Identity, Payload
 from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateVectors
@@ -57,7 +57,7 @@ class Recorder:
 
 @dataclass(frozen=True)
 class OmniscientRecorder(Recorder):
-    uses_honest_vectors: ClassVar[bool] = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ import pytest
 from support.samples import first_plan
 
 import comlad
-from comlad.algorithms.estimators import ESTIMATORS, Ef14, supports_blocks
+from comlad.algorithms.estimators import ESTIMATORS, Ef14, EstimatorCapabilities, supports_blocks
 from comlad.arrays import lazy
 from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
@@ -90,7 +90,9 @@ def test_computes_the_bits_of_whole_arrays(
     monkeypatch.setattr(lazy, "_BLOCK_VALUES", 100)
 
     in_blocks = three_rounds(prepared)
-    monkeypatch.setattr(type(prepared.method.estimator), "blockwise", False)
+    whole_arrays = replace(EstimatorCapabilities.of(prepared.method.estimator), blockwise=False)
+    monkeypatch.setattr(EstimatorCapabilities, "of", lambda _: whole_arrays)
+    assert not supports_blocks(prepared.method.estimator)
 
     assert in_blocks == three_rounds(prepared)
 

@@ -1,7 +1,7 @@
 """Searching attacks predict the rows that the aggregator really receives."""
 
 from dataclasses import dataclass, field, replace
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ from support.samples import small, with_estimator
 from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import Aggregation, Context
-from comlad.algorithms.attacks import View
+from comlad.algorithms.attacks import AttackCapabilities, View
 from comlad.algorithms.attacks._optimal import aggregator_effect
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad_server.setup import PreparedRun, prepare
@@ -73,8 +73,7 @@ class Predicting:
     rows: dict[int, Any] = field(default_factory=dict)  # by round
     effects: dict[int, Any] = field(default_factory=dict)  # on the median, as a search sees them
 
-    uses_honest_vectors: ClassVar[bool] = True
-    uses_uplink: ClassVar[bool] = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True, uses_uplink=True)
 
     def __call__(self, view: View) -> Any:
         vector = -3 * view.honest_vectors.mean
@@ -91,7 +90,7 @@ class Predicting:
 
 @dataclass(frozen=True)
 class Undeclared(Predicting):
-    uses_uplink: ClassVar[bool] = False
+    capabilities = AttackCapabilities(uses_uplink=False)
 
 
 def attacked(attack: Predicting, rule: RecordingMedian, **changes: Any) -> PreparedRun:
@@ -140,4 +139,4 @@ def test_tells_an_attack_to_declare_that_it_reads_the_uplink() -> None:
     with raises("missing", key="attack") as error:
         list(simulate(prepared))
 
-    assert "uses_uplink = True" in str(error.value)
+    assert "uses_uplink=True" in str(error.value)

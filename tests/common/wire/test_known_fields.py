@@ -10,7 +10,7 @@ from support.notices import codes
 from support.reply_samples import round_to, welcome_to
 from support.samples import first_plan, fresh_rng, permutation_of, small
 
-from comlad.algorithms.optimizers import STEPS, Adam
+from comlad.algorithms.optimizers import STEPS, Adam, StepCapabilities
 from comlad.errors import MessageError
 from comlad.rounds import Assignment
 from comlad.wire import ByteCount, decode_welcome, encode_dataset, parse_response
@@ -148,7 +148,7 @@ def test_a_custom_step_does_not_inherit_the_declaration() -> None:
             return 0.9 * model, {}
 
     class Declared(Shrinking):
-        preserves_zeros = True
+        capabilities = StepCapabilities(preserves_zeros=True)
 
         def __call__(self, model: Any, aggregate: Any, *_: Any, **__: Any) -> Any:
             return model - np.sign(aggregate), {}

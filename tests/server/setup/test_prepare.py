@@ -141,7 +141,7 @@ def test_uses_replaced_gradients(kind: str, directory: Path) -> None:
             "attack sign-flip",
             "def __call__(self, view): return view.honest_vectors[0]",
             ["estimator.kind=momentum"],
-            "uses_honest_vectors = True",
+            "uses_honest_vectors=True",
         ),
         (
             "estimator plain",

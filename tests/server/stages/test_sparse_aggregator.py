@@ -20,7 +20,12 @@ from support.samples import (
 )
 from support.simulated_rounds import simulate
 
-from comlad.algorithms.aggregation import Aggregation, Context, SparseAggregator
+from comlad.algorithms.aggregation import (
+    Aggregation,
+    AggregatorCapabilities,
+    Context,
+    SparseAggregator,
+)
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Plain, ServerContext, StateSize, StateVectors
 from comlad_server.setup import PreparedRun
@@ -103,7 +108,7 @@ def test_runs_the_server_half_of_a_subclass_of_plain() -> None:
 class MeanAroundPrevious:
     """An aggregator for sparse vectors that uses the previous aggregate."""
 
-    uses_previous = True
+    capabilities = AggregatorCapabilities(uses_previous=True, sparse=True)
 
     def shortfall(self, n: int, f: int) -> None:
         pass

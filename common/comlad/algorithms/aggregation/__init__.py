@@ -13,6 +13,10 @@ of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
 from comlad.algorithms.aggregation._aggregate import aggregate, aggregate_buffers, trimmed_averages
 from comlad.algorithms.aggregation._aggregation import Aggregation
 from comlad.algorithms.aggregation._blocks import Rows
+from comlad.algorithms.aggregation._blockwise_trial import (
+    check_blockwise_aggregator,
+    check_blockwise_preaggregator,
+)
 from comlad.algorithms.aggregation._coordinate_wise import (
     Mean,
     MeanAroundMedian,
@@ -39,10 +43,12 @@ from comlad.algorithms.aggregation._preaggregators import (
 )
 from comlad.algorithms.aggregation._protocol import (
     Aggregator,
+    AggregatorCapabilities,
     CertifiedAggregator,
     ColumnReducer,
     Context,
     PreAggregator,
+    PreAggregatorCapabilities,
     SparseAggregator,
     UsesTrustedDevice,
 )
@@ -71,6 +77,7 @@ __all__ = [
     "AdaptiveRobustClipping",
     "Aggregation",
     "Aggregator",
+    "AggregatorCapabilities",
     "Bucketing",
     "CertifiedAggregator",
     "Clipping",
@@ -82,6 +89,7 @@ __all__ = [
     "NormOverflowError",
     "NormThresholding",
     "PreAggregator",
+    "PreAggregatorCapabilities",
     "Rows",
     "SparseAggregator",
     "TrimmedMean",
@@ -89,6 +97,8 @@ __all__ = [
     "Weighting",
     "aggregate",
     "aggregate_buffers",
+    "check_blockwise_aggregator",
+    "check_blockwise_preaggregator",
     "check_byzantine_bound",
     "influences",
     "is_sample_count",

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from numbers import Integral
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,12 +31,18 @@ from comlad.algorithms.aggregation._krum import Bulyan, MultiKrum
 from comlad.algorithms.aggregation._preaggregators import Bucketing, Mixing
 from comlad.algorithms.aggregation._protocol import (
     Aggregator,
+    AggregatorCapabilities,
     CertifiedAggregator,
+    CertifiedPreAggregator,
     ColumnReducer,
     ColumnTransform,
     Context,
+    HasColumnCoefficients,
     PreAggregator,
+    PreAggregatorCapabilities,
+    RemovesOutliers,
     Report,
+    SharedCapabilities,
     States,
     UsesTrustedDevice,
     require_enough,
@@ -44,7 +50,6 @@ from comlad.algorithms.aggregation._protocol import (
 from comlad.algorithms.aggregation._reference import MERGED_VECTORS_MESSAGE
 from comlad.algorithms.aggregation._subsets import MDA, SMEA
 from comlad.config import (
-    can_use_shortcut,
     error_context,
     invalid_value_error,
     require,
@@ -70,7 +75,7 @@ class Aggregation:
     def __post_init__(self) -> None:
         for component in (*self.before, self.rule):
             cls = type(component)
-            if not hasattr(cls, "shortfall"):
+            if not isinstance(component, Aggregator):  # a pre-aggregator has its methods too
                 raise ConfigError(
                     f"{cls.__name__} must define shortfall(n, f), which returns the reason why n "
                     "vectors are too few, or None",
@@ -151,7 +156,7 @@ class Aggregation:
         remain, or that the vector of the aggregator's trusted device is missing.
         """
         vectors, context = _drop_non_finite(vectors, context)
-        trusted = getattr(self.rule, "trusted", None)
+        trusted = self.rule.trusted if isinstance(self.rule, UsesTrustedDevice) else None
         if trusted is not None and context.devices is not None and trusted not in context.devices:
             return f"there is no vector from the trusted device {trusted}"
         if context.weights is not None:
@@ -201,6 +206,13 @@ class Aggregation:
             )
             raise ConfigError(message, key="before", code="conflict")
 
+    def input_counts(self, n: int, f: int) -> list[tuple[int, int]]:
+        """The n and f that each pre-aggregator receives, followed by those of the aggregator."""
+        counts = [(n, f)]
+        for component in self.before:
+            counts.append(component.output_counts(*counts[-1]))
+        return counts
+
     def check_standalone(self) -> None:
         """Raise ConfigError if the aggregator needs something that only comlad's server has."""
         if self.uses_state or self.uses_validation:
@@ -213,8 +225,9 @@ class Aggregation:
 
     def check_weighted(self) -> None:
         """Raise ConfigError unless every component supports weighted vectors."""
-        for component in (*self.before, self.rule):
-            reason = _weights_objection(component)
+        components = (*self.before, self.rule)
+        for component, capabilities in zip(components, self._all_capabilities, strict=True):
+            reason = _weights_objection(component, capabilities)
             if reason is not None:
                 message = f"{component!r} does not support sample weights: {reason}"
                 raise ConfigError(message, code="conflict")
@@ -231,10 +244,9 @@ class Aggregation:
         `unit` is the plural noun for the things that n and f count: "vectors" or "samples".
         """
         n, f = self._output_counts(n, f)
-        removed_count = getattr(self.rule, "removed_count", None)
-        if removed_count is None:
+        if not isinstance(self.rule, RemovesOutliers):
             return None
-        removed = removed_count(n, f)
+        removed = self.rule.removed_count(n, f)
         if removed >= f:
             return None
         return Notice(
@@ -246,19 +258,35 @@ class Aggregation:
     @property
     def uses_previous(self) -> bool:
         """True if any component uses the previous aggregate."""
-        components = (self.rule, *self.before)
-        return any(getattr(component, "uses_previous", False) for component in components)
+        return any(capabilities.uses_previous for capabilities in self._all_capabilities)
 
     @property
     def uses_state(self) -> bool:
         """True if the aggregator keeps a state for each device."""
-        return bool(getattr(self.rule, "uses_state", False))
+        return AggregatorCapabilities.of(self.rule).uses_state
 
     @property
     def uses_validation(self) -> bool:
         """True if any component uses the validation loss."""
-        components = (self.rule, *self.before)
-        return any(getattr(component, "uses_validation", False) for component in components)
+        return any(capabilities.uses_validation for capabilities in self._all_capabilities)
+
+    @property
+    def ignores_zero_columns(self) -> bool:
+        """True if leaving out the columns in which all vectors are zero changes nothing."""
+        is_declared = all(each.ignores_zero_columns for each in self._all_capabilities)
+        return is_declared and not self.uses_previous
+
+    @property
+    def accepts_sparse_vectors(self) -> bool:
+        """True if the aggregator is a `SparseAggregator`, and the pre-aggregators only rescale."""
+        only_rescales = all(PreAggregatorCapabilities.of(each).sparse for each in self.before)
+        return only_rescales and AggregatorCapabilities.of(self.rule).sparse
+
+    @property
+    def _all_capabilities(self) -> list[SharedCapabilities]:
+        """The capabilities of each pre-aggregator, followed by those of the aggregator."""
+        before = [PreAggregatorCapabilities.of(component) for component in self.before]
+        return [*before, AggregatorCapabilities.of(self.rule)]
 
     def kappa(self, n: int, f: int) -> float:
         """Return the robustness coefficient κ of the whole chain; infinite if none is proven.
@@ -271,13 +299,12 @@ class Aggregation:
                 return self.rule.kappa(n, f)
             return math.inf
 
-        first: Any = self.before[0]
+        first = self.before[0]
         rest = replace(self, before=self.before[1:])
         rest_n, rest_f = first.output_counts(n, f)
         rest_kappa = rest.kappa(rest_n, rest_f)
-        # A pre-aggregator's `kappa_before` returns the κ of itself followed by the remaining chain.
-        if hasattr(first, "kappa_before"):
-            return cast("float", first.kappa_before(rest_kappa, n, f))
+        if isinstance(first, CertifiedPreAggregator):
+            return first.kappa_before(rest_kappa, n, f)
         return math.inf
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
@@ -319,8 +346,7 @@ class Aggregation:
         # For a tall matrix, the n×n transform of NNM would be larger than its result.
         if not self.before or is_tall(vectors):
             return False
-        last_class = self.before[-1].__class__
-        return can_use_shortcut(last_class, method="__call__", shortcut="column_transform")
+        return PreAggregatorCapabilities.of(self.before[-1]).blockwise
 
     def _apply_rule(self, vectors: Vectors, context: Context) -> tuple[Floats, States]:
         """Call the aggregator, which may be a plug-in, and check the shape of its result."""
@@ -342,16 +368,11 @@ class Aggregation:
     def accepts_lazy_rows(self) -> bool:
         """True if `aggregate_lazy_rows` may be called with the lazy matrix type `Rows`.
 
-        This requires a coordinate-wise aggregator and at most one pre-aggregator, all built in.
+        This requires at most one pre-aggregator, and that every component declares `blockwise`.
         """
-        # Plug-ins, including subclasses of built-in components, expect an array.
-        components = (self.rule, *self.before)
-        is_builtin = all(component.__module__.startswith("comlad.") for component in components)
-        is_coordinate_wise = (
-            hasattr(self.rule, "column_reducer")
-            or hasattr(self.rule, "aggregate_sparse")  # only coordinate-wise aggregators have it
-        )
-        return is_builtin and is_coordinate_wise and len(self.before) <= 1
+        if len(self.before) > 1 or not AggregatorCapabilities.of(self.rule).blockwise:
+            return False
+        return all(PreAggregatorCapabilities.of(each).blockwise for each in self.before)
 
     def aggregate_lazy_rows(
         self, rows: Rows, context: Context, out: NDArray[Any], *, rounds_like_array: bool = False
@@ -378,10 +399,13 @@ class Aggregation:
             transform = preaggregator.column_transform(rows, context)
         map_blocks = map_blocks_of_array if rounds_like_array else map_column_blocks
         if reducer is None:
-            rule: Any = self.rule  # a coordinate-wise aggregator has no state
-            return map_blocks(
-                lambda block: rule(transform(block), context), rows, height=len(rows), out=out
-            )
+            block_context = self._block_context(len(rows), context)
+
+            def aggregate_block(block: Vectors) -> Floats:
+                aggregate, _ = self._apply_rule(transform(block), block_context)
+                return aggregate
+
+            return map_blocks(aggregate_block, rows, height=len(rows), out=out)
 
         # NNM often makes many rows equal, and sorting only the distinct rows is faster.
         can_merge = isinstance(transform, Mixing) and not rounds_like_array
@@ -395,19 +419,27 @@ class Aggregation:
             lambda block: reducer(transform(block)), rows, height=reducer_rows, out=out
         )
 
+    def _block_context(self, n: int, context: Context) -> Context:
+        """The context for the aggregator's call on one block of columns of n vectors."""
+        # The reports and the random draws would depend on the blocks, and on their threads.
+        context = replace(context, reports=None, generator=_refuse_draws)
+        if context.weights is not None:
+            return context
+        outputs, f = self._output_counts(n, context.f)
+        return replace(context, f=f, devices=context.devices if outputs == n else None)
+
     def reported_coefficients(self, n: int, context: Context) -> list[Report] | None:
         """The report of each component after n vectors were aggregated with this context.
 
         Returns None unless every component has reported its coefficients exactly once.
         """
         reports = list(context.reports or ())
-        column_coefficients = getattr(self.rule, "column_coefficients", None)
-        if column_coefficients is not None and len(reports) == len(self.before):
+        if len(reports) == len(self.before) and isinstance(self.rule, HasColumnCoefficients):
             context = self.drop_equal_weights(context, n)
             if context.weights is None:
                 _, f = self._output_counts(n, context.f)
                 context = replace(context, f=f)
-            reports.append(Report(partial(column_coefficients, context=context)))
+            reports.append(Report(partial(self.rule.column_coefficients, context=context)))
         return reports if len(reports) == len(self.before) + 1 else None
 
     def _column_reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:
@@ -415,9 +447,7 @@ class Aggregation:
 
         The reducer is None if the aggregator has none, or if the vectors are weighted.
         """
-        has_reducer = can_use_shortcut(
-            self.rule.__class__, method="__call__", shortcut="column_reducer"
-        )
+        has_reducer = AggregatorCapabilities.of(self.rule).reduces_columns
         if context.weights is not None or not has_reducer:
             return None, n
         n, f = self._output_counts(n, context.f)
@@ -455,6 +485,11 @@ class Aggregation:
         self.check_weighted()
         require_enough(self.weighted_shortfall(context.count(vectors), context.f))
         return self.drop_equal_weights(context, len(vectors))
+
+
+def _refuse_draws() -> NoReturn:
+    message = "an aggregator that declares blockwise=True cannot use context.rng; remove blockwise"
+    raise ConfigError(message, key="aggregator", code="conflict")
 
 
 def _preaggregate(
@@ -495,7 +530,7 @@ def non_finite_rows(vectors: Vectors) -> list[int]:
     return [row for row in suspects if not np.isfinite(vectors[row]).all()]
 
 
-def _weights_objection(component: Any) -> str | None:
+def _weights_objection(component: object, capabilities: SharedCapabilities) -> str | None:
     """Explain why a component cannot use weights, and how to fix that; None if it can."""
     match component:
         case MultiKrum(select=Integral()):
@@ -509,8 +544,5 @@ def _weights_objection(component: Any) -> str | None:
         case Bucketing():
             return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
 
-    # A subclass that overrides `__call__` must declare `uses_weights` again.
-    is_declared = can_use_shortcut(component.__class__, method="__call__", shortcut="uses_weights")
-    uses_weights = is_declared and component.uses_weights
-    fix = "its class must use context.weights and set uses_weights = True"
-    return None if uses_weights else fix
+    fix = "its class must use context.weights, and declare uses_weights=True in its capabilities"
+    return None if capabilities.uses_weights else fix

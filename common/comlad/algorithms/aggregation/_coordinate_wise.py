@@ -32,6 +32,7 @@ from comlad.algorithms.aggregation._copies import (
     tolerated_count,
 )
 from comlad.algorithms.aggregation._protocol import (
+    AggregatorCapabilities,
     ColumnReducer,
     Component,
     Context,
@@ -46,7 +47,13 @@ _FLOAT32_MAGNITUDE_MASK = 2**31 - 1  # all bits except the sign
 class Mean(Component):
     """The mean of all vectors, which is not robust ("vanilla averaging", LAD, Section VII)."""
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(
+        uses_weights=True,
+        ignores_zero_columns=True,
+        blockwise=True,
+        reduces_columns=True,
+        sparse=True,
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
@@ -77,7 +84,9 @@ class MeanOfSenders(Component):
     device sends. DeMo also averages over the senders (Peng et al., arXiv 2411.19870).
     """
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, blockwise=True, sparse=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
@@ -142,7 +151,8 @@ class _MeanOfMiddle(Component, ABC):
     """A base class for aggregators that trim both ends of each coordinate and average the rest."""
 
     __slots__ = ()
-    uses_weights = True
+
+    capabilities = AggregatorCapabilities(uses_weights=True, reduces_columns=True, sparse=True)
 
     @abstractmethod
     def _trim(self, n: int, f: int) -> int:
@@ -184,6 +194,8 @@ class TrimmedMean(Trimming, _MeanOfMiddle):
     b = f would leave only zeros.
     """
 
+    capabilities = AggregatorCapabilities(ignores_zero_columns=True, blockwise=True)
+
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 6ρ(1 + ρ), where ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1).
 
@@ -207,6 +219,8 @@ class Median(NeedsHonestMajority, _MeanOfMiddle):
     Requires n > 2f.
     """
 
+    capabilities = AggregatorCapabilities(ignores_zero_columns=True, blockwise=True)
+
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4(1 + ρ)², where ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
         if 2 * f >= n:
@@ -225,7 +239,9 @@ class MeanAroundMedian(NeedsHonestMajority):
     value; in ByzFL they depend on the order of the vectors and on the CPU. Requires n > 2f.
     """
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, blockwise=True, reduces_columns=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4f/(n − f) · (1 + κ of the median); `_kappa_around` has the proof."""
@@ -256,7 +272,9 @@ class Phocas(Trimming):
     robustness guarantee requires b ≥ f.
     """
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, blockwise=True, reduces_columns=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4f/(n − f) · (1 + κ of the trimmed mean); `_kappa_around` has the proof."""

@@ -16,7 +16,7 @@ from comlad.algorithms.aggregation._column_coefficients import mean_around_coeff
 from comlad.algorithms.aggregation._columns import mean_around_reducer
 from comlad.algorithms.aggregation._copies import first_copies
 from comlad.algorithms.aggregation._distances import distance_blocks, squared_distances
-from comlad.algorithms.aggregation._protocol import Component, Context
+from comlad.algorithms.aggregation._protocol import AggregatorCapabilities, Component, Context
 from comlad.config import PositiveInt
 
 
@@ -84,7 +84,7 @@ class Krum(_KrumScores):
     Requires n > 2f + 2, or n > 2f with n − f − 1 neighbors.
     """
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         best = self._ranking(vectors, context)[0]
@@ -104,7 +104,7 @@ class MultiKrum(_KrumScores):
 
     select: PositiveInt | None = None
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def kappa(self, n: int, f: int) -> float:
         """The κ of Krum, provided that at most n − f vectors are averaged.
@@ -138,6 +138,8 @@ class Bulyan(Component):
 
     Requires n ≥ 4f + 3.
     """
+
+    capabilities = AggregatorCapabilities(ignores_zero_columns=True)
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None if 0 <= 4 * f <= n - 3 else self._unmet("n ≥ 4f + 3", n, f)

@@ -33,6 +33,7 @@ from comlad.algorithms.aggregation._protocol import (
     Component,
     Context,
     NeedsHonestMajority,
+    PreAggregatorCapabilities,
 )
 from comlad.config import PositiveInt, require
 
@@ -48,7 +49,9 @@ class NearestNeighborMixing(Component):
     honest ones. It can therefore let through backdoors that the aggregator alone would stop.
     """
 
-    uses_weights = True
+    capabilities = PreAggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, blockwise=True
+    )
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None if 0 <= f < n else self._unmet("n > f", n, f)
@@ -176,6 +179,8 @@ class Bucketing(Component):
 
     size: PositiveInt = 2
 
+    capabilities = PreAggregatorCapabilities(ignores_zero_columns=True, blockwise=True)
+
     def shortfall(self, n: int, f: int) -> str | None:
         buckets, byzantine = self.output_counts(n, f)
         if 0 <= 2 * byzantine < buckets:
@@ -231,7 +236,8 @@ class _Clipper(Component, ABC):
     """
 
     __slots__ = ()
-    uses_weights = True
+
+    capabilities = PreAggregatorCapabilities(uses_weights=True)
 
     @abstractmethod
     def _limit(self, row_norms: Floats, context: Context) -> float:
@@ -273,6 +279,8 @@ class Clipping(_Clipper):
 
     limit: float | Literal["median"]
 
+    capabilities = PreAggregatorCapabilities(ignores_zero_columns=True, blockwise=True, sparse=True)
+
     def __post_init__(self) -> None:
         is_positive = not isinstance(self.limit, str) and 0 < self.limit < math.inf
         requirement = 'must be a positive number or "median"'
@@ -289,6 +297,8 @@ class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
     "Adaptive Gradient Clipping for Robust Federated Learning", arXiv 2405.14432. The number of
     clipped vectors is k = ⌊2f(n − f)/n⌋. Requires n > 2f.
     """
+
+    capabilities = PreAggregatorCapabilities(ignores_zero_columns=True, blockwise=True, sparse=True)
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
         """Return the combined coefficient κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).

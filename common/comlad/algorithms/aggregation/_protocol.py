@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
 from comlad.algorithms.aggregation._copies import first_copies, total_weight
-from comlad.config import Validated
+from comlad.config import Capabilities, Validated, need, promise, shortcut
 from comlad.errors import ConfigError
 
 # The state of each device by ID: a float64 number, or a read-only float64 array.
@@ -24,7 +24,7 @@ NewStates = Mapping[int, ArrayLike]
 
 
 def _no_validation_loss(aggregate: Floats) -> float:
-    message = "context.validation_loss requires uses_validation = True in the aggregator's class"
+    message = "context.validation_loss requires uses_validation=True in the class's capabilities"
     raise ConfigError(message, key="aggregator", code="missing")
 
 
@@ -142,20 +142,77 @@ ColumnTransform = Callable[[NDArray[np.floating]], NDArray[np.floating]]
 ColumnReducer = Callable[[NDArray[np.floating]], Floats]
 
 
+@dataclass(frozen=True, kw_only=True)
+class SharedCapabilities(Capabilities):
+    """The capabilities that both aggregators and pre-aggregators can declare.
+
+    Attributes:
+        uses_previous: The server passes the last aggregate as `context.previous`.
+        uses_validation: The component calls `context.validation_loss`.
+        uses_weights: The component uses `context.weights`; `shortfall` receives W and F.
+        ignores_zero_columns: Columns in which all vectors are zero stay zero, and do not affect the
+            other columns. With a shared mask, the component then receives only the mask's columns.
+    """
+
+    uses_previous: bool = need()
+    uses_validation: bool = need()
+    uses_weights: bool = shortcut(bypasses=["__call__"])
+    ignores_zero_columns: bool = promise()
+
+
+@dataclass(frozen=True, kw_only=True)
+class AggregatorCapabilities(SharedCapabilities):
+    """The declaration of an `Aggregator`; see also `SharedCapabilities`.
+
+    Attributes:
+        uses_state: `__call__` reads `context.states`, and returns the aggregate together with the
+            new state of any devices by ID. The states are checkpointed.
+        blockwise: `__call__` treats each coordinate independently, and draws no random numbers. It
+            may then be called on blocks of columns, in several threads at once, so that the server
+            never builds the matrix of a large model.
+        reduces_columns: `column_reducer(n, f)` returns a `ColumnReducer`, which replaces `__call__`
+            for unweighted vectors.
+        sparse: The class is a `SparseAggregator`.
+    """
+
+    uses_state: bool = need()
+    blockwise: bool = promise()
+    reduces_columns: bool = shortcut(bypasses=["__call__"], requires=["column_reducer"])
+    sparse: bool = shortcut(bypasses=["__call__"], requires=["aggregate_sparse"])
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.blockwise and (self.uses_previous or self.uses_state or self.uses_validation):
+            message = (
+                "an aggregator with uses_previous, uses_state or uses_validation needs whole "
+                "vectors; remove blockwise"
+            )
+            raise ConfigError(message, code="conflict")
+
+
+@dataclass(frozen=True, kw_only=True)
+class PreAggregatorCapabilities(SharedCapabilities):
+    """The declaration of a `PreAggregator`; see also `SharedCapabilities`.
+
+    Attributes:
+        blockwise: `column_transform(vectors, context)` returns a `ColumnTransform` that equals
+            `__call__` on these vectors, so that the whole output is never stored. `vectors` may be
+            the lazy matrix `Rows`. The method may skip random draws, because it is used only before
+            a coordinate-wise aggregator, which needs no random numbers.
+        sparse: `__call__` only rescales each vector, by factors that depend on the norms. It may
+            then receive just the nonzero values of sparse vectors.
+    """
+
+    blockwise: bool = promise(bypasses=["__call__"], requires=["column_transform"])
+    sparse: bool = promise()
+
+
+@runtime_checkable
 class Aggregator(Protocol):
     """An aggregator: a frozen dataclass whose fields are its parameters.
 
-    These members are optional:
-
-    - `uses_previous = True`: the server passes the last aggregate as `context.previous`.
-    - `uses_weights = True`: the aggregator uses `context.weights`; `shortfall` receives W and F.
-    - `uses_state = True`: `__call__` reads `context.states`, and returns the aggregate together
-      with the new state of any devices by ID. The states are checkpointed.
-    - `uses_validation = True`: the aggregator calls `context.validation_loss`.
-    - `removed_count(n, f)`: the number of outliers that it removes; fewer than f cause a warning.
-    - `column_reducer(n, f)`: a `ColumnReducer`, if it treats each coordinate independently.
-    - `column_coefficients(block, context)`: replaces `context.report_coefficients` for such an
-      aggregator, whose `__call__` may be bypassed.
+    It may declare `capabilities = AggregatorCapabilities(…)`. It may also implement
+    `CertifiedAggregator`, `RemovesOutliers` and `HasColumnCoefficients`.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -176,13 +233,8 @@ class Aggregator(Protocol):
 class PreAggregator(Protocol):
     """A transformation of the vectors before the aggregator; also a frozen dataclass.
 
-    These members are optional, as are `uses_previous` and `uses_weights` (see `Aggregator`):
-
-    - `kappa_before(kappa, n, f)`: returns the robustness coefficient of this pre-aggregator
-      followed by an aggregator whose own coefficient is `kappa`; see `CertifiedAggregator`.
-    - `column_transform(vectors, context)`: returns a `ColumnTransform` for these vectors, so that
-      the whole output is never stored. It may skip random draws, because it is used only before a
-      coordinate-wise aggregator, which needs no random numbers.
+    It may declare `capabilities = PreAggregatorCapabilities(…)`, and may implement
+    `CertifiedPreAggregator`.
     """
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -215,6 +267,30 @@ class CertifiedAggregator(Protocol):
 
 
 @runtime_checkable
+class CertifiedPreAggregator(Protocol):
+    """A pre-aggregator with a proven effect on the robustness coefficient κ."""
+
+    def kappa_before(self, kappa: float, n: int, f: int) -> float:
+        """Return the κ of this pre-aggregator followed by an aggregator whose own κ is `kappa`."""
+
+
+@runtime_checkable
+class RemovesOutliers(Protocol):
+    """An aggregator that removes a fixed number of outliers. Fewer than f cause a warning."""
+
+    def removed_count(self, n: int, f: int) -> int:
+        """The number of outliers that are removed from n vectors."""
+
+
+@runtime_checkable
+class HasColumnCoefficients(Protocol):
+    """A coordinate-wise aggregator that reports its coefficients even if `__call__` is bypassed."""
+
+    def column_coefficients(self, block: Floats, context: Context) -> Floats:
+        """The coefficients of a block, shape (n, w); see `Context.report_coefficients`."""
+
+
+@runtime_checkable
 class UsesTrustedDevice(Protocol):
     """An aggregator that assumes that a given device is honest."""
 
@@ -227,7 +303,7 @@ class UsesTrustedDevice(Protocol):
 class SparseAggregator(Protocol):
     """A coordinate-wise aggregator that handles sparse vectors without a dense matrix.
 
-    It may be called for one range of coordinates at a time.
+    It must declare `sparse=True`, and may be called for one range of coordinates at a time.
     """
 
     def aggregate_sparse(

@@ -14,6 +14,7 @@ from comlad.algorithms.aggregation._blocks import Floats, Vectors
 from comlad.algorithms.aggregation._copies import as_factors
 from comlad.algorithms.aggregation._distances import norms, squared_distances_to
 from comlad.algorithms.aggregation._protocol import (
+    AggregatorCapabilities,
     Component,
     Context,
     NeedsHonestMajority,
@@ -47,7 +48,7 @@ class MoNNA(NeedsHonestMajority):
 
     trusted: DeviceId
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         # Proof of the bound, where x_t is the trusted vector:
@@ -91,7 +92,7 @@ class NormThresholding(Component):
 
     beta: MomentumFactor | None = None
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def removed_count(self, n: int, f: int) -> int:
         if self.beta is None:
@@ -138,7 +139,7 @@ class FLTrust(Component):
 
     trusted: DeviceId
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)

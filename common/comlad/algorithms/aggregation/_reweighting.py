@@ -29,7 +29,11 @@ from comlad.algorithms.aggregation._distances import (
     squared_distances_to,
     squared_distances_to_mean,
 )
-from comlad.algorithms.aggregation._protocol import Context, NeedsHonestMajority
+from comlad.algorithms.aggregation._protocol import (
+    AggregatorCapabilities,
+    Context,
+    NeedsHonestMajority,
+)
 from comlad.config import PositiveFloat, PositiveInt
 
 # The geometric median counts as exact with this many iterations. A few dozen usually suffice.
@@ -67,7 +71,7 @@ class GeometricMedian(NeedsHonestMajority):
     smoothing: PositiveFloat | None = None
     start: Literal["median", "zero"] = "median"
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4(1 + f/(n − 2f))² (Allouah et al., AISTATS 2023).
@@ -150,7 +154,7 @@ class MaximumCorrentropy(NeedsHonestMajority):
     bandwidth: PositiveFloat | None = None
     iterations: PositiveInt = 50
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
@@ -209,8 +213,7 @@ class CenteredClipping(NeedsHonestMajority):
     radius: _Radius | None = None
     iterations: PositiveInt = 3
 
-    uses_previous = True
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_previous=True, uses_weights=True)
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
@@ -243,7 +246,7 @@ class FABA(NeedsHonestMajority):
     Requires n > 2f.
     """
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = (f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
@@ -299,7 +302,7 @@ class CAF(NeedsHonestMajority):
     Requires n > 2f. Vectors whose squared norm overflows start with weight 0.
     """
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 2f/(n − 3f) · (1 + √(2(1 + ρ)))² with ρ = f/(n − 2f); infinite if n ≤ 3f.

@@ -16,7 +16,11 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation._blocks import Floats, Vectors
 from comlad.algorithms.aggregation._copies import order_statistic, select_weights
 from comlad.algorithms.aggregation._distances import finite_gram, squared_distances
-from comlad.algorithms.aggregation._protocol import Context, NeedsHonestMajority
+from comlad.algorithms.aggregation._protocol import (
+    AggregatorCapabilities,
+    Context,
+    NeedsHonestMajority,
+)
 
 # Exact MDA explores up to 1.47^f branches. For f = 50, the hardest input that we found took 0.6 s.
 _MAX_EXACT_MDA_F = 50
@@ -50,7 +54,7 @@ class MDA(NeedsHonestMajority):
 
     exact: bool = True
 
-    uses_weights = True
+    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
 
     def shortfall(self, n: int, f: int) -> str | None:
         if self.exact and f > _MAX_EXACT_MDA_F:
@@ -260,6 +264,8 @@ class SMEA(NeedsHonestMajority):
     Requires n > 2f. The search is exhaustive. To keep it within seconds, f is limited: for example,
     to 9 for 20 vectors and to 2 for 100 vectors.
     """
+
+    capabilities = AggregatorCapabilities(ignores_zero_columns=True)
 
     def shortfall(self, n: int, f: int) -> str | None:
         reason = NeedsHonestMajority.shortfall(self, n, f)

@@ -11,7 +11,12 @@ import numpy as np
 from comlad.algorithms.aggregation._blocks import Floats, Vectors, weighted_sum
 from comlad.algorithms.aggregation._copies import as_factors, median_of
 from comlad.algorithms.aggregation._distances import NormOverflowError, norms
-from comlad.algorithms.aggregation._protocol import Context, NeedsHonestMajority, NewStates
+from comlad.algorithms.aggregation._protocol import (
+    AggregatorCapabilities,
+    Context,
+    NeedsHonestMajority,
+    NewStates,
+)
 from comlad.config import MomentumFactor, PositiveFloat
 
 # Scores stay within this distance of their median, so a device has at most about twice, and at
@@ -52,9 +57,9 @@ class ValidatedWeights(NeedsHonestMajority):
     rate: PositiveFloat = 0.2
     memory: MomentumFactor = 0.95
 
-    uses_weights = True
-    uses_state = True
-    uses_validation = True
+    capabilities = AggregatorCapabilities(
+        uses_state=True, uses_validation=True, uses_weights=True, ignores_zero_columns=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> tuple[Floats, NewStates]:
         self._checked_count(vectors, context)

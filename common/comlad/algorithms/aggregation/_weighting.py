@@ -16,6 +16,7 @@ import numpy as np
 from comlad.algorithms.aggregation._aggregation import Aggregation
 from comlad.algorithms.aggregation._coordinate_wise import Mean
 from comlad.algorithms.aggregation._copies import Weights, tolerated_count
+from comlad.algorithms.aggregation._protocol import RemovesOutliers
 from comlad.config import require
 from comlad.errors import ConfigError, Notice
 
@@ -284,10 +285,9 @@ class Weighting:
         """F, or the weight that a parameter such as `trim` removes; None if there is neither."""
         if aggregation.uses_f:
             return self.byzantine_weight() if self.tolerate else None
-        removed_count = getattr(aggregation.rule, "removed_count", None)
-        if removed_count is None:
+        if not isinstance(aggregation.rule, RemovesOutliers):
             return None
-        return int(removed_count(self.total, self.byzantine_weight()))
+        return int(aggregation.rule.removed_count(self.total, self.byzantine_weight()))
 
     def _percent(self, weight: int) -> str:
         return f"{100 * weight / max(self.total, 1):.3g} %"

@@ -34,7 +34,7 @@ from comlad.algorithms.attacks._faults import (
     Straggler,
     Zero,
 )
-from comlad.algorithms.attacks._filter import Filter, closing_attack
+from comlad.algorithms.attacks._filter import Filter, closing_attack, runs_program
 from comlad.algorithms.attacks._hiding import ALittleIsEnough, Mimic, MinMax, MinSum, Oldest
 from comlad.algorithms.attacks._honest_vectors import HonestVectors
 from comlad.algorithms.attacks._optimal import (
@@ -54,6 +54,7 @@ from comlad.algorithms.attacks._poisoning import (
 )
 from comlad.algorithms.attacks._protocol import (
     Attack,
+    AttackCapabilities,
     ChecksDevices,
     PoisonsData,
     ReportsNoEffect,
@@ -74,6 +75,7 @@ from comlad.config import Registry
 __all__ = [
     "ATTACKS",
     "Attack",
+    "AttackCapabilities",
     "AttackState",
     "ChecksDevices",
     "Filter",
@@ -88,6 +90,7 @@ __all__ = [
     "View",
     "attack",
     "closing_attack",
+    "runs_program",
 ]
 
 ATTACKS: Registry[Attack] = Registry(

@@ -15,10 +15,11 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._poisoning import LabelFlip, without_local_steps
-from comlad.algorithms.attacks._protocol import Gain, Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Gain, Vector, View
 from comlad.algorithms.compression import (
     ChunkQuantization,
     Draws,
+    HasScales,
     Payload,
     RandomSparsification,
     TopK,
@@ -59,7 +60,7 @@ class _NormBounded(Validated):
 
     scale: PositiveFloat = 1.2
 
-    uses_gradients = True
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def _scaled_message(self, view: View, direction: Vector) -> Vector | Payload:
         """Build a message that points along `direction` and has about the target norm.
@@ -175,7 +176,7 @@ class SelectiveOmission(Validated):
 
     classes: _Classes = (1, 3, 8, 9)
 
-    uses_gradients = True  # it reads the labels
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def __call__(self, view: View) -> Vector | None:
         objective: Any = without_local_steps(view.objective)
@@ -244,7 +245,7 @@ class Lone(Validated):
     momentum: MomentumFactor = 0.9
     share: Fraction = 0.05
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def __call__(self, view: View) -> Vector:
         is_sent, honest_norm = _sent_coordinates_and_median_norm(view)
@@ -315,8 +316,7 @@ class QuantizerRange(Validated):
         if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the norm
             return view.compress(self.factor * view.honest)
 
-        # `scale_count` is the number of float64 scales at the start of the quantizer's payload.
-        scale_count = getattr(quantizer, "scale_count", 0)
+        scale_count = quantizer.scale_count if isinstance(quantizer, HasScales) else 0
         if not scale_count:
             vector = view.honest.copy()
             vector[np.abs(vector).argmax()] *= self.factor
@@ -352,12 +352,10 @@ class WrongTask:
     choose: Literal["farthest", "next"] = "farthest"
 
     @property
-    def uses_honest_vectors(self) -> bool:
-        return self.choose == "farthest"
-
-    @property
-    def uses_gradients(self) -> bool:
-        return self.choose == "next"
+    def capabilities(self) -> AttackCapabilities:
+        return AttackCapabilities(
+            uses_honest_vectors=self.choose == "farthest", uses_gradients=self.choose == "next"
+        )
 
     def __call__(self, view: View) -> Vector:
         if self.choose == "next":
@@ -381,7 +379,7 @@ class PartialCorruption(Validated):
 
     factor: FiniteFloat = -2.0
 
-    uses_gradients = True
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.factor != 1 else "factor = 1 sends the honest vector; try factor = -2"

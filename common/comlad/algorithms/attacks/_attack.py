@@ -17,6 +17,7 @@ from comlad.algorithms.aggregation import Aggregation
 from comlad.algorithms.attacks._honest_vectors import HonestVectors
 from comlad.algorithms.attacks._protocol import (
     Attack,
+    AttackCapabilities,
     ChecksDevices,
     PoisonsData,
     ReportsNoEffect,
@@ -188,7 +189,7 @@ def _check_usable_in_loop(configured_attack: Attack, n: int, *, has_state: bool)
         raise ConfigError("it poisons data, not vectors; modify your data instead", code="conflict")
 
     # An omniscient attack can do without state, because it has the current honest vectors.
-    is_omniscient = getattr(configured_attack, "uses_honest_vectors", False)
+    is_omniscient = AttackCapabilities.of(configured_attack).uses_honest_vectors
     needs_state = isinstance(configured_attack, StatefulAttack) and not is_omniscient
     if needs_state and not has_state:
         message = "it keeps state between steps; pass the same AttackState() as `state` each time"

@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
 from comlad.algorithms.estimators import StateVectors
 from comlad.config import (
     FiniteFloat,
@@ -83,7 +83,7 @@ class Straggler(_DelayedAttack):
     Attacker knowledge: the models that it received.
     """
 
-    uses_gradients = True
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def __call__(self, view: View) -> Vector:
         stale_model = view.state.get(str(view.round - self.delay))

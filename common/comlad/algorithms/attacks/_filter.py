@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from os.path import isfile
 from pathlib import Path, PurePath
-from typing import Annotated, Self
+from typing import Annotated, Self, TypeGuard
 
 import numpy as np
 
-from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
 from comlad.config import Validated, require
 from comlad.errors import AttackError, ConfigError
 from comlad.system.filters import FilterError, FilterPrograms, find_program
@@ -58,8 +58,8 @@ class Filter(Validated):
         require(bool(self.command), "command", [], "must name a program")
 
     @property
-    def uses_honest_vectors(self) -> bool:
-        return self.statistics
+    def capabilities(self) -> AttackCapabilities:
+        return AttackCapabilities(uses_honest_vectors=self.statistics, runs_program=True)
 
     def __call__(self, view: View) -> Vector:
         """Return the program's reply as float64, shape (width,).
@@ -122,13 +122,18 @@ class Filter(Validated):
         return FilterPrograms(self.command, self._working_directory, self.timeout_s)
 
 
+def runs_program(attack: object) -> TypeGuard[Filter]:
+    """Return True if the attack starts a program. It then has the members of `Filter`."""
+    return AttackCapabilities.of(attack).runs_program
+
+
 @contextmanager
 def closing_attack(attack: object) -> Iterator[None]:
     """End the programs of an attack after the block, so that the next run starts new ones."""
     try:
         yield
     finally:
-        if isinstance(attack, Filter):
+        if runs_program(attack):
             attack.close()
 
 

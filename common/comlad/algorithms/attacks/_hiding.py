@@ -11,7 +11,7 @@ from typing import Literal
 import numpy as np
 
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
-from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
 from comlad.algorithms.estimators import StateVectors
 from comlad.config import (
     FiniteFloat,
@@ -50,7 +50,7 @@ class ALittleIsEnough(Validated):
     z: FiniteFloat | None = None
     direction: Literal["minus", "plus"] = "minus"
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def check(self, devices: int) -> None:
         if self.z is None and self.f is not None:
@@ -112,7 +112,7 @@ class MinMax(Validated):
     direction: Literal["std", "unit", "sign"] = "std"
     start: PositiveFloat | None = None
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def __call__(self, view: View) -> Vector:
         return view.honest_vectors.cached(self, lambda: self._perturbed_mean(view.honest_vectors))
@@ -204,7 +204,7 @@ class Mimic(Validated):
 
     warmup: PositiveInt = 100
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors
@@ -254,7 +254,7 @@ class Oldest:
     Attacker knowledge: the cached updates of all honest devices, and their staleness.
     """
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def __call__(self, view: View) -> Vector:
         honest = view.honest_vectors

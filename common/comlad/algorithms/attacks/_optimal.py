@@ -19,7 +19,7 @@ from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
 from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
-from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
 from comlad.config import (
     FiniteFloat,
     Fraction,
@@ -61,8 +61,7 @@ class _KnowsAggregator(Validated):
     f: NonNegativeInt
     tolerate: NonNegativeInt | None = None
 
-    uses_honest_vectors = True
-    uses_uplink = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True, uses_uplink=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,7 +178,7 @@ class Oppose(_Search):
 
     batch_size: PositiveInt = 60
 
-    uses_gradients = True
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def _most_damaging(self, view: View) -> Vector:
         honest = view.honest_vectors
@@ -364,7 +363,6 @@ class Shift(Validated):
 
     # The fields with these names are mixing weights, not vectors.
     DIRECTIONS = ("mean", "deviation", "own", "model", "shortest", "noise")
-    uses_honest_vectors = True
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -374,8 +372,8 @@ class Shift(Validated):
             raise ConfigError("adapt requires `aggregator`", key="adapt", code="conflict")
 
     @property
-    def uses_uplink(self) -> bool:
-        return self.adapt
+    def capabilities(self) -> AttackCapabilities:
+        return AttackCapabilities(uses_honest_vectors=True, uses_uplink=self.adapt)
 
     def __call__(self, view: View) -> Vector:
         if self.own:  # each Byzantine device then sends a different vector

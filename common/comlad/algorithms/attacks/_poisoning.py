@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
 from comlad.config import Fraction, NonNegativeInt, PositiveFloat, Validated
 from comlad.errors import ConfigError
 from comlad.problems import LabelledObjective, Objective, Trigger, rounding_bound
@@ -72,7 +72,7 @@ class Backdoor(Validated):
             objective: The objective on the clean data.
             rank: The position of this attacker among all attackers, counted from 0.
             attackers: The number of attackers among which the trigger is divided. Only an attack
-                that sets `divides_trigger` is called with `rank` and `attackers`.
+                that declares `divides_trigger` is called with `rank` and `attackers`.
         """
         assert self.trigger is not None  # set by `__post_init__`
         return self.trigger.poisoned(objective, self.fraction, rank, attackers)
@@ -124,7 +124,7 @@ class DistributedBackdoor(Backdoor):
 
     boost: PositiveFloat = 1.0
 
-    divides_trigger = True  # makes the caller pass `rank` and `attackers` to `poisoned`
+    capabilities = AttackCapabilities(divides_trigger=True)
 
     def __call__(self, view: View) -> Vector:
         poisoned_update = view.honest
@@ -176,7 +176,7 @@ class ToleranceBackdoor(Validated):
     trigger: Trigger | None = None
     size: PositiveFloat = 1.8
 
-    uses_gradients = True  # see `Attack`: it cannot run on devices with their own training script
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)

@@ -19,7 +19,16 @@ from comlad.algorithms.attacks._uplink import Uplink
 from comlad.algorithms.coding import Coding
 from comlad.algorithms.compression import Compressor, Payload
 from comlad.algorithms.estimators import StateVectors
-from comlad.config import NonNegativeInt, PositiveInt, Probability, Validated, require
+from comlad.config import (
+    Capabilities,
+    NonNegativeInt,
+    PositiveInt,
+    Probability,
+    Validated,
+    need,
+    require,
+    shortcut,
+)
 from comlad.errors import ConfigError
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
@@ -55,7 +64,7 @@ class View:
         compressor: The compressor of the device's honest message in this round.
         compress: Compresses a vector with the same random draws as the honest message.
         generator: Creates `rng` on first use.
-        honest_vectors: The vectors of all honest devices; requires `uses_honest_vectors = True`.
+        honest_vectors: The vectors of all honest devices; requires `uses_honest_vectors=True`.
         state: The most recent result of `next_state` for this device; initially empty.
         samples: The sample indices of the device's minibatch: one array per subset, with one row
             per local step. None means all samples.
@@ -99,7 +108,7 @@ class View:
         """The path of this round's vectors through error feedback and compression.
 
         Raises:
-            ConfigError: These stages change the vectors, and the attack lacks `uses_uplink = True`.
+            ConfigError: These stages change the vectors, and the attack lacks `uses_uplink=True`.
         """
         return Uplink(self.honest_vectors) if self.load_uplink is None else self.load_uplink()
 
@@ -148,19 +157,45 @@ class View:
         return np.asarray(coded[0])
 
 
+@dataclass(frozen=True, kw_only=True)
+class AttackCapabilities(Capabilities):
+    """The declaration of an `Attack`.
+
+    Attributes:
+        uses_honest_vectors: The attack is omniscient, and reads `view.honest_vectors`.
+        uses_uplink: An omniscient attack also reads `view.uplink`, to find out which rows the
+            aggregator would receive after error feedback and compression.
+        uses_gradients: The attack computes gradients or reads data. It then cannot run on devices
+            that train with their own script (`problem.kind = "external"`), because comlad has no
+            access to their data or loss.
+        divides_trigger: `poisoned` also receives the attacker's rank and the number of attackers.
+        runs_program: The attack starts a program, and has the members of `Filter`.
+        scales_own_vector: Unless `own_factor` is None, the attack only multiplies `view.honest` by
+            that number. The caller can then skip building a `View`.
+    """
+
+    uses_honest_vectors: bool = need()
+    uses_uplink: bool = need()
+    uses_gradients: bool = need()
+    divides_trigger: bool = need(requires=["poisoned"])
+    runs_program: bool = need(
+        requires=[
+            "command",
+            "directory",
+            "timeout_s",
+            "resolve_paths",
+            "check_program",
+            "files",
+            "close",
+        ]
+    )
+    scales_own_vector: bool = shortcut(bypasses=["__call__"], requires=["own_factor"])
+
+
 class Attack(Protocol):
     """A configured attack: a frozen dataclass whose fields are its parameters.
 
-    These members are optional:
-
-    - `uses_honest_vectors = True`: the attack is omniscient, and reads `view.honest_vectors`.
-    - `uses_uplink = True`: an omniscient attack also reads `view.uplink`, to find out which rows
-      the aggregator would receive after error feedback and compression.
-    - `uses_gradients = True`: the attack computes gradients or reads data. It then cannot run on
-      devices that train with their own script (`problem.kind = "external"`), because comlad has no
-      access to their data or loss.
-    - `own_factor`: a number, if the attack only multiplies `view.honest` by it. The caller can then
-      skip building a `View`.
+    It may declare `capabilities = AttackCapabilities(…)`.
     """
 
     def __call__(self, view: View) -> Vector | Payload | None:

@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 
 from comlad.algorithms.aggregation import NormThresholding
-from comlad.algorithms.attacks._protocol import Gain, Vector, View
+from comlad.algorithms.attacks._protocol import AttackCapabilities, Gain, Vector, View
 from comlad.config import FiniteFloat, MomentumFactor, NonNegativeInt, Validated, require
 
 # This factor keeps the attack's norm below an honest norm, even after rounding to float32.
@@ -43,8 +43,8 @@ class SignFlip(Validated):
         return None if self.factor != 1 else "factor = 1 flips nothing; try factor = -2"
 
     @property
-    def uses_honest_vectors(self) -> bool:
-        return self.target != "own"
+    def capabilities(self) -> AttackCapabilities:
+        return AttackCapabilities(uses_honest_vectors=self.target != "own", scales_own_vector=True)
 
     @property
     def own_factor(self) -> float | None:
@@ -73,6 +73,8 @@ class GradientAscent(Validated):
 
     factor: Gain = 1.0
 
+    capabilities = AttackCapabilities(scales_own_vector=True)
+
     @property
     def own_factor(self) -> float:
         return -self.factor
@@ -98,7 +100,7 @@ class InnerProductManipulation(Validated):
 
     epsilon: FiniteFloat = 0.1
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.epsilon != -1 else "epsilon = -1 sends the honest mean; try 0.1"
@@ -122,7 +124,7 @@ class FallOfEmpires(Validated):
 
     tau: FiniteFloat = 1.1
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
         return None if self.tau != 0 else "tau = 0 sends the honest mean; use a value above 1"
@@ -151,7 +153,7 @@ class NormHiding(Validated):
     beta: MomentumFactor = 0.2
     f: NonNegativeInt | None = None
 
-    uses_honest_vectors = True
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
 
     def check(self, devices: int) -> None:
         f = 0 if self.f is None else self.f

@@ -18,6 +18,7 @@ from comlad.algorithms.coding._cyclic import (
 from comlad.algorithms.coding._draco import DracoCyclic, DracoRepetition
 from comlad.algorithms.coding._protocol import (
     Coding,
+    CodingCapabilities,
     DecodableCoding,
     DecodingResult,
     ReceivedVectors,
@@ -28,6 +29,7 @@ from comlad.config import Registry
 __all__ = [
     "CODINGS",
     "Coding",
+    "CodingCapabilities",
     "Cyclic",
     "DecodableCoding",
     "DecodingResult",

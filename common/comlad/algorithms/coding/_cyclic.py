@@ -7,13 +7,13 @@ Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Co
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Literal
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.algorithms.coding._protocol import Coding, Indices
+from comlad.algorithms.coding._protocol import Coding, CodingCapabilities, Indices
 from comlad.config import PositiveInt, Validated, require
 
 # The number of gradient values that are copied at a time, chosen to fit in the cache.
@@ -42,7 +42,7 @@ class Cyclic(Validated):
             otherwise "redrawn").
     """
 
-    coordinate_wise: ClassVar[bool] = True
+    capabilities = CodingCapabilities(coordinate_wise=True, cyclic_subsets=True)
 
     load: PositiveInt = 1
     tasks: TaskMode | None = None
@@ -145,7 +145,8 @@ def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indi
         devices: The IDs of the devices in question.
         count: N, the number of devices and of subsets in the run.
     """
-    if type(coding) is Cyclic and coding.tasks == "fixed":  # a subclass may draw differently
+    is_cyclic = CodingCapabilities.of(coding).cyclic_subsets
+    if is_cyclic and isinstance(coding, Cyclic) and coding.tasks == "fixed":
         # The server calls this for every join, so the time must not depend on N.
         subsets: set[int] = set()
         for device in devices:

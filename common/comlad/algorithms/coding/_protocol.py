@@ -13,7 +13,24 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
+from comlad.config import Capabilities, promise, shortcut
+
 Indices = NDArray[np.intp]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CodingCapabilities(Capabilities):
+    """The declaration of a `Coding`.
+
+    Attributes:
+        coordinate_wise: Each coded coordinate depends, bit for bit, only on the same coordinate of
+            the gradients. `encode` then receives only the coordinates that are sent.
+        cyclic_subsets: The code is a `Cyclic` that draws and assigns the subsets as that class
+            does. With fixed tasks, a device then receives only the data of its own subsets.
+    """
+
+    coordinate_wise: bool = shortcut(bypasses=["encode"])
+    cyclic_subsets: bool = promise()
 
 
 class Coding(Protocol):
@@ -23,8 +40,7 @@ class Coding(Protocol):
     d positions to each task; in the papers, these are the nonzero entries in one row of the N×N
     task matrix. The round's *permutation* then maps each position to a data subset.
 
-    A code may set `coordinate_wise = True` if each coded coordinate depends, bit for bit, only on
-    the same coordinate of the gradients. `encode` then receives only the coordinates that are sent.
+    A code may declare `capabilities = CodingCapabilities(…)`.
     """
 
     def check(self, devices: int) -> None:

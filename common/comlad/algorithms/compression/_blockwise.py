@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._chain import Chain
 from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
-from comlad.algorithms.compression._float_types import Identity
 from comlad.algorithms.compression._protocol import (
     Buffer,
     Compressor,
+    CompressorCapabilities,
     Draws,
     Indices,
     Message,
@@ -63,9 +63,8 @@ class EncodedValues:
 
 def decodes_in_blocks(compressor: Compressor) -> bool:
     """Return True if `read_encoded` leaves the values of this compressor encoded."""
-    quantizer = compressor.second if type(compressor) is Chain else compressor
-    # A subclass may have a different format. Native floats need no decoding.
-    return type(quantizer) is ChunkQuantization or quantizer == Identity("bfloat16")
+    quantizer = compressor.second if isinstance(compressor, Chain) else compressor
+    return CompressorCapabilities.of(quantizer).separable
 
 
 def read_encoded(

@@ -18,6 +18,7 @@ from comlad.algorithms.compression._float_types import TWO_BYTE_TYPES, Identity
 from comlad.algorithms.compression._protocol import (
     Buffer,
     Compressor,
+    CompressorCapabilities,
     Draws,
     HasErrorBounds,
     Indices,
@@ -30,7 +31,6 @@ from comlad.algorithms.compression._protocol import (
     SupportsMask,
     alpha_from_delta,
     check_value_count,
-    is_batched,
     mask_scope,
     preserved_structure,
 )
@@ -63,6 +63,8 @@ class Chain:
     first: Sparsifier
     second: Compressor
 
+    capabilities = CompressorCapabilities(compresses_batches=True, reads_batches=True)
+
     @property
     def mask_scope(self) -> MaskScope:
         return mask_scope(self.first)
@@ -94,7 +96,8 @@ class Chain:
         self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
     ) -> list[Payload]:
         # A subclass that overrides only `compress` must not be bypassed by `compress_batch`.
-        if isinstance(self.first, BaseSparsifier) and is_batched(self.first, method="compress"):
+        is_batched = CompressorCapabilities.of(self.first).compresses_batches
+        if is_batched and isinstance(self.first, BaseSparsifier):
             return self.first.compress_batch(vectors, draws, second_stage=self._compress_values)
 
         # Each device runs both stages before the next one starts, because they share a generator.

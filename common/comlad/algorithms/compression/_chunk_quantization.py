@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._protocol import (
     Buffer,
+    CompressorCapabilities,
     Draws,
     Payload,
     Preserved,
@@ -68,6 +69,8 @@ class ChunkQuantization(Quantizer):
 
     bits: int = 2
     chunk: int = 256
+
+    capabilities = CompressorCapabilities(lazy_input=True, separable=True)
 
     def __post_init__(self) -> None:
         require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._protocol import (
     Buffer,
+    CompressorCapabilities,
     Draws,
     Payload,
     Preserved,
@@ -59,6 +60,11 @@ class Identity(Quantizer):
     """
 
     dtype: ValueType | None = None
+
+    @property
+    def capabilities(self) -> CompressorCapabilities:  # type: ignore[override]
+        # Native floats need no decoding, and float16 has one scale for the whole vector.
+        return CompressorCapabilities(separable=self.dtype == "bfloat16")
 
     @property
     def preserves(self) -> Preserved:

@@ -6,10 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.compression._chain import chain_stages
-from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
-from comlad.algorithms.compression._protocol import Compressor, Payload
-from comlad.algorithms.compression._random_sparsification import RandomSparsification, RoundRobin
-from comlad.algorithms.compression._sparsity import TopK
+from comlad.algorithms.compression._protocol import Compressor, CompressorCapabilities, Payload
 from comlad.arrays.lazy import LazyVector, indices_within
 
 
@@ -21,11 +18,7 @@ def compressor_input(compressor: Compressor, vector: NDArray[Any] | LazyVector) 
 
 
 def _only_indexes(compressor: Compressor) -> bool:
-    # The types must match exactly, because a subclass may use its input in other ways.
-    stage = chain_stages(compressor)[0]
-    if type(stage) is TopK:
-        return stage.chunk is not None
-    return type(stage) in (RoundRobin, RandomSparsification, ChunkQuantization)
+    return CompressorCapabilities.of(chain_stages(compressor)[0]).lazy_input
 
 
 def lazy_decoded(payload: Payload, dimension: int, dtype: np.dtype[Any]) -> LazyVector:

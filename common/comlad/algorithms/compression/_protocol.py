@@ -8,14 +8,13 @@ transmits only a short *mask key*, from which both sides derive the mask.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any, Literal, NamedTuple, Protocol, cast, runtime_checkable
 
 import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import overrides_without
+from comlad.config import Capabilities, promise, shortcut
 from comlad.errors import MessageError
 
 # Bytes, or a byte view of an array.
@@ -176,14 +175,42 @@ class Draws:
         return self._rng
 
 
+@dataclass(frozen=True, kw_only=True)
+class CompressorCapabilities(Capabilities):
+    """The declaration of a `Compressor`.
+
+    The batch methods process the vectors of many devices at once, and check their own results.
+
+    Attributes:
+        compresses_batches: `compress_batch(vectors, draws)` replaces `compress`.
+        reads_batches: `read_batch(messages, dimension, masks)` replaces `read`.
+        reads_index_batches: `read_indices_batch(codes, dimension, masks)` replaces `read_indices`.
+        draws_batches: Random sparsification may draw the indices of all devices at once, without
+            calling `draw_indices`.
+        data_independent: The compressor uses only `len(vector)` and a single `vector[indices]`, so
+            a device may compute just those coordinates of its gradient.
+        lazy_input: The compressor only indexes and slices its input, which may be a `LazyVector`.
+        separable: The value bytes of a block of coordinates form a valid payload for that block, so
+            the server may keep a large reply encoded.
+    """
+
+    compresses_batches: bool = shortcut(bypasses=["compress"], requires=["compress_batch"])
+    reads_batches: bool = shortcut(bypasses=["read"], requires=["read_batch"])
+    reads_index_batches: bool = shortcut(bypasses=["read_indices"], requires=["read_indices_batch"])
+    draws_batches: bool = promise()
+    data_independent: bool = shortcut(bypasses=["compress", "compress_batch", "_select"])
+    lazy_input: bool = promise()
+    separable: bool = promise()
+
+
 class Compressor(Protocol):
     """A configured compressor C: a frozen dataclass whose fields are its parameters.
 
     A compressor defines its own wire format. Payloads do not name the format, because device and
-    server use the same compressor. If the value bytes start with float64 scales, such as a norm,
-    set `scale_count` to their number to enable the quantizer-range attack. A quantizer that rounds
-    many values to zero may define `overlap(dimension)`: the probability that a device's value is
-    nonzero if that of a different device is. Otherwise it is measured on two test vectors.
+    server use the same compressor. It may declare `capabilities = CompressorCapabilities(…)`. A
+    quantizer that rounds many values to zero may define `overlap(dimension)`: the probability that
+    a device's value is nonzero if that of a different device is. Otherwise it is measured on two
+    test vectors.
     """
 
     def check(self, dimension: int) -> None:
@@ -233,6 +260,24 @@ class HasErrorBounds(Protocol):
 
 
 @runtime_checkable
+class HasScales(Protocol):
+    """A quantizer whose value bytes start with float64 scales, such as a norm."""
+
+    @property
+    def scale_count(self) -> int:
+        """The number of scales, which the quantizer-range attack inflates."""
+
+
+@runtime_checkable
+class PreservesStructure(Protocol):
+    """A compressor that a gradient code with a decoder can use."""
+
+    @property
+    def preserves(self) -> Preserved:
+        """The structure that compression preserves within a round."""
+
+
+@runtime_checkable
 class SupportsMask(Protocol):
     """A compressor that can keep coordinates chosen by the server, so that no index is sent."""
 
@@ -269,7 +314,7 @@ def compress_all(
     compressor: Compressor, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
 ) -> list[Payload]:
     """Compress the vectors of several devices, each of shape (Q,) and with its own draws."""
-    if len(vectors) == 0 or not is_batched(compressor, method="compress"):
+    if len(vectors) == 0 or not CompressorCapabilities.of(compressor).compresses_batches:
         return list(map(compressor.compress, vectors, draws))
 
     compress_batch = cast("Any", compressor).compress_batch
@@ -289,7 +334,7 @@ def read_all(
     Raises:
         MessageError: At least one message is malformed. Read them one at a time to find which.
     """
-    if messages and is_batched(compressor, method="read"):
+    if messages and CompressorCapabilities.of(compressor).reads_batches:
         return list(cast("Any", compressor).read_batch(messages, dimension, masks))
 
     payloads = []
@@ -300,26 +345,9 @@ def read_all(
     return payloads
 
 
-def is_batched(compressor: object, method: str) -> bool:
-    """Return True if the compressor's batch version of a method may replace calls to that method.
-
-    The built-in sparsifiers have `compress_batch`, `read_batch` and `read_indices_batch`, which
-    Rice-code many vectors at once and return results that are already checked. A batch version is
-    not used if a subclass overrides only the single-vector `method`, because it would skip that
-    override.
-    """
-    return _has_batch_method(cast("Any", type(compressor)), method)
-
-
-@cache  # the server calls this for every reply
-def _has_batch_method(cls: type, method: str) -> bool:
-    batch_method = f"{method}_batch"
-    return hasattr(cls, batch_method) and not overrides_without(cls, method, batch_method)
-
-
 def preserved_structure(compressor: Compressor) -> Preserved:
     """Return the compressor's optional attribute `preserves`, which gradient decoders check."""
-    return getattr(compressor, "preserves", "nothing")
+    return compressor.preserves if isinstance(compressor, PreservesStructure) else "nothing"
 
 
 def mask_scope(compressor: Compressor) -> MaskScope:

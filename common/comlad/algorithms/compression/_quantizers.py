@@ -26,6 +26,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._protocol import (
     Buffer,
+    CompressorCapabilities,
     Draws,
     Indices,
     Masks,
@@ -56,6 +57,8 @@ class Quantizer(Validated, ABC):
     """A base class for compressors that send every coordinate, in a payload of a fixed size."""
 
     __slots__ = ()
+
+    capabilities = CompressorCapabilities(reads_batches=True)
 
     @abstractmethod
     def _bits(self, dimension: int) -> int:

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.algorithms.compression._protocol import (
+    CompressorCapabilities,
     Draws,
     Indices,
     MaskScope,
@@ -50,6 +51,8 @@ class DataIndependentSparsifier(BaseSparsifier):
     """
 
     __slots__ = ()
+
+    capabilities = CompressorCapabilities(data_independent=True)
 
     @property
     def preserves(self) -> Preserved:
@@ -100,6 +103,10 @@ class RandomSparsification(DataIndependentSparsifier):
     parts: PositiveInt = 1
     scaled: bool = True
 
+    capabilities = CompressorCapabilities(
+        draws_batches=True, data_independent=True, lazy_input=True
+    )
+
     def __post_init__(self) -> None:
         DataIndependentSparsifier.__post_init__(self)
         is_allowed = self.parts == 1 or self.index == "common"
@@ -133,8 +140,7 @@ class RandomSparsification(DataIndependentSparsifier):
     def _select(self, vectors: Vectors, draws: Sequence[Draws], lazy: bool) -> Iterable[Indices]:
         dimension = len(vectors[0])
         draws_short_subsets = self.index == "auto" and dimension <= _MAX_SHORT_DIMENSION
-        is_subclass = type(self) is not RandomSparsification  # it may override `draw_indices`
-        if draws_short_subsets and not lazy and not is_subclass:
+        if draws_short_subsets and not lazy and CompressorCapabilities.of(self).draws_batches:
             return _short_subsets(draws, dimension, self.kept_count(dimension))
         return DataIndependentSparsifier._select(self, vectors, draws, lazy=lazy)
 
@@ -174,6 +180,8 @@ class RoundRobin(DataIndependentSparsifier):
     dtype: ValueType = "float32"
 
     mask_scope: ClassVar[MaskScope] = "round"
+
+    capabilities = CompressorCapabilities(lazy_input=True)
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""

@@ -4,7 +4,7 @@ A sparsifier C keeps k of the Q coordinates of a vector g. Its contraction facto
 E‖C(g) − g‖² ≤ (1 − α)‖g‖².
 
 Sparsifiers Rice-code the indices of many devices as one batch. Each single-vector method calls its
-batch method with a batch of one, and subclasses can override either; see `is_batched`.
+batch method with a batch of one, and subclasses can override either.
 """
 
 from abc import ABC, abstractmethod
@@ -20,6 +20,7 @@ from comlad.algorithms.compression._chunk_quantization import chunk_rows
 from comlad.algorithms.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
 from comlad.algorithms.compression._protocol import (
     Buffer,
+    CompressorCapabilities,
     Draws,
     Indices,
     Masks,
@@ -29,7 +30,6 @@ from comlad.algorithms.compression._protocol import (
     Preserved,
     Sparsifier,
     check_indices,
-    is_batched,
     scaled_floor,
     wrong_size,
 )
@@ -52,6 +52,10 @@ class BaseSparsifier(Validated, ABC):
     keep: int | float
     dtype: ValueType
     parts: int = 1
+
+    capabilities = CompressorCapabilities(
+        compresses_batches=True, reads_batches=True, reads_index_batches=True
+    )
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -212,6 +216,10 @@ class TopK(BaseSparsifier):
     chunk: PositiveInt | None = None
 
     @property
+    def capabilities(self) -> CompressorCapabilities:  # type: ignore[override]
+        return CompressorCapabilities(reads_index_batches=True, lazy_input=self.chunk is not None)
+
+    @property
     def preserves(self) -> Preserved:
         return "nothing" if self.dtype in TWO_BYTE_TYPES else "equality"
 
@@ -310,8 +318,8 @@ def read_all_indices(
     sparsifier: Sparsifier, codes: Sequence[bytes], dimension: int, masks: Masks
 ) -> list[Indices]:
     """Decode and check the indices of each message."""
-    if isinstance(sparsifier, BaseSparsifier) and is_batched(sparsifier, method="read_indices"):
-        return sparsifier.read_indices_batch(codes, dimension, masks)
+    if CompressorCapabilities.of(sparsifier).reads_index_batches:
+        return cast("BaseSparsifier", sparsifier).read_indices_batch(codes, dimension, masks)
 
     pairs = zip(codes, masks, strict=True)
     rows = [sparsifier.read_indices(code, dimension, mask) for code, mask in pairs]

@@ -6,13 +6,18 @@ The results have the same bits as those of the methods on whole arrays.
 from collections.abc import Callable
 from functools import partial
 
-from comlad.algorithms.estimators._protocol import Estimator, StateVectors, Vector
+from comlad.algorithms.estimators._protocol import (
+    Estimator,
+    EstimatorCapabilities,
+    StateVectors,
+    Vector,
+)
 from comlad.arrays.lazy import LazyVector
 
 
 def supports_blocks(estimator: Estimator) -> bool:
-    """Return True if the estimator's own class sets `blockwise`. A subclass may break its rules."""
-    return bool(vars(type(estimator)).get("blockwise"))
+    """Return True if the device-side methods of the estimator may be called on blocks."""
+    return EstimatorCapabilities.of(estimator).blockwise
 
 
 def lazy_start_model(estimator: Estimator, model: Vector, state: StateVectors) -> LazyVector:

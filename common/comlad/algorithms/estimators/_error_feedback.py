@@ -13,6 +13,7 @@ from comlad.algorithms.estimators._protocol import (
     LAST_MODEL,
     CompressionBounds,
     Estimator,
+    EstimatorCapabilities,
     LocalGradient,
     ReplicatedEstimator,
     Start,
@@ -94,7 +95,7 @@ class Ef21(ErrorFeedbackEstimator):
 
     start: Start = "cold"
 
-    blockwise: ClassVar[bool] = True
+    capabilities = EstimatorCapabilities(blockwise=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,7 +207,7 @@ class Ef14(Estimator, Validated):
     into: Literal["update", "model"] = "update"
 
     state_size: ClassVar[StateSize] = StateSize(server=0, device=1)
-    blockwise: ClassVar[bool] = True
+    capabilities = EstimatorCapabilities(blockwise=True)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         bounds.require_contractive()

@@ -15,6 +15,7 @@ from typing import Any, ClassVar, Literal, NamedTuple, Self
 
 from numpy.typing import NDArray
 
+from comlad.config import Capabilities, promise, shortcut
 from comlad.errors import ConfigError
 
 # A vector with the dtype of the problem's gradients, float64 or float32.
@@ -151,6 +152,28 @@ class ServerContext:
     previous: Vector | None = None
 
 
+@dataclass(frozen=True, kw_only=True)
+class EstimatorCapabilities(Capabilities):
+    """The declaration of an `Estimator`.
+
+    The base class declares all but `blockwise`. An estimator loses each of these capabilities by
+    overriding the methods in question.
+
+    Attributes:
+        blockwise: A script's device may call `start_model`, `residual` and `commit` on blocks of
+            its vectors. They must then treat each coordinate independently, only `commit` may
+            change the state, and `update` must not be overridden.
+        skips_commit: `commit` returns the state unchanged.
+        skips_reconstruct: `reconstruct` returns the decoded message and the state unchanged.
+        compresses_gradient: The device always compresses its gradient itself.
+    """
+
+    blockwise: bool = promise()
+    skips_commit: bool = shortcut(bypasses=["commit"])
+    skips_reconstruct: bool = shortcut(bypasses=["reconstruct"])
+    compresses_gradient: bool = shortcut(bypasses=["sends_uncompressed", "update", "residual"])
+
+
 class Estimator:
     """The base class of gradient estimators: frozen dataclasses whose fields are their parameters.
 
@@ -178,10 +201,10 @@ class Estimator:
     # If true, `reconstruct` uses the previous aggregate. The state of a device that has missed a
     # step is then useless, and is dropped.
     uses_previous: ClassVar[bool] = False
-    # If true, a script's device may call `start_model`, `residual` and `commit` on blocks of its
-    # vectors. They must then treat each coordinate independently, only `commit` may change the
-    # state, and `update` must not be overridden. Subclasses do not inherit this promise.
-    blockwise: ClassVar[bool] = False
+
+    capabilities = EstimatorCapabilities(
+        skips_commit=True, skips_reconstruct=True, compresses_gradient=True
+    )
 
     @property
     def full_round_probability(self) -> float:
@@ -296,21 +319,20 @@ class ReplicatedEstimator(Estimator):
 
 def learns_from_messages(estimator: Estimator) -> bool:
     """Return True if a device's state depends on its compressed messages."""
-    return type(estimator).commit is not Estimator.commit
+    return not EstimatorCapabilities.of(estimator).skips_commit
 
 
 def aggregates_messages(estimator: Estimator) -> bool:
     """Return True if the aggregator receives the decoded messages unchanged."""
-    return type(estimator).reconstruct is Estimator.reconstruct
+    return EstimatorCapabilities.of(estimator).skips_reconstruct
 
 
 def sends_gradients(estimator: Estimator) -> bool:
     """Return True if devices send compressed gradients and keep no state."""
     if estimator.state_size.device > 0:
         return False
-    # The estimator must inherit all device-side methods unchanged.
-    methods = ("sends_uncompressed", "update", "residual", "commit")
-    return all(getattr(type(estimator), name) is getattr(Estimator, name) for name in methods)
+    capabilities = EstimatorCapabilities.of(estimator)
+    return capabilities.compresses_gradient and capabilities.skips_commit
 
 
 def compressor_conflict(message: str) -> ConfigError:

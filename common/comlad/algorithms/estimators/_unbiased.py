@@ -15,6 +15,7 @@ from comlad.algorithms.estimators._protocol import (
     LAST_MODEL,
     CompressionBounds,
     Estimator,
+    EstimatorCapabilities,
     LocalGradient,
     ReplicatedEstimator,
     ServerContext,
@@ -54,7 +55,7 @@ class Plain(Estimator):
 
     biased: bool = False
 
-    blockwise: ClassVar[bool] = True
+    capabilities = EstimatorCapabilities(blockwise=True)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         if not self.biased:
@@ -119,7 +120,7 @@ class RoSdhb(Estimator, Validated):
     momentum: MomentumFactor = 0.9
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=0)
-    blockwise: ClassVar[bool] = True
+    capabilities = EstimatorCapabilities(blockwise=True)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         advice = 'use random-sparsification with index = "common"'
@@ -156,7 +157,7 @@ class Diana(Estimator, Validated):
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=1)
     replicated: ClassVar[tuple[str, ...]] = (_SHIFT,)
-    blockwise: ClassVar[bool] = True
+    capabilities = EstimatorCapabilities(blockwise=True)
 
     def resolved(self, bounds: CompressionBounds) -> Self:
         delta = bounds.require_delta("diana")

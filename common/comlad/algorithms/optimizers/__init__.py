@@ -9,8 +9,8 @@ from comlad.algorithms.optimizers._fedopt import FedAdam, FedYogi
 from comlad.algorithms.optimizers._local_optimizers import Optimizer
 from comlad.algorithms.optimizers._protocol import (
     DependsOnRounds,
-    MayPreserveZeros,
     Step,
+    StepCapabilities,
     StepState,
 )
 from comlad.algorithms.optimizers._server_optimizers import ENDED_SCHEDULE, Adam, Sgd, StreamingSgd
@@ -23,10 +23,10 @@ __all__ = [
     "DependsOnRounds",
     "FedAdam",
     "FedYogi",
-    "MayPreserveZeros",
     "Optimizer",
     "Sgd",
     "Step",
+    "StepCapabilities",
     "StepState",
     "StreamingSgd",
 ]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.algorithms.optimizers._protocol import StepState, Vector
+from comlad.algorithms.optimizers._protocol import StepCapabilities, StepState, Vector
 from comlad.algorithms.optimizers._server_optimizers import ScheduledStep
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled
@@ -37,8 +37,8 @@ class _AdaptiveStep(ScheduledStep):
     tau: PositiveFloat = 1e-3
 
     @property
-    def preserves_zeros(self) -> bool:
-        return not self.beta1
+    def capabilities(self) -> StepCapabilities:
+        return StepCapabilities(preserves_zeros=not self.beta1)
 
     def __call__(
         self, model: Vector, aggregate: Vector, round: int, state: StepState

@@ -5,13 +5,33 @@ devices' vectors. The model has Q parameters.
 """
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any, Protocol, Self, runtime_checkable
 
 from numpy.typing import NDArray
 
+from comlad.config import Capabilities, promise, shortcut
+
 Vector = NDArray[Any]  # with the model's dtype
 # The named arrays that a step keeps between rounds, such as its momentum.
 StepState = Mapping[str, Vector]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StepCapabilities(Capabilities):
+    """The declaration of a `Step`.
+
+    Attributes:
+        preserves_zeros: x_{t+1} equals x_t in every coordinate in which g_t is zero. With a shared
+            mask, the downlink then needs no indices. The step's state may change anywhere.
+        skips_zeros: In addition, the step has no state and treats each coordinate independently, so
+            it may receive only the coordinates in which g_t is not zero.
+        in_place: `__call__` accepts an array `out` for x_{t+1}, which may be the aggregate itself.
+    """
+
+    preserves_zeros: bool = shortcut(bypasses=["__call__"])
+    skips_zeros: bool = promise()
+    in_place: bool = promise()
 
 
 class Step(Protocol):
@@ -34,18 +54,6 @@ class Step(Protocol):
         Returns:
             The model x_{t+1}, with the shape and dtype of x_t, and the new state.
         """
-
-
-@runtime_checkable
-class MayPreserveZeros(Protocol):
-    """A step that can declare that it leaves the model unchanged wherever the aggregate is zero.
-
-    With a shared mask, the downlink then needs no indices. The step's state may change anywhere.
-    """
-
-    @property
-    def preserves_zeros(self) -> bool:
-        """True if x_{t+1} equals x_t in every coordinate in which g_t is zero."""
 
 
 @runtime_checkable

@@ -11,7 +11,7 @@ from typing import Annotated, Self
 
 import numpy as np
 
-from comlad.algorithms.optimizers._protocol import StepState, Vector
+from comlad.algorithms.optimizers._protocol import StepCapabilities, StepState, Vector
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled
 from comlad.config import (
@@ -117,8 +117,9 @@ class Sgd(ScheduledStep):
             raise ConfigError("nesterov requires momentum > 0", key="nesterov", code="conflict")
 
     @property
-    def preserves_zeros(self) -> bool:
-        return not self.momentum and not self.weight_decay
+    def capabilities(self) -> StepCapabilities:
+        is_plain = not self.momentum and not self.weight_decay
+        return StepCapabilities(preserves_zeros=is_plain, skips_zeros=is_plain, in_place=True)
 
     def __call__(
         self,
@@ -185,8 +186,9 @@ class Adam(ScheduledStep):
     weight_decay: NonNegativeFloat = 0.0
 
     @property
-    def preserves_zeros(self) -> bool:
-        return not self.beta1 and not self.weight_decay
+    def capabilities(self) -> StepCapabilities:
+        preserves_zeros = not self.beta1 and not self.weight_decay
+        return StepCapabilities(preserves_zeros=preserves_zeros, in_place=True)
 
     def __call__(
         self,

@@ -13,9 +13,9 @@ from typing import Any, Literal, cast
 
 import numpy as np
 
-from comlad.config import overrides_without, require
+from comlad.config import require
 from comlad.errors import ConfigError, Notice
-from comlad.problems import PROBLEMS, ClippingObjective, Objective, Problem
+from comlad.problems import PROBLEMS, ClippingObjective, Objective, ObjectiveCapabilities, Problem
 from comlad.problems.datasets import columns_without_scales, is_on_devices
 from comlad.rounds.privacy._mechanism import (
     MAX_EPSILON,
@@ -156,7 +156,8 @@ class Privacy:
         if not _clips_each_record(objective, kind):
             message = (
                 f"[privacy] requires per-sample gradient clipping, which problem {kind!r} lacks; "
-                "give its objective sizes, scales and its own clipped_gradients method"
+                "give its objective sizes, scales and its own clipped_gradients method, and "
+                "declare capabilities = ObjectiveCapabilities(clips_each_record=True)"
             )
             raise ConfigError(message, key="problem.kind", code="conflict")
 
@@ -235,15 +236,7 @@ def _clips_each_record(objective: Objective, kind: str) -> bool:
     """
     if not isinstance(objective, ClippingObjective):
         return False
-    if kind in PRIVATE_PROBLEMS:
-        return True
-    # A custom problem must define `clipped_gradients` itself. An inherited method cannot know
-    # whether the subclass mixes records, for example by scaling them with shared statistics.
-    is_inherited = objective.clipped_gradients.__module__.startswith("comlad.")
-    if is_inherited:
-        return False
-    # A subclass that changes `gradients` must also change `clipped_gradients` to match.
-    return not overrides_without(type(objective), "gradients", "clipped_gradients")
+    return kind in PRIVATE_PROBLEMS or ObjectiveCapabilities.of(objective).clips_each_record
 
 
 def check_guarantee(

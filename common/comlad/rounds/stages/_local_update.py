@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from xxhash import xxh3_128
 
-from comlad.algorithms.coding import Coding, is_coded
+from comlad.algorithms.coding import Coding, CodingCapabilities, is_coded
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import (
     LAST_MODEL,
@@ -29,8 +29,13 @@ from comlad.algorithms.estimators import (
     supports_blocks,
 )
 from comlad.arrays.lazy import LazyVector
-from comlad.config import can_use_shortcut
-from comlad.problems import FiniteSumObjective, Objective, PartialObjective, rounding_bound
+from comlad.problems import (
+    FiniteSumObjective,
+    Objective,
+    ObjectiveCapabilities,
+    PartialObjective,
+    rounding_bound,
+)
 from comlad.rounds.stages._failure import Failure
 from comlad.rounds.stages._local_steps import Local, LocalTraining, map_rows
 from comlad.rounds.stages._tasks import Minibatches, TaskBatch
@@ -164,8 +169,8 @@ class LocalUpdate:
             and self.objective.dimension >= _MIN_LAZY_DIMENSION
             and self.minibatches.size is None
             and not len(self.objective.initial_buffers())
-            and can_use_shortcut(type(self.objective), method="gradients", shortcut="gradients_at")
-            and can_use_shortcut(type(self.coding), method="encode", shortcut="coordinate_wise")
+            and ObjectiveCapabilities.of(self.objective).partial_gradients
+            and CodingCapabilities.of(self.coding).coordinate_wise
         )
         if not can_defer:
             return self

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from comlad.algorithms.aggregation import AdaptiveRobustClipping, Clipping, Mean, MeanOfSenders
-from comlad.algorithms.coding import Cyclic, DecodableCoding
+from comlad.algorithms.coding import CODINGS, Cyclic, DecodableCoding
 from comlad.config import error_context, require
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
@@ -148,7 +148,7 @@ def reassigns_subsets(experiment: Experiment) -> bool:
     audit = experiment.audit
     if audit is None or not audit.reassign:
         return False
-    if type(coding) is not Cyclic or coding.load > 1:
+    if CODINGS.builtin_kind(coding) != "cyclic" or cast("Cyclic", coding).load > 1:
         return False
     # Reassignment is impossible in two cases. Sample weights belong to devices, not to subsets. And
     # with `permutation = "own"`, omniscient attackers could not tell which subsets were moved.

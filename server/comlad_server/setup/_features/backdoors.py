@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from comlad.algorithms.attacks import AttackCapabilities
 from comlad.config import error_context
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, can_evaluate
@@ -31,7 +32,7 @@ class Backdoors(Feature):
             if getattr(experiment.problem, "unit_rows", False):
                 message = "a trigger cannot be added to normalized rows; remove problem.unit_rows"
                 raise ConfigError(message, key="trigger", code="conflict")
-            if getattr(experiment.attack, "divides_trigger", False) and size < 2:
+            if AttackCapabilities.of(experiment.attack).divides_trigger and size < 2:
                 message = "the trigger must have at least two pixels, columns or tokens to divide"
                 example = "for a table, set trigger.columns = [0, 1]"
                 raise ConfigError(f"{message}; {example}", key="trigger", code="conflict")

@@ -13,6 +13,7 @@ from support.samples import context, fresh_rng, name_of
 from comlad.algorithms.aggregation import (
     AGGREGATORS,
     Aggregation,
+    AggregatorCapabilities,
     Clipping,
     ColumnReducer,
     Context,
@@ -198,6 +199,8 @@ def test_gives_a_coordinate_wise_aggregator_one_block_at_a_time() -> None:
     widths = []
 
     class Widths(Median):
+        capabilities = AggregatorCapabilities(reduces_columns=True)
+
         def __call__(self, vectors: NDArray[np.floating], context: Context) -> NDArray[np.float64]:
             raise NotImplementedError
 

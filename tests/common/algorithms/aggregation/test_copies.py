@@ -132,7 +132,7 @@ class First(Median):
         ({"kind": "phocas", "trim": 2}, "fraction"),
         ({"kind": "multi-krum", "neighbors": "n-f-1", "select": 3}, "select"),
         ({"kind": "median", "before": [{"kind": "bucketing"}]}, "use nnm"),
-        (First(), "uses_weights = True"),
+        (First(), "uses_weights=True"),
     ],
 )
 def test_an_aggregator_without_a_weighted_version_names_the_way_out(

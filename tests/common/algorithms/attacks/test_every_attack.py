@@ -23,6 +23,7 @@ from support.samples import dense, fresh_rng, name_of
 from comlad.algorithms.attacks import (
     ATTACKS,
     Attack,
+    AttackCapabilities,
     HonestVectors,
     PoisonsData,
     StatefulAttack,
@@ -132,7 +133,7 @@ class TestEveryAttack:
         if isinstance(attack, StatefulAttack):
             attack.next_state(counted)
 
-        omniscient = getattr(attack, "uses_honest_vectors", False)
+        omniscient = AttackCapabilities.of(attack).uses_honest_vectors
         assert bool(calls) == omniscient
 
 

@@ -9,7 +9,13 @@ from numpy.typing import NDArray
 from support.expected_errors import raises
 from support.samples import fresh_rng, name_of
 
-from comlad.algorithms.coding import CODINGS, Coding, DecodableCoding, ReceivedVectors
+from comlad.algorithms.coding import (
+    CODINGS,
+    Coding,
+    CodingCapabilities,
+    DecodableCoding,
+    ReceivedVectors,
+)
 
 CODES: list[dict[str, Any]] = [
     {"kind": "cyclic", "tasks": "redrawn"},
@@ -108,7 +114,7 @@ class TestEveryCoding:
 
         coded = coding.encode(gradients, subsets, tasks, N)
 
-        if getattr(coding, "coordinate_wise", False):
+        if CodingCapabilities.of(coding).coordinate_wise:
             part = coding.encode(gradients[:, kept], subsets, tasks, N)
             assert part.tobytes() == coded[:, kept].tobytes()
 

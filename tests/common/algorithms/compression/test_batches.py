@@ -13,6 +13,7 @@ from support.samples import fresh_rng
 
 from comlad.algorithms.compression import (
     Compressor,
+    CompressorCapabilities,
     Draws,
     Payload,
     Qsgd,
@@ -26,7 +27,6 @@ from comlad.algorithms.compression import (
     read_all,
 )
 from comlad.algorithms.compression._chain import Chain
-from comlad.config import overrides_without
 from comlad.errors import MessageError
 from comlad.rng import Purpose, device_generator, reset_generator
 
@@ -126,9 +126,7 @@ def test_data_independent_sparsifiers_index_a_vector_once(compressor: Compressor
 
     payloads = compress_all(compressor, lazy, shared_draws(3))
 
-    sparsifier = type(chain_stages(compressor)[0])
-    assert hasattr(sparsifier, "draw_indices")
-    assert not overrides_without(sparsifier, "compress", "draw_indices")
+    assert CompressorCapabilities.of(chain_stages(compressor)[0]).data_independent
     assert [vector.accesses for vector in lazy] == [1, 1, 1]
     assert contents(payloads) == contents(compress_all(compressor, vectors, shared_draws(3)))
 
