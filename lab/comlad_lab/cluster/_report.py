@@ -19,8 +19,8 @@ from comlad.experiment import Experiment, ExternalAttack, read_experiment_file
 from comlad_lab.cluster._cli import run_comlad
 from comlad_lab.cluster._server import ABSENCE_LIMIT_S
 from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
-from comlad_lab.commands.report import report
-from comlad_lab.engines.replay import ReplayResult, replay_run
+from comlad_lab.commands.report import ReplayOutcome, write_report
+from comlad_lab.engines.replay import replay_run
 from comlad_server.records import RunReader, read_summary
 
 _POLL_S = 0.5
@@ -53,7 +53,7 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
     _copy_results(volumes)
     obstacle = _obstacle_to_simulation(experiment, settings["has_attacker_image"])
     if failure:
-        replay: ReplayResult | str = "not replayed: the run has failed"
+        replay: ReplayOutcome = "not replayed: the run has failed"
     elif obstacle:
         replay = f"not replayed: {obstacle}"
     else:
@@ -61,7 +61,7 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
 
     try:
         with redirect_stdout(StringIO()):  # it names a path inside the container
-            report(volumes.results, volumes.out, replay=replay, data=None, as_json=False)
+            write_report(volumes.results, volumes.out, replay_outcome=replay, as_json=False)
     finally:
         if (volumes.out / "report.txt").exists():
             print((volumes.out / "report.txt").read_text("utf-8"))
@@ -92,9 +92,7 @@ def wait_for_outcome(volumes: Volumes, absence_limit_s: float) -> str:
     return volumes.outcome.read_text("utf-8")
 
 
-def replay_if_possible(
-    experiment: Experiment, results: Path, data: str | None
-) -> ReplayResult | str:
+def replay_if_possible(experiment: Experiment, results: Path, data: str | None) -> ReplayOutcome:
     """Replay a run, or explain why a different model would not indicate an error."""
     if experiment.uses_scripts:
         return "not replayed: only the devices run the training script"

@@ -37,23 +37,18 @@ _MAX_REASONS = 50
 _MAX_PRINTED_REASONS = 12  # the limit in report.txt
 
 Reason = dict[str, Any]  # an entry of "reasons" in report.json
+ReplayOutcome = ReplayResult | str  # the result of a replay, or the reason why there is none
 
 
 def report(
-    directory: Path,
-    out: Path | None,
-    *,
-    replay: bool | ReplayResult | str,
-    data: str | None,
-    as_json: bool,
+    directory: Path, out: Path | None, *, replay: bool, data: str | None, as_json: bool
 ) -> None:
     """Write report.txt, report.json and dashboard.html, and print the report.
 
     Args:
         directory: The run's output directory.
         out: The directory for the report; None for the run's directory.
-        replay: Also replay the run in this process, and compare the models. A caller that has
-            already tried passes the result, or the reason why there is none.
+        replay: Also replay the run in this process, and compare the models.
         data: The devices' local data for the replay.
         as_json: Print JSON instead of text.
 
@@ -63,17 +58,22 @@ def report(
     """
     if data is not None and not replay:
         raise ConfigError("--data requires --replay", key="--data", code="conflict")
+    outcome = _replay(directory, data) if replay else None
+    write_report(directory, out, replay_outcome=outcome, as_json=as_json)
+
+
+def write_report(
+    directory: Path, out: Path | None, *, replay_outcome: ReplayOutcome | None, as_json: bool
+) -> None:
+    """Like `report`, but include the outcome of an earlier replay, or None if none was wanted."""
     run = _open_run(directory)
     out = out or directory
     reasons = _count_reasons(run.read())
     summary = run.final_summary()
     status = run.status()
 
-    is_secret = run.experiment.get("privacy", {}).get("mode") == "protected"
-    if replay is True:
-        replay = _SECRET_NOISE_MESSAGE if is_secret else replay_run(run, data)
-    replayed = replay if isinstance(replay, ReplayResult) else None
-    replay_text = str(replay) if replay else None
+    replayed = replay_outcome if isinstance(replay_outcome, ReplayResult) else None
+    replay_text = None if replay_outcome is None else str(replay_outcome)
 
     with translate_read_errors(directory / "summary.json"):
         text = _format_report(summary, status, reasons, replay_text)
@@ -83,8 +83,10 @@ def report(
     contents = {"name": status.name, "directory": str(directory), **summary}
     contents["by_device"] = status.to_json()["devices"]
     contents["reasons"] = reasons
-    if replay:
-        contents["replay"] = asdict(replayed) if replayed else {"equal": None, "reason": replay}
+    if replayed is not None:
+        contents["replay"] = asdict(replayed)
+    elif replay_text is not None:
+        contents["replay"] = {"equal": None, "reason": replay_text}
     contents["dashboard"] = str(dashboard)
     encoded = json.dumps(contents, indent=2)
     write_file(out / "report.json", encoded + "\n")
@@ -93,6 +95,16 @@ def report(
     if replayed is not None and not replayed.equal:
         message = f"the replay of {directory} produced a different model"
         raise ComladError(message, code="mismatch")
+
+
+def _replay(directory: Path, data: str | None) -> ReplayOutcome:
+    run = _open_run(directory)
+    for _ in run.read():  # completes the totals
+        pass
+    run.final_summary()  # raises ConfigError unless the run has finished
+    if run.experiment.get("privacy", {}).get("mode") == "protected":
+        return _SECRET_NOISE_MESSAGE
+    return replay_run(run, data)
 
 
 def _open_run(directory: Path) -> RunReader:
