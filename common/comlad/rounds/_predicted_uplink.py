@@ -21,7 +21,6 @@ from comlad.algorithms.compression import (
     Draws,
     Identity,
     SupportsMask,
-    mask_scope,
     preserved_structure,
 )
 from comlad.algorithms.estimators import (
@@ -35,7 +34,7 @@ from comlad.algorithms.estimators import (
 )
 from comlad.rng import Purpose, device_generator
 from comlad.rounds._plan import Assignment
-from comlad.rounds.stages import DeviceMethod
+from comlad.rounds.stages import DeviceMethod, rows_share_mask
 
 # In an attack state, the copied vectors are named "uplink.DEVICE.SIDE.NAME".
 _PREFIX = "uplink."
@@ -177,9 +176,7 @@ def split_attack_state(state: StateVectors) -> tuple[StateVectors, StateVectors]
 
 def _aggregated_columns(method: DeviceMethod, plan: Assignment) -> Vector | slice:
     """The shared mask if all rows are zero elsewhere; otherwise all coordinates."""
-    has_shared_mask = mask_scope(method.compressor) == "round" and not plan.max_staleness
-    is_always_compressed = len(method.possible_compressors) == 1
-    if has_shared_mask and is_always_compressed and aggregates_messages(method.estimator):
+    if rows_share_mask(method.estimator, method.possible_compressors) and not plan.max_staleness:
         return cast("SupportsMask", method.compressor).mask(method.width, plan.common_mask_key)
     return slice(None)
 

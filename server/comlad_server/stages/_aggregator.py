@@ -32,11 +32,11 @@ from comlad.algorithms.compression import (
     Sparsifier,
     SupportsMask,
     chain_stages,
-    mask_scope,
 )
 from comlad.algorithms.estimators import Estimator, Vector, aggregates_messages
 from comlad.arrays.memory import is_large, recycled
 from comlad.rng import RandomStream, server_generator
+from comlad.rounds.stages import rows_share_mask
 from comlad_server.stages import _sparse
 from comlad_server.stages._collectors import MaskedMatrix, MaskedPayloads, Matrix, Payloads
 from comlad_server.stages._measures import Measures, measure_matrix, measure_sparse
@@ -209,11 +209,11 @@ def round_aggregator(
         compressors: Every compressor that a device may use, starting with the configured one.
         rounding: The relative rounding error of a received vector, which a decoder tolerates.
     """
+    is_masked = rows_share_mask(estimator, compressors)
     if isinstance(coding, DecodableCoding):
         decoder_settings = {**vars(dense), "may_overflow": True}
-        is_masked = all(mask_scope(compressor) == "round" for compressor in compressors)
         has_model_width = coding.width(1) == 1  # a complex code has two values per coordinate
-        shares_mask = is_masked and has_model_width and aggregates_messages(estimator)
+        shares_mask = is_masked and has_model_width
         return _DecodingAggregator(
             **decoder_settings, coding=coding, rounding=rounding, shares_mask=shares_mask
         )
@@ -225,7 +225,7 @@ def round_aggregator(
     first_stage = chain_stages(compressors[0])[0]
     is_always_compressed = len(compressors) == 1
     if isinstance(first_stage, Sparsifier) and is_always_compressed:
-        if _can_aggregate_mask(aggregation, first_stage):
+        if is_masked and _can_aggregate_mask(aggregation, first_stage):
             is_lazy = aggregation.accepts_lazy_rows and is_large(dense.width, dense.dtype)
             stage = _BlockMaskAggregator if is_lazy else _MaskAggregator
             return stage(**settings, compressor=compressors[0])
@@ -238,8 +238,6 @@ def round_aggregator(
 
 def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> bool:
     """Return True if only the columns of a mask that all devices share need to be aggregated."""
-    if mask_scope(sparsifier) != "round":
-        return False
     if isinstance(sparsifier, RoundRobin):  # it is defined to aggregate only the kept columns
         return True
     return aggregation.ignores_zero_columns

@@ -31,6 +31,7 @@ from comlad.rounds.stages._method import (
     DeviceMethod,
     StateLayout,
     device_method,
+    rows_share_mask,
     split_keys,
 )
 from comlad.rounds.stages._script_settings import ScriptSettings
@@ -62,5 +63,6 @@ __all__ = [
     "TrainedModel",
     "device_method",
     "model_checksum",
+    "rows_share_mask",
     "split_keys",
 ]

@@ -4,7 +4,7 @@ In a *full round*, devices use all their samples instead of a minibatch. A *mask
 coordinates that a sparsifier keeps; server and device both derive it from a short *mask key*.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -17,8 +17,9 @@ from comlad.algorithms.compression import (
     Compressor,
     Identity,
     chain_stages,
+    mask_scope,
 )
-from comlad.algorithms.estimators import Estimator, StateVectors, Vector
+from comlad.algorithms.estimators import Estimator, StateVectors, Vector, aggregates_messages
 from comlad.algorithms.optimizers import Optimizer
 from comlad.problems import ExternalObjective, Objective
 from comlad.rounds.stages._local_steps import Local
@@ -225,6 +226,15 @@ def device_method(
         stage = LocalUpdate(objective, coding, device_count, minibatches=minibatches)
     start = OverlappedStart(estimator) if overlap else GlobalStart()
     return DeviceMethod(stage, estimator, compressor, start=start)
+
+
+def rows_share_mask(estimator: Estimator, compressors: Sequence[Compressor]) -> bool:
+    """Return True if all vectors that the server derives in a round are zero outside one mask.
+
+    `compressors` are all those that a device may use, as in `DeviceMethod.possible_compressors`.
+    """
+    is_masked = all(mask_scope(compressor) == "round" for compressor in compressors)
+    return is_masked and aggregates_messages(estimator)
 
 
 def uncompressed(compressor: Compressor) -> Identity:
