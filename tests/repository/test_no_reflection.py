@@ -28,7 +28,7 @@ CLASS_INSPECTION = re.compile(
 # Parameters that only some components have.
 PARAMETERS = {
     *("aggregator", "all_cores", "beta1", "class_weights", "data_seed", "device", "dtype"),
-    *("momentum", "split_among", "trigger", "unit_rows"),
+    *("momentum", "split_among", "trigger", "trusted", "unit_rows"),
 }
 # Optional members of problems and objectives, which describe their data and select no fast path.
 PROBLEM_MEMBERS = {

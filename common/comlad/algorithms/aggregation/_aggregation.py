@@ -156,7 +156,8 @@ class Aggregation:
         remain, or that the vector of the aggregator's trusted device is missing.
         """
         vectors, context = _drop_non_finite(vectors, context)
-        trusted = self.rule.trusted if isinstance(self.rule, UsesTrustedDevice) else None
+        # `isinstance(self.rule, UsesTrustedDevice)` would be too slow to call in every round.
+        trusted = getattr(self.rule, "trusted", None)
         if trusted is not None and context.devices is not None and trusted not in context.devices:
             return f"there is no vector from the trusted device {trusted}"
         if context.weights is not None:

@@ -42,6 +42,11 @@ TWO_BYTE_TYPES: tuple[ValueType, ...] = ("float16", "bfloat16")
 _MAX_BYTES_TO_COPY = 2**12
 
 
+# Constants, because the server reads the capabilities for every reply.
+_SEPARABLE = CompressorCapabilities(separable=True)
+_NOT_SEPARABLE = CompressorCapabilities(separable=False)
+
+
 @dataclass(frozen=True, slots=True)
 class Identity(Quantizer):
     """Send every coordinate as a float: unchanged, or rounded to a smaller float type.
@@ -64,7 +69,7 @@ class Identity(Quantizer):
     @property
     def capabilities(self) -> CompressorCapabilities:  # type: ignore[override]
         # Native floats need no decoding, and float16 has one scale for the whole vector.
-        return CompressorCapabilities(separable=self.dtype == "bfloat16")
+        return _SEPARABLE if self.dtype == "bfloat16" else _NOT_SEPARABLE
 
     @property
     def preserves(self) -> Preserved:

@@ -192,6 +192,11 @@ class BaseSparsifier(Validated, ABC):
         return subset_bits(dimension, self.kept_count(dimension))
 
 
+# Constants, because the server reads the capabilities for every reply.
+_WHOLE_TOP_K = CompressorCapabilities(reads_index_batches=True)
+_CHUNKED_TOP_K = CompressorCapabilities(reads_index_batches=True, lazy_input=True)
+
+
 @dataclass(frozen=True, slots=True)
 class TopK(BaseSparsifier):
     """Top-k: the k coordinates of largest magnitude (Stich et al., NeurIPS 2018, 1809.07599).
@@ -217,7 +222,7 @@ class TopK(BaseSparsifier):
 
     @property
     def capabilities(self) -> CompressorCapabilities:  # type: ignore[override]
-        return CompressorCapabilities(reads_index_batches=True, lazy_input=self.chunk is not None)
+        return _WHOLE_TOP_K if self.chunk is None else _CHUNKED_TOP_K
 
     @property
     def preserves(self) -> Preserved:
