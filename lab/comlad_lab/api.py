@@ -268,9 +268,9 @@ class FinishedRun:
         ]
 
         self.site_metrics: dict[int, dict[str, Any]] = {}
-        for device, claims in enumerate(reader.totals.claimed):
-            if "metrics" in claims:
-                self.site_metrics[device] = dict(claims["metrics"])
+        for record in reader.totals.by_device:
+            if "metrics" in record.claimed:
+                self.site_metrics[record.device] = dict(record.claimed["metrics"])
 
         self.best_model: NDArray[np.float64] | None = None
         if "best" in self.summary:

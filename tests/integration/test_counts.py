@@ -20,7 +20,7 @@ from comlad.v1.training_pb2 import TrainRequest
 from comlad_lab.cli import main as comlad
 from comlad_lab.commands.track import track_run
 from comlad_lab.results import load_results
-from comlad_server.records._totals import FAULTS
+from comlad_server.records._device_record import FAULTS
 from comlad_server.session import Session
 from comlad_server.setup import prepare
 

@@ -129,7 +129,7 @@ def test_a_resumed_run_counts_repeated_rounds_once_and_reports_a_new_script() ->
     list(reader.read())
     rows = summary["site_table"]
     assert [(row["name"], row["counted"]) for row in rows] == [("Lyon", 4), ("Oslo", 4)]
-    assert [device.site.to_json() for device in reader.status().devices] == rows
+    assert [device["site"] for device in reader.status().to_json()["devices"]] == rows
     assert any(f"to {rows[0]['version']} in round 2" in text for text in summary["warnings"])
 
 

@@ -1,9 +1,9 @@
 """Events of a run, for tests without a server."""
 
-from dataclasses import replace
 from typing import Any
 from urllib.request import urlopen
 
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from comlad.experiment import Experiment, read_experiment

@@ -18,10 +18,9 @@ from comlad.system.printable import printable
 from comlad_lab.engines.replay import ReplayResult, replay_run
 from comlad_lab.output.tables import Table
 from comlad_lab.output.text import describe_faults, describe_outcome, devices_in_a_round
-from comlad_server.dashboard import write_dashboard
+from comlad_server.dashboard import RunContents, write_contents
 from comlad_server.records import (
     RoundRecord,
-    RunReader,
     RunStatus,
     device_table,
     translate_read_errors,
@@ -66,9 +65,10 @@ def write_report(
     directory: Path, out: Path | None, *, replay_outcome: ReplayOutcome | None, as_json: bool
 ) -> None:
     """Like `report`, but include the outcome of an earlier replay, or None if none was wanted."""
-    run = _open_run(directory)
+    run_contents = _open_run(directory)
+    run = run_contents.reader
     out = out or directory
-    reasons = _count_reasons(run.read())
+    reasons = _count_reasons(run_contents.read())
     summary = run.final_summary()
     status = run.status()
 
@@ -78,7 +78,7 @@ def write_report(
     with translate_read_errors(directory / "summary.json"):
         text = _format_report(summary, status, reasons, replay_text)
     write_file(out / "report.txt", text)
-    dashboard = write_dashboard(directory, out=out)
+    dashboard = write_contents([run_contents], out)
 
     contents = {"name": status.name, "directory": str(directory), **summary}
     contents["by_device"] = status.to_json()["devices"]
@@ -98,7 +98,7 @@ def write_report(
 
 
 def _replay(directory: Path, data: str | None) -> ReplayOutcome:
-    run = _open_run(directory)
+    run = _open_run(directory).reader
     for _ in run.read():  # completes the totals
         pass
     run.final_summary()  # raises ConfigError unless the run has finished
@@ -107,11 +107,11 @@ def _replay(directory: Path, data: str | None) -> ReplayOutcome:
     return replay_run(run, data)
 
 
-def _open_run(directory: Path) -> RunReader:
+def _open_run(directory: Path) -> RunContents:
     if not (directory / "rounds.jsonl").exists():
         message = f"{directory} is not a run directory: it has no rounds.jsonl"
         raise ConfigError(message, code="unreadable")
-    return RunReader(directory)
+    return RunContents(directory)
 
 
 def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
@@ -180,7 +180,7 @@ def _site_table(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
     )
     lines = table(["state", "site", "staleness", "mean_staleness", "updates", "failure"])
     without_updates = table(["state", "site", "staleness", "mean_staleness", "failure"])
-    is_measured = any(device.site.norm is not None for device in status.devices)
+    is_measured = any(device.relative_norm is not None for device in status.devices)
     if is_measured and lines == without_updates:  # these columns did not fit
         lines += ["", *table(["updates"])]
     return lines

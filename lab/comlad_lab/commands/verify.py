@@ -36,6 +36,7 @@ from comlad_server.records import (
     RunReader,
     metrics_to_json,
     model_sha256,
+    to_json_values,
     translate_read_errors,
 )
 from comlad_server.rounds import plan_round
@@ -132,13 +133,13 @@ def _has_totals(run: RunReader) -> bool:
     summary = run.final_summary()
     totals = run.totals
     if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
-        return bool(summary["audit"]["caught"] == totals.findings)
+        return bool(summary["audit"]["caught"] == to_json_values(totals.findings))
 
     subset_gradients = summary["audit"]["subset_gradients"]["devices"]
     gradients_per_update = subset_gradients // max(totals.updates, 1)
     expected = metrics_to_json(totals.metrics) | {
         "rounds": totals.rounds,
-        "accepted": sum(totals.replies["accepted"]),
+        "accepted": totals.accepted,
         "audit": totals.audit_summary(gradients_per_update),
     }
     stated = summary | {"loss": summary["loss"]["final"]}

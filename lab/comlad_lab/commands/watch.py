@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 import grpc
 import grpc.aio
+from msgspec import structs
 
 from comlad.config import check_address
 from comlad.errors import ComladError, join_names
@@ -137,7 +138,7 @@ async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> 
 def _read_status(response: pb.WatchResponse) -> RunStatus:
     try:
         return RunStatus.from_json(json.loads(response.json))
-    except (KeyError, TypeError, ValueError) as error:
+    except (RecursionError, ValueError) as error:
         message = "cannot read the server's status; use the same comlad version as the server"
         raise WatchError(message, code="mismatch") from error
 
@@ -220,13 +221,12 @@ def _failures_text(status: RunStatus) -> str:
     """Name the devices whose script has failed since their update last counted, or return ""."""
     texts = []
     for device in status.devices:
-        site = device.site
-        failure = site.failure
+        failure = device.failure
         if failure is None or failure.reason not in _SCRIPT_FAILURES:
             continue
         is_over = failure.round is None or device.connected is False
-        if is_over or site.last_counted is None or site.last_counted < (failure.round or 0):
-            texts.append(f"device {site.device} ({failure.description})")
+        if is_over or device.last_counted is None or device.last_counted < (failure.round or 0):
+            texts.append(f"device {device.device} ({failure.description})")
     return f"failed: {join_names(texts, max_count=3)}" if texts else ""
 
 
@@ -248,7 +248,7 @@ def live_table(once: bool) -> Iterator[Show]:
         if status is not None:
             last = status
         elif last is not None:
-            last = last._replace(reason="lost the connection to the server; reconnecting")
+            last = structs.replace(last, reason="lost the connection to the server; reconnecting")
         else:
             return
         height = sys.maxsize if once else console.height

@@ -1,6 +1,5 @@
 """Replay a recorded run in this process, with the same missing and rejected replies."""
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -240,7 +239,7 @@ def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participati
 def undecoded_in(file: Path, rounds: int) -> list[int]:
     """The rounds in which decoding failed, among the first `rounds` lines of rounds.jsonl."""
     with translate_read_errors(file), file.open(encoding="utf-8") as lines:
-        records = (RoundRecord.from_json(json.loads(line)) for line in islice(lines, rounds))
+        records = (RoundRecord.from_text(line) for line in islice(lines, rounds))
         return [record.round for record in records if record.decode_failed]
 
 

@@ -24,7 +24,7 @@ from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
 from comlad_server.dashboard import Dashboard
 from comlad_server.events import event_notice
-from comlad_server.records import Participation, RoundRecord
+from comlad_server.records import Participation, RoundRecord, to_json_values
 from comlad_server.records.notices import RunNotices
 from comlad_server.records.restarts import Restart
 from comlad_server.setup import PreparedRun, with_device_data
@@ -383,7 +383,7 @@ def _publish_round(
     rollback = record.participation.rollback
     if rollback is not None:
         notices.report([event_notice({"event": "rollback", "reason": rollback.sentence})])
-        watch({"event": "rollback", **rollback._asdict()})
+        watch({"event": "rollback", **to_json_values(rollback)})
     watch({"event": "round", **record.progress()})
 
 

@@ -39,7 +39,13 @@ from comlad_server.audit._draw import Draw
 from comlad_server.audit._evidence import Case, RawReplies, SentReply
 from comlad_server.audit._verifier import Verdict, Verifier
 from comlad_server.coordinator import Cohort, Coordinator, events
-from comlad_server.records import AuditRecord, Finding, Participation
+from comlad_server.records import (
+    AuditRecord,
+    Finding,
+    Participation,
+    from_json_values,
+    to_json_values,
+)
 from comlad_server.rounds import Compute, FetchStates, HookState, Plans, RoundHook, Work
 from comlad_server.stages import Method
 
@@ -227,7 +233,7 @@ class Auditor(RoundHook):
             case_arrays = {name: arrays[f"{device}/{name}"] for name in array_names}
             self._unaudited[int(device)] = Case.join(int(device), case_values, case_arrays)
 
-        self.apply_findings(Finding(*fields) for fields in values.get("findings", ()))
+        self.apply_findings(from_json_values(values.get("findings", ()), list[Finding]))
 
     def opened(
         self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
@@ -347,7 +353,7 @@ class Auditor(RoundHook):
 
         values = {
             "scale": self.scale,
-            "findings": list(self.findings),
+            "findings": to_json_values(self.findings),
             "committed": committed,
             "heterogeneous": sorted(self.heterogeneous_ids),
             "unaudited": unaudited,

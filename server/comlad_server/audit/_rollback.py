@@ -21,6 +21,7 @@ from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
+from msgspec import structs
 from numpy.typing import NDArray
 
 from comlad.algorithms.compression import Buffer
@@ -107,7 +108,7 @@ class Rollback(RoundHook):
     def work_after_close(self) -> Iterator[Work]:
         record = self.last_search
         if record is not None:
-            yield Announce("rollback", {**record._asdict(), "reason": record.sentence})
+            yield Announce("rollback", {**structs.asdict(record), "reason": record.sentence})
 
     def _unsearched_findings(self) -> list[Finding]:
         """The bans and overdue debts from before the open round that no search has covered."""
@@ -196,8 +197,8 @@ class Rollback(RoundHook):
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + total_discarded)
         assert self.last_search is not None
         newly_discarded = total_discarded - state.discarded
-        self.last_search = self.last_search._replace(
-            restored=restored_round, discarded=newly_discarded
+        self.last_search = structs.replace(
+            self.last_search, restored=restored_round, discarded=newly_discarded
         )
 
         step_state = {}

@@ -13,8 +13,8 @@ from comlad.wire import encode_unused
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import ReplyStatus
 from comlad_server.events import Observer
-from comlad_server.records import SiteTotals, describe_versions, name_sites
-from comlad_server.session import ClosedRound, SiteNotes
+from comlad_server.records import DeviceRecords, describe_versions, name_sites
+from comlad_server.session import ClosedRound, DeviceNotes
 
 
 class SiteReports:
@@ -25,7 +25,7 @@ class SiteReports:
     """
 
     def __init__(self, devices: Devices, observe: Observer) -> None:
-        self.notes = SiteNotes(SiteTotals())
+        self.notes = DeviceNotes(DeviceRecords())
         self._devices = devices
         self._observe = observe
         # Only the versions that were reported to this server. After a restart, the recorded

@@ -112,7 +112,7 @@ class SlowDevices:
         absent = []
         for device in totals.rarely_counted():
             # The run's summary covers the devices that are too slow for the grace period.
-            if totals.needed_staleness[device] > self._max_staleness:
+            if totals.by_device[device].sums.needed_staleness > self._max_staleness:
                 continue
             if device in self._answered_late:
                 slow.append(device)
@@ -196,12 +196,12 @@ def _is_power_of_two(number: int) -> bool:
 def _describe_share(devices: list[int], totals: Totals) -> str:
     """Describe how rarely the most successful of these devices contributed."""
     if totals.is_asynchronous:
-        accepted = max(totals.counted[device] for device in devices)
+        accepted = max(totals.by_device[device].sums.counted for device in devices)
         missing = totals.rounds - totals.skipped - accepted
     else:
-        best = max(devices, key=lambda device: totals.replies["accepted"][device])
-        accepted = totals.replies["accepted"][best]
-        missing = totals.replies["missing"][best]
+        best = max(devices, key=lambda device: totals.by_device[device].accepted)
+        accepted = totals.by_device[best].accepted
+        missing = totals.by_device[best].missing
 
     bound = "at most " if accepted and len(devices) > 1 else ""
     rounds = accepted + missing

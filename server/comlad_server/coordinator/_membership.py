@@ -4,9 +4,7 @@ A resumed run may add devices, which get the next ids, and retire devices. Ids a
 Each round records its membership, so that a replay can follow the changes.
 """
 
-from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields, replace
-from typing import Any
 
 from comlad.rounds import Devices
 
@@ -30,19 +28,3 @@ class Membership:
         """Return the [devices] table with this membership; raises ConfigError if it is invalid."""
         names = devices.names and devices.names[: self.count]
         return replace(devices, names=names, **asdict(self))
-
-    def to_json(self) -> dict[str, Any]:
-        """The keys that are set."""
-        return {
-            key: list(value) if isinstance(value, tuple) else value
-            for key, value in asdict(self).items()
-            if value
-        }
-
-    @classmethod
-    def from_json(cls, table: Mapping[str, Any]) -> "Membership":
-        """The inverse of `to_json`; raises TypeError if a key is unknown or `count` is missing."""
-        values: dict[str, Any] = {
-            key: tuple(value) if isinstance(value, list) else value for key, value in table.items()
-        }
-        return cls(**values)

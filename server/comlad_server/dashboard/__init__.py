@@ -4,7 +4,7 @@ Read `_process.py` first: it starts the separate process that serves the live da
 `_contents.py` builds the data that both forms show.
 """
 
-from comlad_server.dashboard._contents import write_dashboard
+from comlad_server.dashboard._contents import RunContents, write_contents, write_dashboard
 from comlad_server.dashboard._process import Dashboard
 
-__all__ = ["Dashboard", "write_dashboard"]
+__all__ = ["Dashboard", "RunContents", "write_contents", "write_dashboard"]

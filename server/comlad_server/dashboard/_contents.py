@@ -6,7 +6,7 @@ import math
 import os
 import secrets
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby, zip_longest
 from pathlib import Path
 from statistics import median
@@ -19,11 +19,13 @@ from comlad.rounds import SITE_PREFIX, Devices, byzantine_devices
 from comlad.system.files import write_file
 from comlad.system.printable import printable
 from comlad_server.dashboard._coding import describe_round
+from comlad_server.dashboard._devices import describe_devices
 from comlad_server.dashboard._traffic import TrafficComparison
 from comlad_server.records import (
     ReplyMeasures,
     RoundRecord,
     RunReader,
+    RunStatus,
     describe_skipped,
     site_metrics,
     translate_read_errors,
@@ -55,10 +57,18 @@ def write_dashboard(directory: Path, *others: Path, out: Path | None = None) -> 
         others: The directories of further runs to show in the same file.
         out: The directory in which the file is written (default: `directory`).
     """
-    runs = [directory, *others]
-    parent = os.path.commonpath([run.absolute().parent for run in runs])
-    views = [{"id": os.path.relpath(run, parent), **RunContents(run).view()} for run in runs]
-    path = (out or directory) / "dashboard.html"
+    return write_contents([RunContents(run) for run in (directory, *others)], out or directory)
+
+
+def write_contents(runs: Sequence["RunContents"], out: Path) -> Path:
+    """Like `write_dashboard`, but without reading the rounds that `runs` have read already."""
+    directories = [contents.reader.directory for contents in runs]
+    parent = os.path.commonpath([directory.absolute().parent for directory in directories])
+    views = [
+        {"id": os.path.relpath(directory, parent), **contents.view()}
+        for directory, contents in zip(directories, runs, strict=True)
+    ]
+    path = out / "dashboard.html"
     write_file(path, render(views))
     return path
 
@@ -100,8 +110,14 @@ class RunContents:
     """Follows the files of a run, and keeps only the data that the dashboard shows."""
 
     def __init__(self, directory: Path) -> None:
-        self._run = RunReader(directory)
+        self.reader = RunReader(directory)
         self._clear()
+
+    def read(self) -> Iterator[RoundRecord]:
+        """Add each new round of the run, and yield it; see `RunReader.read`."""
+        for record in self.reader.read():
+            self._add(record)
+            yield record
 
     def view(self, status: Mapping[str, Any] | None = None) -> dict[str, Any]:
         """Read the run's new records, and return its view: the JSON data that a browser shows.
@@ -117,7 +133,7 @@ class RunContents:
                 "coding" describes the last measured round of a gradient code, or is None.
                 "experiment" lacks the seed.
         """
-        run = self._run
+        run = self.reader
         with translate_read_errors(run.directory):
             for record in run.read():
                 self._add(record)
@@ -138,7 +154,9 @@ class RunContents:
                 byzantine = sorted(byzantine_devices(devices, seed))
 
             summary = run.summary or {}
-            status = status or run.status().to_json()
+            typed_status = RunStatus.from_json(status) if status else run.status()
+            status = status or typed_status.to_json()
+            means = _means(replies)
             facts = read_start_facts(run.directory)
             return {
                 "experiment": {
@@ -153,12 +171,13 @@ class RunContents:
                 "curve": self._evaluated.columns(),
                 "site_curve": self._sites.columns(),
                 "selection": {key: summary.get(key) for key in _SELECTION_KEYS},
-                "replies": _means(replies),
+                "replies": means,
+                "device_table": describe_devices(typed_status, means),
             }
 
     def _warnings(self, at_start: Sequence[Notice], status: Mapping[str, Any]) -> list[str]:
         """The distinct warnings about the settings, the course of the run, and its result."""
-        run = self._run
+        run = self.reader
         summary = run.summary or {}
         warnings = [notice.text for notice in at_start]
         warnings += summary.get("weights", {}).get("warnings", ())
@@ -173,7 +192,7 @@ class RunContents:
 
     def _coding(self) -> dict[str, Any] | None:
         """The round to draw; None if there is none, or if its tasks are still secret."""
-        run = self._run
+        run = self.reader
         record = run.last_assigned_round()
         if record is None:
             return None
@@ -185,8 +204,9 @@ class RunContents:
             return None
 
         is_rolled_back = any(
-            rollback["discarded"] and rollback["restored"] <= record.round <= rollback["round"]
+            rollback.restored <= record.round <= rollback.round
             for rollback in run.totals.rollbacks
+            if rollback.discarded and rollback.restored is not None
         )
         return describe_round(record, run.experiment["coding"]) | {"rolled_back": is_rolled_back}
 
@@ -194,28 +214,30 @@ class RunContents:
         self._traffic = TrafficComparison()
         self._evaluated = Curve()
         self._sites = Curve()
-        self._axes = dict.fromkeys(_AXES, 0.0)  # the position on each axis after the last round
+        self._last_row: _Row = dict.fromkeys(_AXES, 0.0)
         self._replies: deque[ReplyMeasures] = deque(maxlen=_MEAN_ROUNDS)
 
     def _add(self, record: RoundRecord) -> None:
         if record.round == 0:
             self._clear()
-        self._add_sites(record.sites)  # site metrics describe the model before the round
-        row = self._run.totals.row(record)
+        if record.sites:  # site metrics describe the model before the round
+            self._add_sites(record.sites)
+        row = self.reader.totals.row(record)
         self._evaluated.add(row, record.metrics)
-        self._axes = {name: row[name] for name in _AXES}
+        self._last_row = row
         if record.replies:
             self._replies.append(record.replies)
-        self._traffic.add(record, self._run.totals.devices)
+        self._traffic.add(record, self.reader.totals.devices)
 
     def _add_sites(self, combined: Mapping[str, float]) -> None:
         if metrics := site_metrics(combined):
             # The totals already include this evaluation.
-            reporters = self._run.totals.sites.get("reporters", {})
+            reporters = self.reader.totals.sites.get("reporters", {})
             counts = {
                 _REPORTERS + SITE_PREFIX + name: len(ids) for name, ids in reporters.items() if ids
             }
-            self._sites.add(self._axes | metrics | counts, metrics)
+            axes = {name: self._last_row[name] for name in _AXES}
+            self._sites.add(axes | metrics | counts, metrics)
 
 
 class Curve:
@@ -274,16 +296,27 @@ class Curve:
         )
         for _, group in ranges:
             indices = list(group)
+            if len(indices) == 1:
+                kept.update(indices)
+                continue
             for name in self._metrics or ("update_norm",):
-                values = {i: rows[i].get(name, math.nan) for i in indices}
-                gaps = [i for i in indices if math.isnan(values[i])]
-                ranked = sorted(values.keys() - gaps, key=values.__getitem__)
-                if gaps:
-                    kept.add(gaps[-1])
-                if ranked:
-                    kept.add(ranked[0])
-                    kept.add(ranked[-1])
+                values = [rows[i].get(name, math.nan) for i in indices]
+                kept.update(_notable_indices(indices, values))
         self._rows = [rows[i] for i in sorted(kept)]
+
+
+def _notable_indices(indices: list[int], values: list[float]) -> list[int]:
+    """The indices of the last missing value, of the first minimum and of the last maximum."""
+    notable = []
+    if any(map(math.isnan, values)):
+        gaps = [i for i, value in zip(indices, values, strict=True) if math.isnan(value)]
+        notable.append(gaps[-1])
+        indices = [i for i, value in zip(indices, values, strict=True) if not math.isnan(value)]
+        values = [value for value in values if not math.isnan(value)]
+    if values:
+        notable.append(indices[values.index(min(values))])
+        notable.append(indices[::-1][values[::-1].index(max(values))])
+    return notable
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:

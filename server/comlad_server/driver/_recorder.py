@@ -4,8 +4,9 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any, NamedTuple
+
+from msgspec.structs import replace
 
 from comlad.wire import total_setup_bytes
 from comlad_server.connections.connections import Connections

@@ -52,7 +52,7 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
-        connections.sites.notes = session.site_notes
+        connections.sites.notes = session.device_notes
         self._weight_log = WeightLog(
             session.coordinator, experiment.aggregator, observe, connections.notices
         )

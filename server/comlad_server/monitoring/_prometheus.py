@@ -15,7 +15,7 @@ from comlad.rounds import SITE_PREFIX
 from comlad_server._options import cannot_listen, warn_if_unreachable
 from comlad_server.monitoring._http import BoundedServer
 from comlad_server.monitoring._tracker import StatusTracker
-from comlad_server.records import DeviceStatus, RunStatus
+from comlad_server.records import DeviceRecord, RunStatus
 
 
 class MetricsCollector(Collector):
@@ -117,13 +117,13 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
 
 
 def _device_metrics(status: RunStatus) -> Iterator[Metric]:
-    def by_device(value_of: Callable[[DeviceStatus], Any]) -> dict[int, Any]:
+    def by_device(value_of: Callable[[DeviceRecord], Any]) -> dict[int, Any]:
         return {device.device: value_of(device) for device in status.devices}
 
-    def message_bytes(device: DeviceStatus) -> dict[str, int]:
+    def message_bytes(device: DeviceRecord) -> dict[str, int]:
         return {direction: counts.get("message", 0) for direction, counts in device.bytes.items()}
 
-    def claimed_metrics(device: DeviceStatus) -> dict[str, float]:
+    def claimed_metrics(device: DeviceRecord) -> dict[str, float]:
         """Return the device's values of the metrics that the server combines over devices.
 
         Other names are dropped, because one device could otherwise add time series without limit.
@@ -147,11 +147,11 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
         labels=["device", "reason"],
     )
     # Only the fixed reason is a label, because a site's text could add time series without limit.
-    failures = by_device(lambda device: device.site.failure)
+    failures = by_device(lambda device: device.failure)
     yield _metric(
         "latest_failure",
         "1 for the reason of a device's latest failure.",
-        {device: {failure.reason: 1} for device, failure in failures.items() if failure},
+        {device: {failure.reason.value: 1} for device, failure in failures.items() if failure},
         labels=["device", "reason"],
     )
     yield _metric(

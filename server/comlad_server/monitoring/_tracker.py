@@ -3,9 +3,11 @@
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
+
+from msgspec.structs import replace
 
 from comlad.experiment import Experiment, write_experiment
 from comlad.rounds.stages import Failure, FailureReason
@@ -13,7 +15,14 @@ from comlad.system.printable import printable
 from comlad.wire import total_setup_bytes
 from comlad_server.coordinator import Membership
 from comlad_server.events import Event, format_devices
-from comlad_server.records import DeviceStatus, RoundRecord, RunState, RunStatus, SiteTable, Totals
+from comlad_server.records import (
+    DeviceRecord,
+    DeviceReview,
+    RoundRecord,
+    RunState,
+    RunStatus,
+    Totals,
+)
 from comlad_server.storage.checkpoints import Checkpoint
 
 # The approximate window over which the speed is measured.
@@ -69,11 +78,8 @@ class StatusTracker:
         self._speed_samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)
         self._ended_s: float | None = None
 
-        self._connected: set[int] = set()
-        self._late: set[int] = set()
-        self._peer_addresses: dict[int, str] = {}
-        # Each device's latest fault, including faults that are not in a round record yet.
-        self._reasons: dict[int, str] = {}
+        for device in self._totals.by_device:
+            device.connected = False
 
     def observe(self, event: Event) -> None:
         with self._lock:
@@ -97,18 +103,18 @@ class StatusTracker:
 
     def status(self) -> RunStatus:
         with self._lock:
-            sites = SiteTable(self._totals, self._devices, self._seed, self._tables)
+            review = DeviceReview(self._totals, self._devices, self._seed, self._tables)
             status = RunStatus.from_totals(
                 self._totals,
-                sites,
+                review,
                 name=self._name,
                 rounds=self._rounds,
                 state=self._state,
                 reason=self._reason,
             )
-            return status._replace(
+            return replace(
+                status,
                 faults={**status.faults, **self._faults},
-                devices=tuple(self._with_connection(device) for device in status.devices),
                 rounds_per_second=self._speed(),
                 checkpoint_round=self._checkpoint_round,
                 certificates=self._certificates,
@@ -122,7 +128,9 @@ class StatusTracker:
                 if "record" in event:
                     self._totals.add(event["record"])
                 # A round is recorded after it has closed, so its devices may have left since.
-                if self._connected or not self._waits_for_all:
+                if not self._waits_for_all or any(
+                    each.connected for each in self._totals.by_device
+                ):
                     self._state = RunState.TRAINING
                     self._reason = ""
                     self._waits_for_all = False
@@ -151,24 +159,37 @@ class StatusTracker:
                 self._ended_s = self._clock()
 
     def _update_devices(self, event: Event) -> None:
-        devices = event.get("devices", ())
+        ids = event.get("devices", ())
         match event["event"]:
             case "round":
                 record = event["record"]
-                self._late = self._connected & record.participation.missing
-                self._late.difference_update(record.failures)  # such as a script that has skipped
+                # A device with a failure, such as a script that has skipped, is not late.
+                self._set_late(record.participation.missing.difference(record.failures))
             case "late":
-                self._late = self._connected.intersection(devices)
+                self._set_late(set(ids))
             case "ready":
-                self._connected.update(devices)
-                self._peer_addresses |= dict.fromkeys(devices, printable(unquote(event["peer"])))
+                for device in self._records_of(ids):
+                    device.connected = True
+                    device.peer = printable(unquote(event["peer"]))
             case "gone":
-                self._connected.difference_update(devices)
-                self._late.difference_update(devices)
+                for device in self._records_of(ids):
+                    device.connected = False
+                    device.late = False
             case "rejected" | "stray":
-                self._reasons[event["device"]] = printable(event["reason"])
+                for device in self._records_of([event["device"]]):
+                    device.sums.live_reason = printable(event["reason"])
             case "cut_off" | "revoked":
-                self._reasons |= dict.fromkeys(devices, printable(event["reason"]))
+                for device in self._records_of(ids):
+                    device.sums.live_reason = printable(event["reason"])
+
+    def _records_of(self, ids: Iterable[int]) -> list[DeviceRecord]:
+        """The records of these devices, without the ids that are not in the run."""
+        totals = self._totals
+        return [totals.by_device[device] for device in ids if 0 <= device < totals.devices]
+
+    def _set_late(self, ids: Container[int]) -> None:
+        for device in self._totals.by_device:
+            device.late = device.device in ids and device.connected is True
 
     def _update_sites(self, event: Event) -> None:
         """Show the sites' reports at once. The record of their round will repeat them."""
@@ -176,12 +197,12 @@ class StatusTracker:
         match event["event"]:
             case "version" | "version_changed":
                 for device in event["devices"]:
-                    totals.site_totals.set_version(device, event["version"], totals.rounds)
+                    totals.by_device[device].set_version(event["version"], totals.rounds)
             case "site_failed":
                 failure = Failure(FailureReason(event["reason"]), event["text"])
                 round = None if event["is_final"] else totals.rounds
                 for device in event["devices"]:
-                    totals.site_totals.add_failure(device, failure, round)
+                    totals.by_device.add_failure(device, failure, round)
             case "summary":
                 totals.add_final_results(event["summary"])
 
@@ -195,14 +216,6 @@ class StatusTracker:
                 warning = printable(event["reason"], _MAX_WARNING_LENGTH)
                 if warning not in self._warnings:
                     self._warnings.append(warning)
-
-    def _with_connection(self, status: DeviceStatus) -> DeviceStatus:
-        return status._replace(
-            connected=status.device in self._connected,
-            late=status.device in self._late,
-            peer=self._peer_addresses.get(status.device, ""),
-            reason=self._reasons.get(status.device, status.reason),
-        )
 
     def _speed(self) -> float | None:
         """Rounds per second since the oldest sample; None if no time has passed."""

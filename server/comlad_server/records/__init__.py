@@ -2,12 +2,24 @@
 
 `comlad_server.storage` writes the files in a run directory, and `RunReader` reads them. Read
 _records.py first, which defines the record of one round, and then _totals.py, which sums these
-records.
+records. _device_record.py has the facts about each device, and _device_columns.py shows them.
 """
 
 from comlad_server.records._assignment import AssignmentRecord
 from comlad_server.records._coverage import Coverage, describe_covered, reporters_of
+from comlad_server.records._device_columns import Column, columns_for
+from comlad_server.records._device_record import (
+    REPLY_KINDS,
+    DeviceRecord,
+    DeviceRecords,
+    DeviceRow,
+    LatestFailure,
+)
+from comlad_server.records._device_review import DeviceReview, describe_versions, name_sites
 from comlad_server.records._device_table import device_table
+from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._json import from_json_values, to_json_values
+from comlad_server.records._line import ReplyMeasures, StreamBytes
 from comlad_server.records._metrics import (
     Metrics,
     SiteEvaluation,
@@ -26,21 +38,15 @@ from comlad_server.records._reader import (
 )
 from comlad_server.records._records import (
     AuditRecord,
-    Finding,
     Participation,
-    ReplyMeasures,
-    RollbackRecord,
     RoundRecord,
     measure_replies,
     model_sha256,
     read_participation,
 )
 from comlad_server.records._saving import float32_round_bytes, two_way_saving
-from comlad_server.records._site_totals import SiteTotals
-from comlad_server.records._sites import SiteTable, describe_versions, name_sites
-from comlad_server.records._status import DeviceStatus, RunState, RunStatus
+from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._totals import (
-    REPLY_KINDS,
     Totals,
     describe_audits,
     describe_membership_change,
@@ -52,9 +58,14 @@ __all__ = [
     "REPLY_KINDS",
     "AssignmentRecord",
     "AuditRecord",
+    "Column",
     "Coverage",
-    "DeviceStatus",
+    "DeviceRecord",
+    "DeviceRecords",
+    "DeviceReview",
+    "DeviceRow",
     "Finding",
+    "LatestFailure",
     "Metrics",
     "Participation",
     "ReplyMeasures",
@@ -64,10 +75,10 @@ __all__ = [
     "RunState",
     "RunStatus",
     "SiteEvaluation",
-    "SiteTable",
-    "SiteTotals",
+    "StreamBytes",
     "Totals",
     "check_skipped_rounds",
+    "columns_for",
     "describe_audits",
     "describe_covered",
     "describe_membership_change",
@@ -77,6 +88,7 @@ __all__ = [
     "device_table",
     "finite",
     "float32_round_bytes",
+    "from_json_values",
     "measure_replies",
     "metrics_from_json",
     "metrics_to_json",
@@ -88,6 +100,7 @@ __all__ = [
     "site_metrics",
     "skipped_too_many",
     "staleness_advice",
+    "to_json_values",
     "translate_read_errors",
     "two_way_saving",
 ]

@@ -6,9 +6,10 @@ listed, because reading a result must not run a plug-in.
 """
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import numpy as np
+from msgspec import Struct
 
 from comlad.algorithms.coding import Coding, Cyclic, DracoCyclic, DracoRepetition, is_coded
 from comlad.config import read_fields
@@ -24,7 +25,7 @@ _BUILT_IN_CODES: Mapping[str, type[Coding]] = {
 }
 
 
-class AssignmentRecord(NamedTuple):
+class AssignmentRecord(Struct, frozen=True, omit_defaults=True):
     """The key `assignment` of a line of rounds.jsonl. It also covers devices that were not asked.
 
     Attributes:
@@ -60,6 +61,3 @@ class AssignmentRecord(NamedTuple):
         coding = read_fields(_BUILT_IN_CODES[parameters.pop("kind")], parameters)
         subsets = coding.subsets(np.array(self.tasks), np.array(self.permutation))
         return list(subsets.tolist())
-
-    def to_json(self) -> dict[str, Any]:
-        return {key: value for key, value in self._asdict().items() if value is not None}

@@ -7,14 +7,15 @@ coverage.
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
-from typing import NamedTuple
+
+from msgspec import Struct
 
 from comlad.rounds import SiteReport
 from comlad.system.printable import printable
 from comlad_server.records._metrics import Metrics, describe_metrics
 
 
-class Coverage(NamedTuple):
+class Coverage(Struct, frozen=True):
     """The sites that a result covers."""
 
     sites: int

@@ -7,15 +7,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from comlad.config import error_context, read_fields, read_toml, unreadable_file_error
+from comlad.config import read_fields, read_toml, unreadable_file_error
 from comlad.errors import ConfigError, RoundError
 from comlad.rounds import Devices
 from comlad.system.locks import is_locked
+from comlad_server.records._device_review import DeviceReview
+from comlad_server.records._json import from_json_values
 from comlad_server.records._metrics import metrics_from_json, site_metrics
 from comlad_server.records._records import RoundRecord
-from comlad_server.records._sites import SiteTable
 from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._totals import Totals
+
+# The types of byte counts in summary.json, by direction and layer.
+_LayerTotals = dict[str, dict[str, int]]
+_LayerLists = dict[str, dict[str, list[int]]]
 
 
 class RunReader:
@@ -63,9 +68,7 @@ class RunReader:
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
-                text = line if self.summary is None else _without_device_bytes(line)
-                with error_context(f"{file}:"):
-                    record = RoundRecord.from_json(json.loads(text))
+                record = RoundRecord.from_text(line, with_device_bytes=self.summary is None)
                 self.totals.add(record)
                 self._position += len(line)
                 self._last_line = line
@@ -80,7 +83,7 @@ class RunReader:
         """The last record with an `assignment` that has been read, including its `device_bytes`."""
         if not self._assigned_line:
             return None
-        return RoundRecord.from_json(json.loads(self._assigned_line))
+        return RoundRecord.from_text(self._assigned_line)
 
     def _seek_to_new_lines(self, lines: BinaryIO) -> bool:
         """Seek past the last line that was read; return False if there is none or it changed."""
@@ -93,13 +96,13 @@ class RunReader:
         """Complete the totals from summary.json, and check that no round is missing."""
         totals = self.totals
         with translate_read_errors(self.directory / "summary.json"):
-            totals.device_bytes = summary["devices"]
-            rounds = summary["rounds"]
+            totals.device_bytes = from_json_values(summary["devices"], _LayerLists)
+            rounds = from_json_values(summary["rounds"], int)
             if rounds == 0:  # no line has the server's evaluation
                 totals.metrics = metrics_from_json(summary.get("initial", {}))
             totals.add_final_results(summary)
             if "unfinished" in summary:  # these rounds have no lines
-                totals.bytes = summary["bytes"]
+                totals.bytes = from_json_values(summary["bytes"], _LayerTotals)
 
         # A stopped run may have been unable to write its last line.
         if totals.rounds < rounds and "stopped" not in summary:
@@ -113,7 +116,7 @@ class RunReader:
         rows: dict[int, dict[str, float]] = {}  # by the number of closed rounds
         for record in self.read():
             # The site metrics of a round describe the model that the previous round produced.
-            if record.round in rows:
+            if record.sites and record.round in rows:
                 rows[record.round].update(site_metrics(record.sites))
             rows[record.round + 1] = self.totals.row(record)
 
@@ -149,9 +152,9 @@ class RunReader:
 
         # Parse only [devices]: other components may require PyTorch.
         devices = read_fields(Devices, self.experiment["devices"])
-        sites = SiteTable(self.totals, devices, self.experiment["seed"], self.experiment)
+        review = DeviceReview(self.totals, devices, self.experiment["seed"], self.experiment)
         return RunStatus.from_totals(
-            self.totals, sites, name=name, rounds=rounds, state=state, reason=reason
+            self.totals, review, name=name, rounds=rounds, state=state, reason=reason
         )
 
 
@@ -225,8 +228,7 @@ def _skipped_after_warm_up(summary: Mapping[str, Any]) -> int:
 
 
 def _max_skipped_fraction(summary: Mapping[str, Any]) -> float:
-    """[devices] max_skipped; 1 for the results of versions without that key."""
-    return float(summary["experiment"]["devices"].get("max_skipped", 1))
+    return float(summary["experiment"]["devices"]["max_skipped"])
 
 
 @contextmanager
@@ -238,15 +240,7 @@ def translate_read_errors(path: Path) -> Iterator[None]:
         raise
     except (OSError, UnicodeDecodeError) as error:
         raise unreadable_file_error(path, error) from error
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
         reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
         message = f"{path} is not a valid comlad result file ({reason})"
         raise ConfigError(message, code="unreadable") from error
-
-
-def _without_device_bytes(line: bytes) -> bytes:
-    """Cut the key "devices" out of a line of rounds.jsonl without parsing the line."""
-    # The key cannot be inside a string, where quotes are escaped.
-    before, _, rest = line.partition(b', "devices": {')
-    _, _, after = rest.partition(b"}}")
-    return before + after

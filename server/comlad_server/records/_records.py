@@ -4,28 +4,37 @@ import hashlib
 import json
 import math
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple
+from typing import Any, TypeVar
 
 import numpy as np
+from msgspec import UNSET, Struct
+from msgspec.structs import astuple
 from numpy.typing import ArrayLike, NDArray
 
 from comlad.arrays.blocks import blocks
-from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad.rounds import SiteReport
-from comlad.rounds.stages import Failure, FailureReason
+from comlad.rounds.stages import Failure
 from comlad.wire import Bytes, DeviceBytes, Utilization
 from comlad_server.coordinator import Membership
 from comlad_server.records._assignment import AssignmentRecord
-from comlad_server.records._metrics import Metrics, finite, metrics_from_json, metrics_to_json
+from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._json import from_json_values, parse_json, to_json_values
+from comlad_server.records._line import (
+    ClaimedKeys,
+    DigestKeys,
+    FailureKeys,
+    ReplyMeasures,
+    ReportKeys,
+    RoundLine,
+    ShortRoundLine,
+    StreamBytes,
+)
+from comlad_server.records._metrics import Metrics, finite, metrics_to_json
 from comlad_server.rounds import Outcome
 
-# For each measurement, one number per device; None if the device has no update or the number is not
-# finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. `Measures` also
-# defines "norm", "influence", "alignment" and "agreement". "seconds" is the time from the broadcast
-# to the reply. Measurements that were not taken are absent.
-ReplyMeasures = Mapping[str, list[float | None]]
+T = TypeVar("T")
+_Text = str | bytes  # within `RoundRecord`, a field hides the type `bytes`
 
 # The fields of `Participation` that hold a count that each device reports about itself. A line of
 # rounds.jsonl has them under the key "claimed".
@@ -44,45 +53,11 @@ _DEVICE_FIELDS = (
     "reports",
     "participants",
 )
-# The fields of `RoundRecord` that are JSON values. A line omits them if they are empty.
-_OPTIONAL_FIELDS = ("decode_failed", "stops_early", "sites", "framing", "replies", "phases")
+_NOBODY: frozenset[int] = frozenset()
+_NO_CLAIMS = ClaimedKeys()
 
 
-class Finding(NamedTuple):
-    """A failed audit of a device's reply in a round, or an audit that could not be completed."""
-
-    device: int
-    round: int
-    # "wrong": the reply differs from the recomputed one.
-    # "earlier": a reply in an earlier round differs from the recomputed one.
-    # "unanswered": the device did not send its estimator state, and was suspended.
-    # "overdue": the device still owed that state after the last round.
-    # "key": the device shares its TLS certificate with an excluded device.
-    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key"]
-    reason: str
-    out: bool = True  # the key of `is_ban` in result files
-
-    @property
-    def is_ban(self) -> bool:
-        """True if this finding bans the device from the run."""
-        return self.out
-
-    @property
-    def description(self) -> str:
-        """The consequence, round and reason: "caught in round 7: its reply …"."""
-        if self.is_ban:
-            verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
-        else:
-            verb = "still suspended" if self.kind == "overdue" else "suspended"
-        return f"{verb} in round {self.round}: {self.reason}"
-
-    @property
-    def sentence(self) -> str:
-        return f"device {self.device} was {self.description}"
-
-
-@dataclass(frozen=True, slots=True)
-class AuditRecord:
+class AuditRecord(Struct, frozen=True):
     """The audits of one round, and the digests with which the round can be verified later."""
 
     audited: tuple[int, ...]  # the devices whose replies were recomputed
@@ -92,62 +67,8 @@ class AuditRecord:
     replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
     suspended: tuple[int, ...] = ()  # the devices that owe a state after these audits
 
-    def to_json(self) -> dict[str, Any]:
-        line: dict[str, Any] = {"audited": list(self.audited)}
-        if self.findings:
-            line["caught"] = [finding._asdict() for finding in self.findings]
-        if self.suspended:
-            line["suspended"] = list(self.suspended)
-        if self.state_bytes:
-            line["state_bytes"] = self.state_bytes
-        line["sha256"] = {"model": self.model_sha256, "replies": list(self.replies_sha256)}
-        return line
 
-    @classmethod
-    def from_json(cls, line: Mapping[str, Any]) -> "AuditRecord | None":
-        """Read the record from a line in rounds.jsonl; None if the run has no audits."""
-        if "audited" not in line:
-            return None
-        findings = tuple(Finding(**finding) for finding in line.get("caught", ()))
-        digests = line["sha256"]
-        return cls(
-            audited=tuple(line["audited"]),
-            findings=findings,
-            state_bytes=line.get("state_bytes", 0),
-            model_sha256=digests["model"],
-            replies_sha256=tuple(digests["replies"]),
-            suspended=tuple(line.get("suspended", ())),
-        )
-
-
-class RollbackRecord(NamedTuple):
-    """The search for the wrong updates of newly excluded devices, and the resulting rollback."""
-
-    round: int  # the round that ends with the restored model
-    devices: list[int]  # the ids of the devices whose updates were searched
-    recomputed: int  # the number of updates that the server recomputed
-    found: bool  # a recomputed update differs from the one that was sent
-    restored: int | None = None  # the round whose starting model was restored, if any
-    discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
-
-    @property
-    def sentence(self) -> str:
-        noun = "devices" if len(self.devices) > 1 else "device"
-        devices = f"{noun} {format_ids(self.devices)}"
-        if self.restored is None:
-            outcome = f"the model has no wrong update from {devices}"
-            return f"no rollback in round {self.round}: {outcome}"
-
-        if self.found:
-            cause = f"which has the first wrong update from {devices}"
-        else:
-            cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
-        action = f"rolled back {self.discarded:,} rounds in round {self.round}"
-        return f"{action}, to before round {self.restored}, {cause}"
-
-
-@dataclass(frozen=True, slots=True)
-class Participation:
+class Participation(Struct, frozen=True, gc=False):
     """The devices that participated in a round, and the outcome for each, by device id.
 
     `sent`, `arrived` and `pending` are empty if `max_staleness` is 0. `too_late` is empty without
@@ -173,99 +94,56 @@ class Participation:
             cannot in a networked run.
         reports: The metrics that devices have reported since the previous round.
         membership: The devices that belonged to the run; None if they cannot change.
-        was_networked: Whether the round ran over a network. Only `from_json` sets this.
+        was_networked: Whether the round ran over a network. Only a record that was read from a
+            file has this.
     """
 
     missing: frozenset[int] = frozenset()
-    rejected: Mapping[int, str] = field(default_factory=dict)
+    rejected: Mapping[int, str] = {}
     recovered: frozenset[int] = frozenset()
-    samples: Mapping[int, int] = field(default_factory=dict)
-    held_out: Mapping[int, int] = field(default_factory=dict)
+    samples: Mapping[int, int] = {}
+    held_out: Mapping[int, int] = {}
     participants: tuple[int, ...] | None = None
     excluded: frozenset[int] = frozenset()
     audit: AuditRecord | None = None
     rollback: RollbackRecord | None = None
-    steps: Mapping[int, int] = field(default_factory=dict)
+    steps: Mapping[int, int] = {}
     max_staleness: int = 0
     sent: frozenset[int] = frozenset()
-    arrived: Mapping[int, int] = field(default_factory=dict)
+    arrived: Mapping[int, int] = {}
     pending: frozenset[int] = frozenset()
-    too_late: Mapping[int, int] = field(default_factory=dict)
+    too_late: Mapping[int, int] = {}
     attack_sees_cache: bool = False
-    reports: Mapping[int, SiteReport] = field(default_factory=dict)
+    reports: Mapping[int, SiteReport] = {}
     membership: Membership | None = None
-    was_networked: bool = field(default=False, compare=False)
+    was_networked: bool = False
+
+    def __eq__(self, other: object) -> bool:
+        """Compare all fields except the last, so that the two engines can be compared."""
+        return isinstance(other, Participation) and astuple(self)[:-1] == astuple(other)[:-1]
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        raise TypeError("a Participation contains mappings, so it has no hash")
 
     def accepted(self, device_count: int) -> set[int]:
         """The ids of the devices whose reply was accepted."""
+        return set(self.accepted_view(device_count))
+
+    def accepted_view(self, device_count: int) -> Collection[int]:
+        """Like `accepted`, but builds no set if every device has replied."""
         if self.membership is not None:  # devices may have been added after this round
             device_count = self.membership.count
         asked = range(device_count) if self.participants is None else self.participants
-        answered = set(self.arrived if self.max_staleness else asked)
-        return answered.difference(self.missing, self.pending, self.rejected)
-
-    def to_json(self) -> dict[str, Any]:
-        """The keys about participation in a line of rounds.jsonl."""
-        line: dict[str, Any] = {}
-        if self.participants is not None:
-            line["participants"] = list(self.participants)
-        line["missing"] = sorted(self.missing)
-        line["rejected"] = _with_string_keys(self.rejected)
-
-        claims = {key: _with_string_keys(getattr(self, key)) for key in _CLAIMED_COUNT_FIELDS}
-        reports = {device: report._asdict() for device, report in self.reports.items()}
-        claims["reports"] = _with_string_keys(reports)
-        optional = {
-            "excluded": sorted(self.excluded),
-            "sent": sorted(self.sent),
-            "pending": sorted(self.pending),
-            "recovered": sorted(self.recovered),
-            "arrived": _with_string_keys(self.arrived),
-            "too_late": _with_string_keys(self.too_late),
-            "max_staleness": self.max_staleness,
-            "attack_sees_cache": self.attack_sees_cache,
-            "claimed": _drop_empty(claims),
-        }
-        line.update(_drop_empty(optional))
-
-        if self.membership is not None:
-            line["membership"] = self.membership.to_json()
-        if self.rollback is not None:
-            line["rollback"] = self.rollback._asdict()
-        if self.audit is not None:
-            line.update(self.audit.to_json())
-        return line
-
-    @classmethod
-    def from_json(cls, line: Mapping[str, Any]) -> "Participation":
-        """Read a line of rounds.jsonl; raises KeyError if a required key is missing."""
-        claimed = line.get("claimed", {})
-        reports = claimed.get("reports", {})
-        return cls(
-            missing=frozenset(line["missing"]),
-            rejected={int(device): str(reason) for device, reason in line["rejected"].items()},
-            recovered=frozenset(line.get("recovered", ())),
-            samples=_with_int_keys(claimed.get("samples", {})),
-            held_out=_with_int_keys(claimed.get("held_out", {})),
-            participants=tuple(line["participants"]) if "participants" in line else None,
-            excluded=frozenset(line.get("excluded", ())),
-            audit=AuditRecord.from_json(line),
-            rollback=RollbackRecord(**line["rollback"]) if "rollback" in line else None,
-            steps=_with_int_keys(claimed.get("steps", {})),
-            max_staleness=line.get("max_staleness", 0),
-            sent=frozenset(line.get("sent", ())),
-            arrived=_with_int_keys(line.get("arrived", {})),
-            pending=frozenset(line.get("pending", ())),
-            too_late=_with_int_keys(line.get("too_late", {})),
-            attack_sees_cache=line.get("attack_sees_cache", False),
-            reports={int(device): SiteReport(**report) for device, report in reports.items()},
-            membership=Membership.from_json(line["membership"]) if "membership" in line else None,
-            was_networked="phases" in line,
-        )
+        answered = self.arrived.keys() if self.max_staleness else asked
+        if not self.missing and not self.pending and not self.rejected:
+            return answered
+        return set(answered).difference(self.missing, self.pending, self.rejected)
 
 
-@dataclass(frozen=True, slots=True)
-class RoundRecord:
+class RoundRecord(Struct, frozen=True, gc=False):
     """The outcome of round t, which turns the model x_t into x_{t+1}.
 
     Attributes:
@@ -304,26 +182,26 @@ class RoundRecord:
     participation: Participation
     bytes: Bytes
     device_bytes: DeviceBytes
-    metrics: Metrics = field(default_factory=dict)
-    stream_bytes: list[dict[str, Any]] = field(default_factory=list)
-    framing: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
-    replies: ReplyMeasures = field(default_factory=dict)
+    metrics: Metrics = {}
+    stream_bytes: list[StreamBytes] = []
+    framing: Mapping[str, Mapping[str, int]] = {}
+    replies: ReplyMeasures = {}
     assignment: AssignmentRecord | None = None
     skipped: str | None = None
     decode_failed: bool = False
     suspects: tuple[int, ...] = ()
     stray: tuple[tuple[int, str], ...] = ()
     seconds: float = 0.0
-    phases: Mapping[str, float] = field(default_factory=dict)
-    sites: Mapping[str, float] = field(default_factory=dict)
+    phases: Mapping[str, float] = {}
+    sites: Mapping[str, float] = {}
     stops_early: bool = False
-    mismatched_builds: Mapping[int, str] = field(default_factory=dict)
-    staleness: Mapping[int, int] = field(default_factory=dict)
+    mismatched_builds: Mapping[int, str] = {}
+    staleness: Mapping[int, int] = {}
     simulated_seconds: float | None = None
-    failures: Mapping[int, Failure] = field(default_factory=dict)
-    versions: Mapping[int, str] = field(default_factory=dict)
-    weights: Mapping[int, int] = field(default_factory=dict)
-    utilization: Mapping[int, Utilization] = field(default_factory=dict)
+    failures: Mapping[int, Failure] = {}
+    versions: Mapping[int, str] = {}
+    weights: Mapping[int, int] = {}
+    utilization: Mapping[int, Utilization] = {}
 
     def replies_by_kind(self, device_count: int) -> dict[str, Collection[int]]:
         """The device ids for each kind of reply. Only "stray" may contain an id more than once."""
@@ -341,88 +219,185 @@ class RoundRecord:
             progress["sites"] = self.sites
         return progress
 
-    def to_json(self) -> dict[str, Any]:
-        """The line of rounds.jsonl; empty optional keys are omitted."""
-        line = {**self.progress(), "update_norm": self.update_norm}
-        if self.skipped is not None:
-            line["skipped"] = self.skipped
-        line.update(self.participation.to_json())
-        line["bytes"] = self.bytes
-        line["devices"] = self.device_bytes
+    def to_text(self) -> str:
+        """The line of rounds.jsonl, without a line break; empty optional keys are omitted."""
+        keys = to_json_values(_to_line(self))
+        if "membership" in keys:
+            keys["membership"] = {key: value for key, value in keys["membership"].items() if value}
+        return json.dumps(keys)
 
-        failures = {
-            device: _drop_empty(failure._asdict()) for device, failure in self.failures.items()
-        }
-        optional = {
-            "failures": _with_string_keys(failures),
-            "script_versions": _with_string_keys(self.versions),
-            "weights": _with_string_keys(self.weights),
-            "utilization": _with_string_keys(self.utilization),
-            "suspects": list(self.suspects),
-            "staleness": _with_string_keys(self.staleness),
-            "stray": [list(message) for message in self.stray],
-            "mismatched_builds": _with_string_keys(self.mismatched_builds),
-            "streams": self.stream_bytes,
-        }
-        for key in _OPTIONAL_FIELDS:
-            optional[key] = getattr(self, key)
-        line.update(_drop_empty(optional))
-
-        if self.assignment is not None:
-            line["assignment"] = self.assignment.to_json()
-        if self.simulated_seconds is not None:
-            line["simulated_seconds"] = self.simulated_seconds
-        line["seconds"] = self.seconds
-        return line
-
-    @classmethod
-    def from_json(cls, line: Mapping[str, Any]) -> "RoundRecord":
-        """Read a record from a line of rounds.jsonl.
+    @staticmethod
+    def from_text(text: _Text, *, with_device_bytes: bool = True) -> "RoundRecord":
+        """Read a line of rounds.jsonl. Reading `device_bytes` is slow if there are many devices.
 
         Raises:
-            KeyError: A required key is missing.
+            ValueError: The line is not JSON, lacks a required key, or has a value of a wrong type.
         """
-        verbatim_keys = (*_OPTIONAL_FIELDS, "skipped", "seconds", "simulated_seconds")
-        verbatim = {key: line[key] for key in verbatim_keys if key in line}
-        builds = line.get("mismatched_builds", {})
-        failures = {
-            int(device): Failure(FailureReason(failure["reason"]), failure.get("text", ""))
-            for device, failure in line.get("failures", {}).items()
-        }
-        return cls(
-            round=line["round"],
-            metrics=metrics_from_json(line),
-            update_norm=line.get("update_norm"),
-            participation=Participation.from_json(line),
-            bytes=line.get("bytes", {}),
-            device_bytes=line.get("devices", {}),
-            stream_bytes=line.get("streams", []),
-            assignment=AssignmentRecord(**line["assignment"]) if "assignment" in line else None,
-            suspects=tuple(line.get("suspects", ())),
-            stray=tuple((device, reason) for device, reason in line.get("stray", ())),
-            mismatched_builds={int(device): str(build) for device, build in builds.items()},
-            staleness=_with_int_keys(line.get("staleness", {})),
-            failures=failures,
-            versions=_with_int_keys(line.get("script_versions", {})),
-            weights=_with_int_keys(line.get("weights", {})),
-            utilization={
-                int(device): Utilization(*seconds)
-                for device, seconds in line.get("utilization", {}).items()
-            },
-            **verbatim,
-        )
+        return _from_line(parse_json(text, RoundLine if with_device_bytes else ShortRoundLine))
+
+    def to_json(self) -> dict[str, Any]:
+        """The line of rounds.jsonl as JSON values."""
+        return dict(json.loads(self.to_text()))
+
+    @staticmethod
+    def from_json(keys: Mapping[str, Any]) -> "RoundRecord":
+        """The inverse of `to_json`; raises ValueError as `from_text` does."""
+        return _from_line(from_json_values(keys, RoundLine))
 
 
-def _with_string_keys(by_device: Mapping[int, Any]) -> dict[str, Any]:
-    return {str(device): by_device[device] for device in sorted(by_device)}
+def _to_line(record: RoundRecord) -> RoundLine:
+    """Arrange a record's fields as in a line. Device ids are sorted, to make it deterministic."""
+    participation = record.participation
+    participants = participation.participants
+    metrics = dict(record.metrics)
+    line = RoundLine(
+        round=record.round,
+        loss=metrics.pop("loss", UNSET),
+        accuracy=metrics.pop("accuracy", UNSET),
+        metrics=metrics,
+        sites=dict(record.sites),
+        update_norm=record.update_norm,
+        skipped=record.skipped,
+        participants=None if participants is None else list(participants),
+        missing=sorted(participation.missing),
+        rejected=_by_id(participation.rejected),
+        excluded=sorted(participation.excluded),
+        sent=sorted(participation.sent),
+        pending=sorted(participation.pending),
+        recovered=sorted(participation.recovered),
+        arrived=_by_id(participation.arrived),
+        too_late=_by_id(participation.too_late),
+        max_staleness=participation.max_staleness,
+        attack_sees_cache=bool(participation.attack_sees_cache),
+        membership=participation.membership,
+        rollback=participation.rollback,
+        bytes=record.bytes,
+        devices=record.device_bytes,
+        script_versions=_by_id(record.versions),
+        weights=_by_id(record.weights),
+        utilization=_by_id(record.utilization),
+        suspects=list(record.suspects),
+        staleness=_by_id(record.staleness),
+        stray=list(record.stray),
+        mismatched_builds=_by_id(record.mismatched_builds),
+        streams=record.stream_bytes,
+        decode_failed=bool(record.decode_failed),
+        stops_early=record.stops_early,
+        framing=record.framing,
+        replies=record.replies,
+        phases=record.phases,
+        assignment=record.assignment,
+        simulated_seconds=record.simulated_seconds,
+        seconds=record.seconds,
+    )
+    line.failures = {device: FailureKeys(*each) for device, each in _by_id(record.failures).items()}
+
+    reports = _by_id(participation.reports)
+    claimed = ClaimedKeys(
+        samples=_by_id(participation.samples),
+        held_out=_by_id(participation.held_out),
+        steps=_by_id(participation.steps),
+        reports={device: ReportKeys(*report) for device, report in reports.items()},
+    )
+    if claimed != _NO_CLAIMS:
+        line.claimed = claimed
+
+    audit = participation.audit
+    if audit is not None:
+        line.audited = list(audit.audited)
+        line.caught = list(audit.findings)
+        line.suspended = list(audit.suspended)
+        line.state_bytes = audit.state_bytes
+        line.sha256 = DigestKeys(audit.model_sha256, list(audit.replies_sha256))
+    return line
 
 
-def _with_int_keys(by_device: Mapping[str, Any]) -> dict[int, Any]:
-    return {int(device): value for device, value in by_device.items()}
+def _from_line(line: RoundLine) -> RoundRecord:
+    metrics = {}
+    if line.loss is not UNSET:
+        metrics["loss"] = line.loss
+    if line.accuracy is not UNSET:
+        metrics["accuracy"] = line.accuracy
+    if line.metrics:
+        metrics.update(line.metrics)
+
+    failures = {}
+    for device, failure in line.failures.items():
+        failures[device] = Failure(failure.reason, failure.text)
+
+    return RoundRecord(
+        round=line.round,
+        update_norm=None if line.update_norm is UNSET else line.update_norm,
+        participation=_participation_in(line),
+        bytes=line.bytes,
+        device_bytes=line.devices,
+        metrics=metrics,
+        stream_bytes=line.streams,
+        framing=line.framing,
+        replies=line.replies,
+        assignment=line.assignment,
+        skipped=line.skipped,
+        decode_failed=line.decode_failed,
+        suspects=tuple(line.suspects),
+        stray=tuple(line.stray),
+        seconds=0.0 if line.seconds is UNSET else line.seconds,
+        phases=line.phases,
+        sites=line.sites,
+        stops_early=line.stops_early,
+        mismatched_builds=line.mismatched_builds,
+        staleness=line.staleness,
+        simulated_seconds=line.simulated_seconds,
+        failures=failures,
+        versions=line.script_versions,
+        weights=line.weights,
+        utilization=line.utilization,
+    )
 
 
-def _drop_empty(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in values.items() if value}
+def _participation_in(line: RoundLine) -> Participation:
+    claimed = line.claimed or _NO_CLAIMS
+    reports = {}
+    for device, report in claimed.reports.items():
+        reports[device] = SiteReport(report.round, report.metrics)
+
+    return Participation(
+        missing=frozenset(line.missing) if line.missing else _NOBODY,
+        rejected=line.rejected,
+        recovered=frozenset(line.recovered) if line.recovered else _NOBODY,
+        samples=claimed.samples,
+        held_out=claimed.held_out,
+        participants=None if line.participants is None else tuple(line.participants),
+        excluded=frozenset(line.excluded) if line.excluded else _NOBODY,
+        audit=None if line.audited is None else _audit_in(line),
+        rollback=line.rollback,
+        steps=claimed.steps,
+        max_staleness=line.max_staleness,
+        sent=frozenset(line.sent) if line.sent else _NOBODY,
+        arrived=line.arrived,
+        pending=frozenset(line.pending) if line.pending else _NOBODY,
+        too_late=line.too_late,
+        attack_sees_cache=line.attack_sees_cache,
+        reports=reports,
+        membership=line.membership,
+        was_networked=bool(line.phases),
+    )
+
+
+def _audit_in(line: RoundLine) -> AuditRecord:
+    if line.sha256 is None:
+        raise ValueError("the key 'sha256' is missing")
+    return AuditRecord(
+        audited=tuple(line.audited or ()),
+        findings=tuple(line.caught),
+        state_bytes=line.state_bytes,
+        model_sha256=line.sha256.model,
+        replies_sha256=tuple(line.sha256.replies),
+        suspended=tuple(line.suspended),
+    )
+
+
+def _by_id(by_device: Mapping[int, T]) -> dict[int, T]:
+    return dict(sorted(by_device.items())) if by_device else {}
 
 
 def measure_replies(
@@ -474,11 +449,10 @@ def read_participation(
         if number >= rounds and not is_audited:
             break
         try:
-            record = RoundRecord.from_json(json.loads(line))
+            record = RoundRecord.from_text(line)
             _check_record(record, expected_round=number, devices=devices)
-        except (ValueError, TypeError, AttributeError, KeyError, RecursionError) as error:
-            reason = f"the key {error} is missing" if isinstance(error, KeyError) else error
-            message = f"line {number + 1} is not a valid rounds.jsonl record: {reason}"
+        except (ValueError, RecursionError) as error:
+            message = f"line {number + 1} is not a valid rounds.jsonl record: {error}"
             raise ConfigError(message, code="unreadable") from error
         participation.append(record.participation)
         stops_early = record.stops_early
@@ -501,7 +475,7 @@ def _check_record(record: RoundRecord, expected_round: int, devices: int) -> Non
     for key in _DEVICE_FIELDS:
         ids = getattr(participation, key) or ()
         for device in ids:
-            if type(device) is not int or not 0 <= device < devices:
+            if not 0 <= device < devices:
                 message = f"device ids must be from 0 to {devices - 1}, but one is {device!r}"
                 raise ValueError(message)
 
@@ -510,12 +484,12 @@ def _check_record(record: RoundRecord, expected_round: int, devices: int) -> Non
         raise ValueError(f"it has {membership.count} devices, but the experiment has {devices}")
 
     staleness = participation.max_staleness
-    if type(staleness) is not int or staleness < 0:
+    if staleness < 0:
         raise ValueError(f"max_staleness must be at least 0, but is {staleness!r}")
 
     for key in _CLAIMED_COUNT_FIELDS:
         for count in getattr(participation, key).values():
-            if type(count) is not int or count < 1:
+            if count < 1:
                 message = f"a count of samples or steps must be at least 1, but is {count!r}"
                 raise ValueError(message)
 

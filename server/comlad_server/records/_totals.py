@@ -2,104 +2,121 @@
 
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
+from functools import lru_cache
 from itertools import zip_longest
-from typing import Any
+from operator import add
+from typing import Any, NotRequired, TypedDict
+
+from msgspec import Struct, field
 
 from comlad.config import format_ids
 from comlad.rounds import SiteReport
 from comlad.wire import ByteCount, Bytes, DeviceBytes, median_share, overhead, readable_bytes
 from comlad_server.coordinator import Membership
 from comlad_server.records._coverage import reporters_of
+from comlad_server.records._device_record import Claims, DeviceRecords, DeviceRow
+from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._json import from_json_values, parse_json, to_json_values
+from comlad_server.records._line import DeviceId, StreamBytes
 from comlad_server.records._metrics import Metrics, site_metrics
-from comlad_server.records._records import Finding, ReplyMeasures, RollbackRecord, RoundRecord
-from comlad_server.records._site_totals import SiteTotals
-
-# A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
-# other message is stray.
-FAULTS = ("missing", "rejected", "stray")
-REPLY_KINDS = ("accepted", *FAULTS)
+from comlad_server.records._records import Participation, RoundRecord
 
 _DIRECTIONS = ("up", "down")
 
 
-class Totals:
+class SiteMetrics(TypedDict, total=False):
+    """The latest combined site metrics; empty if there are none."""
+
+    rounds: int  # the number of rounds that produced their model
+    metrics: dict[str, float]
+    reporters: dict[str, list[DeviceId]]  # the devices behind each metric
+
+
+class MembershipChange(TypedDict):
+    round: int  # the first round with the new membership
+    added: list[int]
+    retired: list[int]
+
+
+class _Traffic(TypedDict):
+    """The keys about bytes in a line of rounds.jsonl."""
+
+    bytes: Bytes
+    devices: DeviceBytes
+    streams: NotRequired[list[StreamBytes]]
+    framing: NotRequired[Mapping[str, Mapping[str, int]]]
+
+
+class _FinalResults(Struct):
+    """The keys of summary.json that may have changed after the last round."""
+
+    sites: SiteMetrics = field(default_factory=SiteMetrics)
+    claimed: dict[DeviceId, Claims] = {}
+    site_table: list[DeviceRow] = []
+
+
+class Totals(Struct, gc=False, forbid_unknown_fields=True):
     """Sums over the rounds of a run, and the latest values of quantities that cannot be summed.
 
-    Lists are indexed by device id. Except for `site_totals`, all attributes are JSON values whose
-    size does not grow with the number of rounds. A protocol layer is dropped from the byte counts
-    if any round with traffic did not count it. The attribute names are keys in checkpoints, so they
-    must not change.
+    Create it with only the number of devices. A protocol layer is dropped from the byte counts if
+    any round with traffic did not count it. The field names are keys in checkpoints.
     """
 
-    def __init__(self, devices: int) -> None:
-        self.devices = devices
-        self.rounds = 0
-        self.seconds = 0.0
-        self.simulated_seconds: float | None = None  # None unless all rounds had a simulated clock
-        self.phases: dict[str, float] = {}
-        self.metrics: Metrics = {}  # from the last evaluation
-        self.evaluated = 0  # the value of `rounds` at the last evaluation
-        # The latest combined site metrics under "metrics", their model's round under "rounds", and
-        # the ids of the devices behind each metric under "reporters".
-        self.sites: dict[str, Any] = {}
-        self.site_totals = SiteTotals()
-        self.stopped_early = False
-        self.loss_range: list[float] = []  # the lowest and the highest finite loss after a round
-        self.skipped = 0  # the number of skipped rounds
-        self.last_skipped = ""  # the reason for the last skipped round
-        self.warm_up = 0  # the skipped rounds that filled the cache before the first step
-        self.decode_failed = 0  # the number of rounds whose gradient code could not be decoded
+    devices: int
+    by_device: DeviceRecords = field(default_factory=DeviceRecords)
+    rounds: int = 0
+    seconds: float = 0.0
+    simulated_seconds: float | None = None  # None unless all rounds had a simulated clock
+    phases: dict[str, float] = {}
+    metrics: Metrics = {}  # from the last evaluation
+    evaluated: int = 0  # the value of `rounds` at the last evaluation
+    sites: SiteMetrics = field(default_factory=SiteMetrics)
+    stopped_early: bool = False
+    loss_range: list[float] = []  # the lowest and the highest finite loss after a round
+    skipped: int = 0  # the number of skipped rounds
+    last_skipped: str = ""  # the reason for the last skipped round
+    warm_up: int = 0  # the skipped rounds that filled the cache before the first step
+    decode_failed: int = 0  # the number of rounds whose gradient code could not be decoded
 
-        self.replies = {kind: [0] * devices for kind in REPLY_KINDS}
-        self.recovered = [0] * devices  # how often the device has lost its state
-        # The last round in which the device's reply was accepted.
-        self.last_accepted: list[int | None] = [None] * devices
-        self.is_asynchronous = False  # true if any round allowed stale updates
-        self.counted = [0] * devices  # the number of steps that used the device's update
-        self.staleness_sum = [0] * devices  # the ages in rounds of those updates, summed
-        # The age of the device's update in the last step; None if that step did not use one.
-        self.staleness: list[int | None] = [None] * devices
-        # The `max_staleness` with which no reply would have expired before the next one arrived.
-        # It stays 0 until the device has an asynchronous or expired reply.
-        self.needed_staleness = [0] * devices
-        # The round that the device's last asynchronous or expired reply answered.
-        self.last_answered: list[int | None] = [None] * devices
-        self.reasons = [""] * devices  # the reason for the last rejected or stray reply
-        # The sample counts, step counts and metrics that the device has reported about itself.
-        self.claimed: list[dict[str, Any]] = [{} for _ in range(devices)]
-        self.mismatched_builds: dict[str, str] = {}  # keyed by the device id as a string
-        self.excluded: list[int] = []  # the ids of the banned devices
-        self.pending: list[int] = []  # the ids of the devices that were busy after the last round
-        self.retired: list[int] = []
-        self.id_count: int | None = None  # [devices] count in the last round, if it can change
-        # Each has the first "round" with a new membership, and the "added" and "retired" ids.
-        self.membership_changes: list[dict[str, Any]] = []
+    excluded: list[int] = []  # the ids of the banned devices
+    pending: list[int] = []  # the ids of the devices that were busy after the last round
+    retired: list[int] = []
+    id_count: int | None = None  # [devices] count in the last round, if it can change
+    membership_changes: list[MembershipChange] = []
 
-        self.audited = 0  # the number of recomputed replies
-        self.state_bytes = 0  # the size of the states that devices uploaded for audits
-        self.findings: list[dict[str, Any]] = []  # each has the fields of a `Finding`
-        self.suspended: list[int] = []  # the ids of the devices that still owe an audit their state
-        self.rollbacks: list[dict[str, Any]] = []  # each has the fields of a `RollbackRecord`
-        self.updates = 0  # the replies that devices computed while they were not excluded
-        # The distance and the latency of each device's last measured reply.
-        self.measured: ReplyMeasures = {name: [None] * devices for name in ("distance", "seconds")}
+    audited: int = 0  # the number of recomputed replies
+    state_bytes: int = 0  # the size of the states that devices uploaded for audits
+    findings: list[Finding] = []
+    suspended: list[int] = []  # the ids of the devices that still owe an audit their state
+    rollbacks: list[RollbackRecord] = []
+    updates: int = 0  # the replies that devices computed while they were not excluded
 
-        no_traffic = ByteCount(devices)
-        self.bytes = no_traffic.totals()
-        self.device_bytes = no_traffic.by_device()
-        self.streams: dict[str, dict[str, Any]] = {}  # summed `RoundRecord.stream_bytes`
-        self.framing: dict[str, dict[str, int]] = {direction: {} for direction in _DIRECTIONS}
+    bytes: Bytes = {}
+    # As in result files, each layer has a list by device id. Whole lists are much faster to add.
+    device_bytes: DeviceBytes = {}
+    streams: dict[str, StreamBytes] = {}  # summed `RoundRecord.stream_bytes`
+    framing: dict[str, dict[str, int]] = {}
+
+    def __post_init__(self) -> None:
+        self.by_device.grow_to(self.devices)
+        if not self.bytes:
+            no_traffic = ByteCount(self.devices)
+            self.bytes = no_traffic.totals()
+            self.device_bytes = no_traffic.by_device()
+            self.framing = {direction: {} for direction in _DIRECTIONS}
 
     def add(self, record: RoundRecord) -> None:
         """Add the next round. Records must be added in order."""
-        if record.participation.membership is not None:
-            self.set_membership(record.participation.membership)
+        participation = record.participation
+        if participation.membership is not None:
+            self.set_membership(participation.membership)
         self.rounds = record.round + 1
         self.seconds += record.seconds
         if record.round == 0 or self.simulated_seconds is not None:
             self.simulated_seconds = record.simulated_seconds
-        _accumulate(self.phases, record.phases)
+        if record.phases:
+            _accumulate(self.phases, record.phases)
 
         if record.skipped is not None:
             self.skipped += 1
@@ -109,33 +126,44 @@ class Totals:
         if record.decode_failed:
             self.decode_failed += 1
         self.stopped_early = record.stops_early
-        self.excluded = sorted(record.participation.excluded)
-        self.pending = sorted(record.participation.pending)
+        if self.excluded or participation.excluded:
+            self.excluded = sorted(participation.excluded)
+        if self.pending or participation.pending:
+            self.pending = sorted(participation.pending)
 
-        self._add_audits(record)  # before the metrics, because a rollback resets `loss_range`
-        self._add_metrics(record.metrics)
-        self._add_replies(record)
-        self._add_claims(record)
-        traffic = {
-            "bytes": record.bytes,
-            "devices": record.device_bytes,
-            "streams": record.stream_bytes,
-            "framing": record.framing,
-        }
-        self.add_bytes(traffic)
+        # Audits come before the metrics, because a rollback resets `loss_range`.
+        if participation.audit is not None or participation.rollback is not None:
+            self._add_audits(participation)
+        if record.metrics:
+            self._add_metrics(record.metrics)
+        if record.sites:
+            self._add_site_metrics(record.round, participation.reports, record.sites)
+
+        accepted = participation.accepted_view(self.devices)
+        self.by_device.add(record, accepted)
+        self.updates += len(accepted)
+        if participation.rejected:
+            # The replies of banned devices are rejected too, but do not count as computed updates.
+            self.updates += len(participation.rejected.keys() - participation.excluded)
+        self._add_traffic(record.bytes, record.device_bytes, record.stream_bytes, record.framing)
 
     def set_membership(self, membership: Membership) -> None:
         """Note the membership of the next round, and make room for any new devices."""
+        is_unchanged = (
+            membership.count == self.id_count and list(membership.retired) == self.retired
+        )
+        if is_unchanged:
+            return
         if membership.count > self.devices:
-            _append_devices(vars(self), vars(Totals(membership.count - self.devices)))
             self.devices = membership.count
+            self.by_device.grow_to(self.devices)
             self.device_bytes = _padded(self.device_bytes, self.devices)
 
         if self.id_count is not None:
             added = list(range(self.id_count, membership.count))
             retired = sorted(set(membership.retired).difference(self.retired))
             if added or retired:
-                change = {"round": self.rounds, "added": added, "retired": retired}
+                change = MembershipChange(round=self.rounds, added=added, retired=retired)
                 self.membership_changes = [*self.membership_changes, change]
         self.id_count = membership.count
         self.retired = sorted(membership.retired)
@@ -143,38 +171,58 @@ class Totals:
     @property
     def discarded(self) -> int:
         """The number of rounds that rollbacks have removed from the model."""
-        return sum(rollback["discarded"] for rollback in self.rollbacks)
+        return sum(rollback.discarded for rollback in self.rollbacks)
+
+    @property
+    def steps(self) -> int:
+        """The number of rounds that were not skipped."""
+        return self.rounds - self.skipped
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """True if any round allowed stale updates."""
+        return self.by_device.is_asynchronous
+
+    @property
+    def accepted(self) -> int:
+        """The number of accepted replies of all devices."""
+        return sum(record.accepted for record in self.by_device)
 
     @property
     def faults(self) -> dict[str, int]:
         """The number of missing, rejected and stray replies of all devices."""
-        return {kind: sum(self.replies[kind]) for kind in FAULTS}
+        return {
+            "missing": sum(record.missing for record in self.by_device),
+            "rejected": sum(record.rejected for record in self.by_device),
+            "stray": sum(record.stray for record in self.by_device),
+        }
+
+    @property
+    def utilization(self) -> float | None:
+        """The share of its time that the median device reports to spend computing."""
+        return median_share(record.sums.time for record in self.by_device)
 
     def usage(self, device: int) -> dict[str, Any]:
         """A device's replies, its share of the steps, and the mean age of its updates."""
-        counted = self.counted[device]
+        record = self.by_device[device].shown(self.steps, is_asynchronous=True)
         return {
-            "replies": self.replies["accepted"][device],
-            "counted": counted / max(self.rounds - self.skipped, 1),
-            "mean": self.staleness_sum[device] / counted if counted else None,
+            "replies": record.accepted,
+            "counted": record.counted,
+            "mean": record.mean_staleness,
         }
 
     def rarely_counted(self) -> list[int]:
         """The devices whose updates were usually missing from the rounds that could use them."""
-        accepted = self.replies["accepted"]
-        missing = self.replies["missing"]
-        rejected = self.replies["rejected"]
-        members = [device for device in range(self.devices) if device not in self.retired]
+        members = [record for record in self.by_device if record.device not in self.retired]
         if not self.is_asynchronous:
-            return [device for device in members if missing[device] > accepted[device]]
+            return [record.device for record in members if record.missing > record.accepted]
 
-        steps = self.rounds - self.skipped
         devices = []
-        for device in members:
-            is_faulty = rejected[device] > accepted[device] or device in self.excluded
-            is_rarely_used = self.counted[device] < steps / 2
+        for record in members:
+            is_faulty = record.rejected > record.accepted or record.device in self.excluded
+            is_rarely_used = record.sums.counted < self.steps / 2
             if is_rarely_used and not is_faulty:
-                devices.append(device)
+                devices.append(record.device)
         return devices
 
     def row(self, record: RoundRecord) -> dict[str, float]:
@@ -183,38 +231,43 @@ class Totals:
         The reply counts are those of this round. The seconds and bytes are cumulative. A metric
         gets the prefix "metric_" if its name is taken.
         """
-        row: dict[str, float | None] = {"update_norm": record.update_norm}
-        for kind, ids in record.replies_by_kind(self.devices).items():
-            row[kind] = len(ids)
+        participation = record.participation
+        counts: dict[str, float] = {
+            "update_norm": math.nan if record.update_norm is None else record.update_norm,
+            "accepted": len(participation.accepted_view(self.devices)),
+            "missing": len(participation.missing),
+            "rejected": len(participation.rejected),
+            "stray": len(record.stray),
+        }
         for direction, layers in self.bytes.items():
             for layer, count in layers.items():
-                row[f"{direction}_{layer}_bytes"] = count
-        row["seconds"] = self.seconds
+                counts[_bytes_column(direction, layer)] = count
+        counts["seconds"] = self.seconds
         if self.simulated_seconds is not None:
-            row["simulated_seconds"] = self.simulated_seconds
+            counts["simulated_seconds"] = self.simulated_seconds
 
-        # A user's metric may have the name of one of these columns.
-        metrics = {
-            f"metric_{name}" if name in row or name == "rounds" else name: value
-            for name, value in record.metrics.items()
-        }
-        row = {"rounds": self.rounds, **metrics, **row}
-        return {name: math.nan if value is None else value for name, value in row.items()}
+        row: dict[str, float] = {"rounds": self.rounds}
+        for name, value in record.metrics.items():
+            # A user's metric may have the name of another column.
+            column = f"metric_{name}" if name in counts or name == "rounds" else name
+            row[column] = math.nan if value is None else value
+        row.update(counts)
+        return row
 
     def summary(self) -> dict[str, Any]:
         """The keys of summary.json about bytes and replies."""
-        streams = [dict(stream) for stream in self.streams.values()]
+        streams: list[dict[str, Any]] = [dict(stream) for stream in self.streams.values()]
         streams.sort(key=lambda stream: stream["devices"])
         for stream in streams:  # only the layers that were counted in the whole run
             for direction, layers in self.bytes.items():
                 counts = stream[direction]
                 stream[direction] = {layer: counts[layer] for layer in counts if layer in layers}
 
-        faults_by_device = {}
-        for device in range(self.devices):
-            faults = {kind: self.replies[kind][device] for kind in FAULTS}
-            if any(faults.values()):
-                faults_by_device[str(device)] = faults
+        faults_by_device = {
+            str(record.device): record.faults
+            for record in self.by_device
+            if any(record.faults.values())
+        }
 
         result: dict[str, Any] = {
             "bytes": self.bytes,
@@ -224,22 +277,22 @@ class Totals:
         transport_overhead = overhead(self.bytes, self.framing)
         if transport_overhead:
             result["overhead"] = transport_overhead
-        share = median_share(self.site_totals.utilization.values())
+        share = self.utilization
         if share is not None:
             result["utilization"] = share
-        result["accepted"] = sum(self.replies["accepted"])
+        result["accepted"] = self.accepted
         result["faults"] = {**self.faults, "by_device": faults_by_device}
         return result
 
     def audit_summary(self, load: int) -> dict[str, Any]:
         """The key `audit` of summary.json; each update takes `load` subset gradients."""
-        recomputed = sum(rollback["recomputed"] for rollback in self.rollbacks)
+        recomputed = sum(rollback.recomputed for rollback in self.rollbacks)
         updates = {"devices": self.updates, "audits": self.audited, "rollbacks": recomputed}
         summary = {
             "replies": self.audited,
             "state_bytes": self.state_bytes,
-            "caught": self.findings,
-            "rollbacks": self.rollbacks,
+            "caught": to_json_values(self.findings),
+            "rollbacks": to_json_values(self.rollbacks),
             "subset_gradients": {name: load * count for name, count in updates.items()},
         }
         if self.suspended:
@@ -247,17 +300,13 @@ class Totals:
         return summary
 
     def to_json(self) -> str:
-        """All attributes as JSON text, for a checkpoint."""
-        return json.dumps(vars(self) | {"site_totals": self.site_totals.to_json()})
+        """All fields as JSON text, for a checkpoint."""
+        return json.dumps(to_json_values(self))
 
     @classmethod
     def from_json(cls, text: str) -> "Totals":
-        values = json.loads(text)
-        totals = cls(values["devices"])
-        if "site_totals" in values:  # the checkpoints of earlier versions lack it
-            values["site_totals"] = SiteTotals.from_json(values["site_totals"])
-        vars(totals).update(values)
-        return totals
+        """The inverse of `to_json`; raises ValueError for an unknown key or a wrong type."""
+        return parse_json(text, cls)
 
     def _is_warm_up(self, record: RoundRecord) -> bool:
         """Return True if a skipped round has added a new device to the cache, before any step.
@@ -272,118 +321,56 @@ class Totals:
         has_stepped = self.skipped < self.rounds
         if not participation.max_staleness or not is_sampled or has_stepped:
             return False
-        accepted = participation.accepted(self.devices)
-        return any(self.last_accepted[device] is None for device in accepted)
+        accepted = participation.accepted_view(self.devices)
+        return any(self.by_device[device].last_round is None for device in accepted)
 
-    def _add_audits(self, record: RoundRecord) -> None:
-        audit = record.participation.audit
+    def _add_audits(self, participation: Participation) -> None:
+        audit = participation.audit
         if audit is not None:
             self.audited += len(audit.audited)
             self.state_bytes += audit.state_bytes
             self.suspended = list(audit.suspended)
-            self.findings += [finding._asdict() for finding in audit.findings]
+            self.findings += audit.findings
 
-        rollback = record.participation.rollback
+        rollback = participation.rollback
         if rollback is not None:
-            self.rollbacks = [*self.rollbacks, rollback._asdict()]
+            self.rollbacks.append(rollback)
             if rollback.discarded:  # the earlier losses no longer describe the model
                 self.loss_range = []
 
     def _add_metrics(self, metrics: Metrics) -> None:
-        if not metrics:
-            return
         self.metrics = metrics
         self.evaluated = self.rounds
         loss = metrics.get("loss")
-        if loss is not None:
-            losses = [loss, *self.loss_range]
-            self.loss_range = [min(losses), max(losses)]
-
-    def _add_replies(self, record: RoundRecord) -> None:
-        by_kind = record.replies_by_kind(self.devices)
-        for kind, counts in self.replies.items():
-            for device in by_kind[kind]:
-                counts[device] += 1
-
-        # The replies of banned devices are rejected too, but do not count as computed updates.
-        invalid_ids = record.participation.rejected.keys() - record.participation.excluded
-        self.updates += len(by_kind["accepted"]) + len(invalid_ids)
-        for device in by_kind["accepted"]:
-            self.last_accepted[device] = record.round
-            for name in self.measured.keys() & record.replies.keys():
-                self.measured[name][device] = record.replies[name][device]
-        for device, reason in (*record.stray, *record.participation.rejected.items()):
-            self.reasons[device] = reason
-        self.add_lost_states(record.participation.recovered)
-
-        # Synchronous updates are fresh.
-        ages = record.staleness or dict.fromkeys(by_kind["accepted"], 0)
-        self._add_staleness(record, ages)
-        self.site_totals.add(record, counted=ages.keys())
-
-    def _add_staleness(self, record: RoundRecord, ages: Mapping[int, int]) -> None:
-        participation = record.participation
-        if participation.max_staleness > 0:
-            self.is_asynchronous = True
-
-        replies = [*participation.too_late.items(), *participation.arrived.items()]
-        for device, answered_round in replies:
-            # The next reply will take as long again, and starts one round later.
-            needed = 2 * (record.round - answered_round) + 1
-            previous_round = self.last_answered[device]
-            if previous_round is not None:
-                needed = max(needed, record.round - previous_round)
-            self.needed_staleness[device] = max(self.needed_staleness[device], needed)
-            self.last_answered[device] = answered_round
-
-        if record.skipped is not None:
+        if loss is None:
             return
-        self.staleness = [None] * self.devices
-        for device, age in ages.items():
-            self.counted[device] += 1
-            self.staleness_sum[device] += age
-            self.staleness[device] = age
+        if not self.loss_range:
+            self.loss_range = [loss, loss]
+        elif loss < self.loss_range[0]:
+            self.loss_range[0] = loss
+        elif loss > self.loss_range[1]:
+            self.loss_range[1] = loss
 
-    def _add_claims(self, record: RoundRecord) -> None:
-        participation = record.participation
-        for device, count in participation.samples.items():
-            self.claimed[device]["samples"] = count
-        for device, count in participation.held_out.items():
-            self.claimed[device]["held_out"] = count
-
-        # A running mean over the rounds in which a time budget cut the local steps short.
-        for device in participation.steps.keys() - participation.rejected.keys():
-            claim = self.claimed[device]
-            count = claim.get("cut_short", 0) + 1
-            mean = claim.get("mean_steps", 0.0)
-            claim["cut_short"] = count
-            claim["mean_steps"] = mean + (participation.steps[device] - mean) / count
-
-        for device, build in record.mismatched_builds.items():
-            self.mismatched_builds[str(device)] = build
-        self.add_reports(record.round, participation.reports, record.sites)
-
-    def add_lost_states(self, devices: Iterable[int]) -> None:
-        """Count one loss of state for each of these devices."""
-        for device in devices:
-            self.recovered[device] += 1
+    def _add_site_metrics(
+        self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
+    ) -> None:
+        reporters = reporters_of(combined, reports, rounds, self.excluded)
+        self.sites = SiteMetrics(rounds=rounds, metrics=dict(combined), reporters=reporters)
 
     def add_reports(
         self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
     ) -> None:
         """Add the devices' reports, and the combined metrics of the model after `rounds` rounds."""
-        for device, report in reports.items():
-            self.claimed[device].update(report._asdict())
+        self.by_device.add_reports(reports)
         if combined:
-            reporters = reporters_of(combined, reports, rounds, self.excluded)
-            self.sites = {"rounds": rounds, "metrics": dict(combined), "reporters": reporters}
+            self._add_site_metrics(rounds, reports, combined)
 
     def add_final_results(self, summary: Mapping[str, Any]) -> None:
         """Add the sites' reports and failures since the last round, which only a summary has."""
-        self.sites = summary.get("sites", {})
-        for device, claim in summary.get("claimed", {}).items():
-            self.claimed[int(device)] = dict(claim)
-        self.site_totals.add_rows(summary.get("site_table", ()))
+        keys = {key: summary[key] for key in _FinalResults.__struct_fields__ if key in summary}
+        results = from_json_values(keys, _FinalResults)
+        self.sites = results.sites
+        self.by_device.add_final_results(results.claimed, results.site_table)
 
     @property
     def all_metrics(self) -> Metrics:
@@ -391,21 +378,43 @@ class Totals:
         return {**self.metrics, **site_metrics(self.sites.get("metrics", {}))}
 
     def add_bytes(self, table: Mapping[str, Any]) -> None:
-        """Add the bytes of a line of rounds.jsonl, or of `bytes_to_json`."""
-        if not _has_traffic(table["bytes"]):  # no device was connected, so no counter was read
+        """Add the bytes of a line of rounds.jsonl, or of `bytes_to_json`.
+
+        Raises:
+            ValueError: A key is missing, or a value has the wrong type.
+        """
+        traffic = from_json_values(table, _Traffic)
+        self._add_traffic(
+            totals=traffic["bytes"],
+            by_device=traffic["devices"],
+            streams=traffic.get("streams", ()),
+            framing=traffic.get("framing", {}),
+        )
+
+    def _add_traffic(
+        self,
+        totals: Bytes,
+        by_device: DeviceBytes,
+        streams: Collection[StreamBytes],
+        framing: Mapping[str, Mapping[str, int]],
+    ) -> None:
+        if not _has_traffic(totals):  # no device was connected, so no counter was read
             return
         if _has_traffic(self.bytes):
-            self.bytes = _add_layers(self.bytes, table["bytes"])
-            self.device_bytes = _add_layers(self.device_bytes, table["devices"])
+            self.bytes = _add_totals(self.bytes, totals)
+            self.device_bytes = _add_lists(self.device_bytes, by_device) if by_device else {}
         else:
-            self.bytes = table["bytes"]
-            self.device_bytes = _padded(table["devices"], self.devices)
-        for direction, counts in table.get("framing", {}).items():
+            self.bytes = totals
+            self.device_bytes = _padded(by_device, self.devices)
+
+        for direction, counts in framing.items():
             _accumulate(self.framing[direction], counts)
-        for stream in table.get("streams", ()):
-            sums = self.streams.setdefault(str(stream["devices"]), {"devices": stream["devices"]})
-            for direction in _DIRECTIONS:
-                _accumulate(sums.setdefault(direction, {}), stream[direction])
+        for stream in streams:
+            key = str(stream["devices"])
+            if key not in self.streams:
+                self.streams[key] = StreamBytes(devices=stream["devices"], up={}, down={})
+            _accumulate(self.streams[key]["up"], stream["up"])
+            _accumulate(self.streams[key]["down"], stream["down"])
 
     def bytes_to_json(self) -> dict[str, Any] | None:
         """All byte counts, as in a line of rounds.jsonl; None if there was no traffic."""
@@ -440,8 +449,8 @@ def describe_skipped(totals: Totals) -> str:
 def describe_audits(summary: Mapping[str, Any]) -> list[str]:
     """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
     audit = summary["audit"]
-    rollbacks = [RollbackRecord(**fields) for fields in audit["rollbacks"]]
-    findings = [Finding(**fields) for fields in audit["caught"]]
+    rollbacks = from_json_values(audit["rollbacks"], list[RollbackRecord])
+    findings = from_json_values(audit["caught"], list[Finding])
     discarded = sum(rollback.discarded for rollback in rollbacks)
     extra_rounds = summary["rounds"] - summary["experiment"]["rounds"] - discarded
 
@@ -519,28 +528,44 @@ def staleness_advice(needed: int, max_staleness: int) -> str:
     )
 
 
+@lru_cache(maxsize=16)  # so that all rows share their keys
+def _bytes_column(direction: str, layer: str) -> str:
+    return f"{direction}_{layer}_bytes"
+
+
 def _has_traffic(counts: Bytes) -> bool:
+    if counts["down"].get("message"):  # the usual case, and the fastest test
+        return True
     return any(counts["up"].values()) or any(counts["down"].values())
 
 
-def _add_layers(sums: Mapping[str, Any], counts: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Add two `Bytes` or two `DeviceBytes`, and keep only the layers that both have."""
+def _add_totals(sums: Bytes, counts: Bytes) -> Bytes:
+    """Add two byte counts, and keep only the layers that both have."""
     result = {}
     for direction, added in counts.items():
-        previous = sums[direction]
-        result[direction] = {
-            layer: _add_elementwise(previous[layer], added[layer])
-            for layer in previous
-            if layer in added
-        }
+        layers = {}
+        for layer, count in sums[direction].items():
+            if layer in added:
+                layers[layer] = count + added[layer]
+        result[direction] = layers
     return result
 
 
-def _add_elementwise(a: Any, b: Any) -> Any:
-    """Add two numbers, or two lists by device. A list lacks the devices that were added later."""
-    if isinstance(a, list):
-        return [left + right for left, right in zip_longest(a, b, fillvalue=0)]
-    return a + b
+def _add_lists(sums: DeviceBytes, counts: DeviceBytes) -> DeviceBytes:
+    """Like `_add_totals`, but by device. A list lacks the devices that were added later."""
+    result = {}
+    for direction, added in counts.items():
+        layers = {}
+        for layer, previous in sums[direction].items():
+            if layer not in added:
+                continue
+            if len(previous) == len(added[layer]):
+                layers[layer] = list(map(add, previous, added[layer]))
+            else:
+                pairs = zip_longest(previous, added[layer], fillvalue=0)
+                layers[layer] = [left + right for left, right in pairs]
+        result[direction] = layers
+    return result
 
 
 def _padded(counts: DeviceBytes, devices: int) -> DeviceBytes:
@@ -549,16 +574,6 @@ def _padded(counts: DeviceBytes, devices: int) -> DeviceBytes:
         direction: {layer: [*row, *[0] * (devices - len(row))] for layer, row in layers.items()}
         for direction, layers in counts.items()
     }
-
-
-def _append_devices(attributes: dict[str, Any], added: Mapping[str, Any]) -> None:
-    """Extend all lists in nested dicts by those of new totals, which are empty unless by device."""
-    for name in attributes.keys() & added.keys():
-        if isinstance(added[name], list):
-            attributes[name] = attributes[name] + added[name]
-        elif isinstance(added[name], dict):
-            attributes[name] = dict(attributes[name])  # it may be shared with a record
-            _append_devices(attributes[name], added[name])
 
 
 def _accumulate(sums: dict[str, Any], numbers: Mapping[str, float]) -> None:

@@ -4,9 +4,9 @@ A session has no clock, file or connection. Read `_session.py` first: both engin
 `Session`.
 """
 
+from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._rounds import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._session import Job, Session
-from comlad_server.session._site_notes import SiteNotes
 from comlad_server.session._snapshot import Snapshot
 
-__all__ = ["ClosedRound", "Job", "OpenRound", "RoundStep", "Session", "SiteNotes", "Snapshot"]
+__all__ = ["ClosedRound", "DeviceNotes", "Job", "OpenRound", "RoundStep", "Session", "Snapshot"]

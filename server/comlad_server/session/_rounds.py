@@ -8,7 +8,7 @@ from comlad.wire import ByteCount
 from comlad_server.messages import Broadcast, Inbox
 from comlad_server.records import Participation, SiteEvaluation
 from comlad_server.rounds import Outcome, Replies
-from comlad_server.session._site_notes import RoundNotes
+from comlad_server.session._device_notes import RoundNotes
 
 # Aggregates the replies of a round, and returns the new state. It may be called only once.
 RoundStep = Callable[[], tuple[ServerState, Outcome]]

@@ -12,9 +12,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence, Set
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
+from msgspec import structs
 
 from comlad.algorithms.estimators import Vector
 from comlad.arrays.memory import pooled
@@ -35,10 +36,11 @@ from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.messages import Broadcast
 from comlad_server.records import (
     AssignmentRecord,
+    DeviceReview,
     Metrics,
     RoundRecord,
     SiteEvaluation,
-    SiteTable,
+    StreamBytes,
     Totals,
     describe_membership_change,
     describe_skipped,
@@ -55,11 +57,11 @@ from comlad_server.rounds import (
     close_round,
     plan_round,
 )
+from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._evaluation_only import judge_evaluation
 from comlad_server.session._rounds import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._selection import Selection
 from comlad_server.session._selection_warnings import SelectionWarnings
-from comlad_server.session._site_notes import SiteNotes
 from comlad_server.session._snapshot import Snapshot
 from comlad_server.stages import Method, ValidationLoss
 
@@ -199,7 +201,7 @@ class Session:
         self.delta_base = snapshot.delta_base(self.method, self.state) if snapshot else None
         self.plans: Plans = {}  # the plans that busy devices were sent
         self.last_excluded: Collection[int] = self.totals.excluded  # in the last closed round
-        self.site_notes = SiteNotes(self.totals.site_totals)
+        self.device_notes = DeviceNotes(self.totals.by_device)
 
     @property
     def rounds(self) -> int:
@@ -344,7 +346,7 @@ class Session:
             absent=self.coordinator.absent(),
             pending=frozenset(pending),
             sites=sites,
-            notes=self.site_notes.take(opened.cohort, self.coordinator, lost_state),
+            notes=self.device_notes.take(opened.cohort, self.coordinator, lost_state),
         )
 
     def add_final_reports(
@@ -394,8 +396,8 @@ class Session:
 
     def add_final_lost_states(self, devices: _Ids) -> None:
         """Record that these devices have evaluated the final model without their state."""
-        self.totals.add_lost_states(devices)
-        self.site_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
+        self.totals.by_device.add_lost_states(devices)
+        self.device_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
 
     def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
         """The devices' evaluation of the model that a round started from."""
@@ -434,7 +436,7 @@ class Session:
         record = self.new_record(closed, seconds, simulated_seconds)
         if self.is_evaluation_due(closed):
             evaluate = self.evaluation(closed)
-            record = replace(record, metrics=evaluate())
+            record = structs.replace(record, metrics=evaluate())
         return self.add(record)
 
     def is_evaluation_due(self, closed: ClosedRound) -> bool:
@@ -469,7 +471,7 @@ class Session:
 
         participation = closed.participation()
         for hook in self.hooks:
-            participation = replace(participation, **hook.record())
+            participation = structs.replace(participation, **hook.record())
         # A rollback may have discarded the best model. `add` checks again, because a pending
         # evaluation on the server may yet select a discarded model.
         self._selection = self._selection.after_rollback(participation.rollback)
@@ -491,7 +493,7 @@ class Session:
             participation=participation,
             bytes=byte_totals,
             device_bytes=opened.byte_count.by_device(),
-            stream_bytes=opened.byte_count.by_stream(),
+            stream_bytes=cast("list[StreamBytes]", opened.byte_count.by_stream()),
             framing=opened.byte_count.framing() if "tcp" in byte_totals["up"] else {},
             replies=measurements,
             assignment=assignment,
@@ -546,7 +548,7 @@ class Session:
             self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
         is_last_closed_round = self.state.round == record.round + 1
         if self.failure is None and self._stops_early and is_last_closed_round:
-            return replace(record, stops_early=True)
+            return structs.replace(record, stops_early=True)
         return record
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
@@ -590,7 +592,7 @@ class Session:
         if unfinished:
             totals.add_bytes(unfinished)
         is_complete = totals.rounds >= self.rounds or self._stops_early
-        self.site_notes.add_unrecorded(totals.site_totals, None if is_complete else totals.rounds)
+        self.device_notes.add_unrecorded(totals.by_device, None if is_complete else totals.rounds)
 
         summary = self._job.summarize(
             recorded.state, recorded.samples, self._initial_metrics, totals
@@ -601,7 +603,9 @@ class Session:
         summary["versions"] = {**versions, "numpy": np.__version__}
         summary.update(recorded.selection.summary())
 
-        sites = SiteTable(totals, self.coordinator.devices, self.method.seed, summary["experiment"])
+        sites = DeviceReview(
+            totals, self.coordinator.devices, self.method.seed, summary["experiment"]
+        )
         sites.add_to(summary)
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
@@ -614,7 +618,7 @@ class Session:
         return summary
 
     def _result_warnings(
-        self, summary: Mapping[str, Any], totals: Totals, sites: SiteTable
+        self, summary: Mapping[str, Any], totals: Totals, sites: DeviceReview
     ) -> list[Notice]:
         """The warnings of the summary that do not depend on the engine, in their order."""
         recorded = self._recorded

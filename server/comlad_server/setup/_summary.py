@@ -110,16 +110,19 @@ def _model_summary(
 
 def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
     """Return the summary's keys about individual devices, leaving out the empty ones."""
-    # `totals.recovered` counts how often each device asked the server for its state. That state is
+    # `lost_states` counts how often each device asked the server for its state. That state is
     # lost for good if the method does not let the server restore it.
-    loss_counts = [] if method.state.is_recoverable else totals.recovered
+    records = totals.by_device
+    loss_counts = [] if method.state.is_recoverable else [each.sums.lost_states for each in records]
     optional = {
         "lost_states": {str(device): count for device, count in enumerate(loss_counts) if count},
         # The unverified statements of each device about itself.
-        "claimed": {str(i): dict(claim) for i, claim in enumerate(totals.claimed) if claim},
+        "claimed": {str(each.device): dict(each.claimed) for each in records if each.claimed},
         # The combined metrics that the devices computed on their own held-out samples.
         "sites": totals.sites,
-        "mismatched_builds": dict(totals.mismatched_builds),
+        "mismatched_builds": {
+            str(each.device): each.mismatched_build for each in records if each.mismatched_build
+        },
     }
     result: dict[str, Any] = {key: value for key, value in optional.items() if value}
     if totals.is_asynchronous:
@@ -272,7 +275,7 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[Notice]:
     """Warn about stragglers whose updates counted in fewer than half of the server's steps."""
     rarely_counted = totals.rarely_counted()
     # For each device, the `max_staleness` that would have kept its updates from expiring.
-    needed_staleness = totals.needed_staleness
+    needed_staleness = [record.sums.needed_staleness for record in totals.by_device]
     warnings = []
 
     stale = [
@@ -290,7 +293,7 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[Notice]:
 
     silent = []
     for device in rarely_counted:
-        is_awaited = totals.replies["missing"][device] > 0 or device in totals.pending
+        is_awaited = totals.by_device[device].missing > 0 or device in totals.pending
         has_delayed_reply = needed_staleness[device] > 0
         if is_awaited and not has_delayed_reply:
             silent.append(device)
@@ -313,7 +316,7 @@ def _staleness_warnings(totals: Totals, devices: Devices) -> list[Notice]:
 
 def _describe_usage(devices: list[int], totals: Totals) -> str:
     """Describe in how many rounds the updates of these devices were used."""
-    highest_count = max(totals.counted[i] for i in devices)
+    highest_count = max(totals.by_device[i].sums.counted for i in devices)
     steps = totals.rounds - totals.skipped
     if len(devices) == 1:
         return f"device {devices[0]} counted in {highest_count} of {steps} rounds"

@@ -29,7 +29,14 @@ from comlad.rounds import describe_build
 from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
 from comlad_server.audit import Auditor, Case, Debt, SentReply, Verdict
-from comlad_server.records import Finding, RoundRecord, Totals, translate_read_errors
+from comlad_server.records import (
+    Finding,
+    RoundRecord,
+    Totals,
+    from_json_values,
+    to_json_values,
+    translate_read_errors,
+)
 from comlad_server.rounds import RoundHook
 from comlad_server.stages import Method
 
@@ -94,7 +101,7 @@ def _write_finding(
         return
     folder.mkdir(parents=True, exist_ok=True)
 
-    contents: dict[str, Any] = finding._asdict()
+    contents: dict[str, Any] = to_json_values(finding)
     if key:
         contents["key"] = {"serial": f"{key.serial_number:x}", "devices": sorted(key.devices)}
     audit = auditor.audit
@@ -162,9 +169,7 @@ def read_findings(directory: Path) -> list[Finding]:
     findings = []
     for file in sorted((directory / AUDITS).glob("*/finding.json")):
         with translate_read_errors(file):
-            contents = json.loads(file.read_bytes())
-            fields = {name: contents[name] for name in Finding._fields}
-            findings.append(Finding(**fields))
+            findings.append(from_json_values(json.loads(file.read_bytes()), Finding))
     # Within a round, a ban for sharing a certificate comes after the finding that caused it.
     return sorted(findings, key=lambda finding: (finding.round, finding.kind == "key"))
 
@@ -220,7 +225,7 @@ def added_rounds(experiment: Experiment, totals: Totals) -> int:
 
 def encode_record(record: RoundRecord, previous: bytes) -> tuple[bytes, bytes]:
     """Return a line for rounds.jsonl and the new chain value; only audited rounds are chained."""
-    line = json.dumps(record.to_json()).encode() + b"\n"
+    line = record.to_text().encode() + b"\n"
     if record.participation.audit is None:
         return line, previous
     return chained(line, previous)

@@ -29,7 +29,7 @@ from comlad.errors import ConfigError
 from comlad.rounds import LastAccepted
 from comlad.system.files import replacing
 
-_FORMAT_VERSION = 7
+_FORMAT_VERSION = 8
 _HEADER_KEY = "header"
 _MODEL_KEY = "model"
 _DIGEST_BYTES = 32

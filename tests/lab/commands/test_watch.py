@@ -2,6 +2,7 @@ from io import StringIO
 from typing import Any
 
 import pytest
+from msgspec import structs
 from rich.console import Console
 from support.expected_errors import raises
 from support.run_events import CLAIMED, STALE_ROUNDS, ready, round_event, tracker_after
@@ -32,7 +33,7 @@ def test_describes_a_run_in_one_line() -> None:
 
 
 def test_does_not_count_the_rounds_of_an_evaluation() -> None:
-    status = status_after(3)._replace(rounds=0)
+    status = structs.replace(status_after(3), rounds=0)
 
     assert "evaluation only" in status_line(status)
 
@@ -108,7 +109,7 @@ def test_shows_staleness_only_in_asynchronous_runs() -> None:
 
 def test_keeps_room_for_the_sites_if_there_are_long_warnings() -> None:
     status = status_after(4, ready(0, 1, 2, 3), round_event(0, 4))
-    status = status._replace(site_warnings=("a long warning " * 30,) * 3)
+    status = structs.replace(status, site_warnings=("a long warning " * 30,) * 3)
     console = Console(file=StringIO(), width=80, record=True)
 
     console.print(status_table(status, height=24, width=80))

@@ -5,7 +5,7 @@ import pytest
 
 from comlad.wire import readable_bytes
 from comlad_lab.output.text import describe_faults, describe_summary, setup_per_device
-from comlad_server.records._totals import FAULTS
+from comlad_server.records._device_record import FAULTS
 
 SUMMARY: dict[str, Any] = {
     "experiment": {"name": "small", "rounds": 3, "evaluation": {"samples": "all"}},

@@ -39,7 +39,7 @@ def finish(simulation: Simulation) -> list[RoundRecord]:
 
 def findings(simulation: Simulation) -> list[Finding]:
     finish(simulation)
-    return [Finding(**each) for each in simulation.session.totals.findings]
+    return simulation.session.totals.findings
 
 
 @pytest.mark.parametrize("kind", ESTIMATORS.builtin)

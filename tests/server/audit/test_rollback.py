@@ -48,7 +48,7 @@ def finish(simulation: Simulation, until: float = np.inf) -> list[RoundRecord]:
 
 def rollbacks(simulation: Simulation) -> list[RollbackRecord]:
     finish(simulation)
-    return [RollbackRecord(**each) for each in simulation.session.totals.rollbacks]
+    return simulation.session.totals.rollbacks
 
 
 def is_marked(simulation: Simulation) -> bool:
@@ -177,7 +177,9 @@ def test_resets_the_states_of_devices_that_are_not_drawn() -> None:
     simulation = Simulation(experiment(range(6, 12), *settings))
 
     assert [(each.devices, each.found) for each in rollbacks(simulation)] == [([1], True)]
-    assert simulation.session.totals.reasons[2:] == [""] * 5  # no state was rejected
+    assert [each.reason for each in simulation.session.totals.by_device][2:] == [
+        ""
+    ] * 5  # no state was rejected
     assert not is_marked(simulation)
 
 

@@ -38,7 +38,9 @@ def miss(hook: SlowDevices, device: int, seconds: float | None) -> None:
 
 def totals_of(*accepted: int) -> Totals:
     totals = Totals(len(accepted))
-    totals.replies |= {"accepted": list(accepted), "missing": [12 - each for each in accepted]}
+    for record, count in zip(totals.by_device, accepted, strict=True):
+        record.accepted = count
+        record.missing = 12 - count
     return totals
 
 

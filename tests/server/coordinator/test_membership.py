@@ -9,6 +9,7 @@ from support.expected_errors import raises
 
 from comlad.rounds import Devices
 from comlad_server.coordinator import Membership, events
+from comlad_server.records import from_json_values, to_json_values
 
 MEMBERS = (0, 1, 3, 4)
 
@@ -107,6 +108,6 @@ def test_refuses_to_await_a_retired_device() -> None:
 def test_a_membership_survives_its_record() -> None:
     devices = Devices(count=3, retired=(1,), quorum=2, samples=(5, 6, 7), cap=0.6)
 
-    recorded = json.loads(json.dumps(Membership.of(devices).to_json()))
+    recorded = json.loads(json.dumps(to_json_values(Membership.of(devices))))
 
-    assert Membership.from_json(recorded).applied_to(Devices(count=9)) == devices
+    assert from_json_values(recorded, Membership).applied_to(Devices(count=9)) == devices

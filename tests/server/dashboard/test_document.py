@@ -144,7 +144,7 @@ def test_shows_the_table_of_sites_and_an_error_as_text(run: RunFiles, browser: B
         browser, "Name", "Rounds counted", "Version", "Latest failure"
     )[1]
     browser.run("document.querySelector('[name=columns][value=measured]').click()")
-    browser.wait("!DISTANCE.heading.hidden")
+    browser.wait("document.querySelector('td.distance:not([hidden])')")
 
     assert (name, counted, version) == ("<b>Oslo", "3", "<img>")
     assert failure.startswith("exception in round 3\n</script><img")

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from support.cluster import wait_until
-from support.run_events import experiment_of
+from support.run_events import experiment_of, tracker_after
 from support.run_files import RunFiles
 from support.samples import small
 
@@ -73,7 +73,7 @@ def test_the_root_can_be_a_run(runs: Path) -> None:
 
 
 def test_a_run_in_progress_has_the_status_of_its_server(runs: Path) -> None:
-    status = {"state": "training", "closed_rounds": 2}
+    status = tracker_after().status().to_json() | {"state": "training", "closed_rounds": 2}
     views, _ = views_of(runs, runs / "a", lambda: status)
 
     own = views.find("a")
@@ -81,7 +81,7 @@ def test_a_run_in_progress_has_the_status_of_its_server(runs: Path) -> None:
 
     assert own is not None
     assert other is not None
-    assert json.loads(own.next().text)["status"] == status
+    assert json.loads(own.next().text)["status"] == json.loads(json.dumps(status))
     assert json.loads(other.next().text)["status"]["state"] == "finished"
     assert views.find("study/c") is None  # only those beside it
 
@@ -89,7 +89,8 @@ def test_a_run_in_progress_has_the_status_of_its_server(runs: Path) -> None:
 def test_a_run_is_read_once_for_all_who_look(runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     reads = itertools.count()
     monkeypatch.setattr(_views, "_INTERVAL_S", 0.2)
-    views, is_over = views_of(runs, runs / "a", lambda: {"number": next(reads)})
+    status = tracker_after().status().to_json()
+    views, is_over = views_of(runs, runs / "a", lambda: status | {"number": next(reads)})
     view = views.find("a")
     assert view is not None
     started_s = time.monotonic()

@@ -43,7 +43,7 @@ def test_has_devices_that_recovered_their_state() -> None:
 def test_rejects_an_impossible_device(device: Any, key: str) -> None:
     record = json.dumps({"round": 0, "missing": [], "rejected": {}, key: [device]})
 
-    assert repr(device) in config_error(record)
+    assert config_error(record).endswith("but one is 3" if device == 3 else f"`$.{key}[0]`")
 
 
 @pytest.mark.parametrize("key", ["samples", "held_out"])
@@ -52,7 +52,7 @@ def test_rejects_an_impossible_device(device: Any, key: str) -> None:
     [
         ({"3": 5}, "3"),
         ({"0": 5, "1": 0}, "0"),
-        ({"0": "7"}, "'7'"),
+        ({"0": "7"}, "[...]`"),
     ],
 )
 def test_rejects_impossible_numbers_of_samples(key: str, samples: Any, found: str) -> None:

@@ -118,3 +118,63 @@ def test_rejects_invalid_files(tmp_path: Path, line: str) -> None:
         status_of(RunReader(tmp_path))
 
     assert "rounds.jsonl" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"round": 1.5},
+        {"loss": "0.5"},
+        {"skipped": 1},
+        {"missing": [-1]},
+        {"missing": [3]},
+        {"weights": {"0": "1"}},
+        {"claimed": {"samples": {"0": 1.5}}},
+        {"failures": {"0": {"reason": "bored"}}},
+        {"rollback": {"round": 0}},
+        {"audited": []},
+    ],
+    ids=str,
+)
+def test_rejects_a_wrong_value_in_a_line(tmp_path: Path, keys: dict[str, object]) -> None:
+    run = RunFiles(tmp_path)
+    run.add({})
+    run.append(json.dumps(run.lines[0] | {"round": 1} | keys) + "\n")
+
+    with raises("unreadable") as caught:
+        status_of(RunReader(tmp_path))
+
+    assert "rounds.jsonl" in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"rounds": "1"},
+        {"devices": {"up": {"message": ["1"]}}},
+        {"claimed": {"0": {"samples": "1"}}},
+    ],
+    ids=str,
+)
+def test_rejects_a_wrong_type_in_the_summary(tmp_path: Path, keys: dict[str, object]) -> None:
+    run = RunFiles(tmp_path)
+    run.add({})
+    run.finish(**keys)
+
+    with raises("unreadable") as caught:
+        status_of(RunReader(tmp_path))
+
+    assert "summary.json" in str(caught.value)
+
+
+def test_reads_a_finished_run_in_any_json_formatting(tmp_path: Path) -> None:
+    run = RunFiles(tmp_path)
+    run.add({}, {"missing": [1]})
+    run.finish()
+    expected = status_of(RunReader(tmp_path))
+
+    lines = [json.dumps(line, sort_keys=True, separators=(" , ", ": ")) for line in run.lines]
+    text = "".join(line.replace("}}", "} }") + "\n" for line in lines)
+    (tmp_path / "rounds.jsonl").write_text(text, "utf-8")
+
+    assert status_of(RunReader(tmp_path)) == expected

@@ -3,11 +3,11 @@
 import hashlib
 import json
 import math
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from support.run_events import CLAIMED, round_event
 from support.samples import small
 
@@ -43,6 +43,19 @@ class TestRoundRecord:
         line |= {"accuracy": 0.5, "replies": {"distance": [None, 0.5, None, None, None]}}
 
         assert RoundRecord.from_json(line).to_json() == line
+
+    def test_keeps_values_that_strict_json_lacks(self) -> None:
+        written = replace(record(), skipped="\udcff\u2028", simulated_seconds=math.inf)
+
+        text = written.to_text()
+
+        assert text.isascii()
+        assert RoundRecord.from_text(text) == written
+
+    def test_writes_numpy_numbers(self) -> None:
+        written = replace(record(), metrics={"loss": np.float64(0.5)})
+
+        assert written.to_json()["loss"] == 0.5
 
     def test_has_a_key_for_all_other_metrics(self) -> None:
         metrics = {"loss": None, "recall": 0.5}

@@ -1,6 +1,10 @@
+from typing import Any
+
+import pytest
 from support.run_events import CLAIMED, ready, round_event, tracker_after
 
-from comlad_server.records import device_table
+from comlad_server.dashboard._devices import describe_devices
+from comlad_server.records import Column, RunStatus, _device_columns, device_table
 
 
 def test_has_rows_for_each_device_for_shared_bytes_and_for_all() -> None:
@@ -43,3 +47,53 @@ def test_leaves_out_columns_that_are_empty_or_do_not_fit() -> None:
         "     0     12.35  invalid message",
         "        └ a long reason",
     ]
+
+
+def test_one_new_column_appears_in_the_terminal_and_the_dashboard(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    column = Column(
+        lambda device: device.last_round,
+        _device_columns.Terminal("replies", ("last", "reply")),
+        _device_columns.Web("Last reply", "count"),
+    )
+    monkeypatch.setattr(_device_columns, "COLUMNS", (*_device_columns.COLUMNS, column))
+    status = tracker_after(round_event(0, 3), round_event(1, 3, missing=[2])).status()
+
+    lines = device_table(status, ["replies"])
+    in_dashboard = describe_devices(status, means={})["columns"][-1]
+
+    assert [line.split()[-1] for line in lines[:5]] == ["last", "reply", "1", "1", "0"]
+    assert (in_dashboard["heading"], in_dashboard["values"]) == ("Last reply", [1, 1, 0])
+
+
+def test_keeps_the_keys_of_a_device_even_if_they_are_empty() -> None:
+    device = tracker_after().status().to_json()["devices"][0]
+
+    assert device.keys() >= {
+        *("device", "site", "accepted", "missing", "rejected", "stray", "bytes", "last_round"),
+        *("reason", "claimed", "distance", "seconds", "utilization", "mismatched_build", "caught"),
+        *("counted_rounds", "counted", "staleness", "mean_staleness", "connected", "late", "peer"),
+    }
+    assert "sums" not in device
+
+
+def test_does_not_change_with_later_rounds() -> None:
+    tracker = tracker_after(round_event(0, 3))
+    status = tracker.status()
+    keys = status.to_json()
+
+    tracker.observe(round_event(1, 3, claimed=CLAIMED, missing=[1]))
+
+    assert status.to_json() == keys
+
+
+@pytest.mark.parametrize(
+    "keys", [{"accepted": "1"}, {"claimed": {"metrics": [1]}}, {"failure": {}}, {"bytes": {}}]
+)
+def test_rejects_a_wrong_type_from_the_network(keys: dict[str, Any]) -> None:
+    status = tracker_after(round_event(0, 3)).status().to_json()
+    status["devices"][1] |= keys
+
+    with pytest.raises(ValueError, match=r"devices\[1\]|bytes"):
+        RunStatus.from_json(status)

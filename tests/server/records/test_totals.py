@@ -26,17 +26,17 @@ def totals_of(*events: Event) -> Totals:
 def test_counts_each_reply_as_one_kind() -> None:
     totals = totals_of(*FAULTY)
 
-    assert totals.replies["accepted"] == [1, 0, 3]
+    assert [each.accepted for each in totals.by_device] == [1, 0, 3]
     assert totals.faults == {"missing": 2, "rejected": 1, "stray": 3}
-    assert totals.last_accepted == [1, None, 2]
-    assert totals.reasons == ["twice", "bad", ""]
+    assert [each.last_round for each in totals.by_device] == [1, None, 2]
+    assert [each.reason for each in totals.by_device] == ["twice", "bad", ""]
 
 
 def test_keeps_metrics_and_claims_until_there_are_newer_ones() -> None:
     totals = totals_of(*FAULTY)
 
     assert (totals.rounds, totals.evaluated, totals.metrics) == (3, 2, {"loss": None})
-    assert [claims.get("metrics", {}).get("loss") for claims in totals.claimed] == [
+    assert [each.claimed.get("metrics", {}).get("loss") for each in totals.by_device] == [
         None,
         None,
         0.25,
@@ -55,7 +55,9 @@ def test_keeps_the_measurements_of_the_last_accepted_reply() -> None:
     first = round_event(0, 3, replies={"distance": [1.0, 2.0, None]})  # one vector overflowed
     second = round_event(1, 3, replies={"distance": [None, None, 6.0]}, missing=[1])
 
-    assert totals_of(first, second, round_event(2, 3)).measured["distance"] == [None, 2.0, 6.0]
+    totals = totals_of(first, second, round_event(2, 3))
+
+    assert [each.distance for each in totals.by_device] == [None, 2.0, 6.0]
 
 
 @pytest.mark.parametrize(

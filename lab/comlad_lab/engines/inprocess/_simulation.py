@@ -69,7 +69,7 @@ class Simulation:
         observe: Observer = lambda *_: None,
     ) -> None:
         self.session = Session(job, snapshot)
-        self.session.site_notes.versions.update(job.method.local.script_versions())
+        self.session.device_notes.versions.update(job.method.local.script_versions())
         self._samples = job.samples
         coordinator = self.session.coordinator
         honest, byzantine = process_groups(coordinator.devices, job.method.seed, per_process)
@@ -138,7 +138,7 @@ class Simulation:
         recipients = network.send(actions)
         source.exchange(network, recipients)
         network.finish()
-        session.site_notes.add_failures(self._devices.failures)
+        session.device_notes.add_failures(self._devices.failures)
 
         for hook in session.hooks:
             self._perform(hook.work_before_close(), opened.byte_count)
@@ -173,7 +173,7 @@ class Simulation:
             message = encode_report(session.state.round, metrics)
             _, process_reports = parse_report(message, process)
             reports.update(process_reports)
-            session.site_notes.add_failures(session.method.local.script_failures(process))
+            session.device_notes.add_failures(session.method.local.script_failures(process))
         with_local_tensors = [device for device in reports if evaluator.has_local_tensors(device)]
         session.add_final_reports(reports, with_local_tensors=with_local_tensors)
         if isinstance(evaluator, Scripts):

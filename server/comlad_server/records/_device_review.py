@@ -1,25 +1,22 @@
-"""The table of sites, the coverage of the site metrics, and the warnings about both.
+"""Review the devices of a run: complete their records, and warn about the unusual ones.
 
-The summary, `comlad report`, `comlad watch` and the dashboard all show the results of `SiteTable`.
-To add a column, add a field to `SiteRow`, and fill it in `SiteTable._row`. Then give it a heading
-in `_device_table.py` and in the dashboard's devices.js.
+The summary, `comlad report`, `comlad watch` and the dashboard all show a `DeviceReview`.
 """
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from types import MappingProxyType
-from typing import Any, NamedTuple
+from typing import Any
 
 from comlad.config import format_ids
 from comlad.errors import join_names
 from comlad.rounds import Devices, byzantine_devices
-from comlad.rounds.stages import FailureReason
 from comlad.system.printable import printable
 from comlad_server.records._coverage import Coverage
-from comlad_server.records._site_checks import find_concerns
-from comlad_server.records._site_totals import LatestFailure
+from comlad_server.records._device_checks import find_concerns
+from comlad_server.records._device_record import DeviceRecord, DeviceRow
+from comlad_server.records._json import to_json_values
 from comlad_server.records._totals import Totals
-from comlad_server.records._update_totals import SiteUpdates
 
 # A connected site gets a warning if it has missed this many of the last steps, or this share of
 # a whole run. A straggler that misses the last of a thousand rounds is not worth one.
@@ -37,61 +34,17 @@ _CAUSES = {
 }
 
 
-class SiteRow(NamedTuple):
-    """One row of the table of sites.
-
-    Attributes:
-        device: The device id.
-        name: Its entry in [devices] names; empty if it has none.
-        is_retired: Whether it is in [devices] retired.
-        has_left: Whether its script has ended or it has disconnected, and a later step has lacked
-            its update. It is false again once the site is back.
-        counted: The number of rounds whose step has used its update. Skipped rounds, and rounds
-            that a rollback has discarded, do not count.
-        last_counted: The last of these rounds.
-        samples: The number of training samples that it claims.
-        weight: Its share of the total weight of the active sites, after any cap.
-        version: The version that its script has reported; empty if there is none.
-        failure: Its latest failure.
-        norm: The norm of its latest updates, as a multiple of the median of all sites.
-        distance: The distance of these updates from the aggregate, as a multiple of the median.
-        influence: Its share of the aggregates of the run; None if the aggregator does not tell.
-        concern: The kind of check that it has failed, such as "large"; empty if there is none.
-    """
-
-    device: int
-    name: str = ""
-    is_retired: bool = False
-    has_left: bool = False
-    counted: int = 0
-    last_counted: int | None = None
-    samples: int | None = None
-    weight: float | None = None
-    version: str = ""
-    failure: LatestFailure | None = None
-    norm: float | None = None
-    distance: float | None = None
-    influence: float | None = None
-    concern: str = ""
-
-    def to_json(self) -> dict[str, Any]:
-        failure = None if self.failure is None else self.failure._asdict()
-        return self._asdict() | {"failure": failure}
-
-    @classmethod
-    def from_json(cls, table: Mapping[str, Any]) -> "SiteRow":
-        failure = None if table["failure"] is None else LatestFailure(**table["failure"])
-        return cls(**table)._replace(failure=failure)
-
-
-class SiteTable:
-    """Describes the sites of a run after the rounds in `totals`.
+class DeviceReview:
+    """Describes the devices of a run after the rounds in `totals`.
 
     Args:
         totals: The totals of the run.
         devices: The run's [devices] table.
         seed: The run's seed, which selects the simulated attackers.
         experiment: The tables of the run's experiment, which determine the checks that apply.
+
+    Attributes:
+        records: A complete copy of each device's record, which later rounds do not change.
     """
 
     def __init__(
@@ -106,9 +59,12 @@ class SiteTable:
         self._retired = frozenset(devices.retired)
         self._active = frozenset(range(totals.devices)) - self._retired
 
-        weights = totals.site_totals.weights
-        has_stepped = totals.rounds > totals.skipped
-        if has_stepped and not weights:  # the updates are unweighted
+        weights = {
+            record.device: record.sums.weight
+            for record in totals.by_device
+            if record.sums.weight is not None
+        }
+        if totals.steps and not weights:  # the updates are unweighted
             weights = dict.fromkeys(self._active, 1)
         participating = self._active.difference(totals.excluded)
         self._weights = {device: weights[device] for device in participating & weights.keys()}
@@ -119,13 +75,19 @@ class SiteTable:
         self._expected = participating - attackers
         self._has_final_metrics = totals.sites.get("rounds") == totals.rounds
 
-        samples = {device: totals.claimed[device].get("samples") for device in participating}
-        self._concerns = find_concerns(totals.site_totals.updates, samples, experiment, attackers)
-        self.rows = [self._row(device) for device in range(totals.devices)]
+        samples = {device: totals.by_device[device].samples for device in participating}
+        self._concerns = find_concerns(totals.by_device, samples, experiment, attackers)
+        self._bans = {finding.device: finding for finding in totals.findings if finding.is_ban}
+        self.records = [self._completed(record) for record in totals.by_device]
+
+    @property
+    def rows(self) -> list[DeviceRow]:
+        """The key `site_table` of summary.json."""
+        return [DeviceRow.of(record) for record in self.records]
 
     def coverage(self) -> dict[str, Coverage]:
         """The coverage of each of the latest combined site metrics, by the metric's name."""
-        samples = {device: self.rows[device].samples for device in self._active}
+        samples = {device: self.records[device].samples for device in self._active}
         reporters = self._totals.sites.get("reporters", {})
         return {name: Coverage.of_sites(devices, samples) for name, devices in reporters.items()}
 
@@ -140,14 +102,14 @@ class SiteTable:
 
     def add_to(self, summary: dict[str, Any]) -> None:
         """Add the table and the coverage to the contents of summary.json."""
-        summary["site_table"] = [row.to_json() for row in self.rows]
+        summary["site_table"] = to_json_values(self.rows)
         if "sites" in summary:
-            coverage = {name: covered._asdict() for name, covered in self.coverage().items()}
+            coverage = to_json_values(self.coverage())
             summary["sites"] = summary["sites"] | {"coverage": coverage}
 
     def warnings(self, *, is_over: bool = True) -> list[str]:
         """The caveats of the run's result. They contain no error text from any site."""
-        versions = {device: self.rows[device].version for device in self._active}
+        versions = {device: self.records[device].version for device in self._active}
         warnings = [
             describe_versions(versions, self._devices),
             self._version_change_warning(),
@@ -160,31 +122,26 @@ class SiteTable:
         ]
         return [warning for warning in warnings if warning]
 
-    def _row(self, device: int) -> SiteRow:
+    def _completed(self, summed: DeviceRecord) -> DeviceRecord:
         totals = self._totals
-        sites = totals.site_totals
-        failure = sites.failures.get(device)
-        if failure is not None:
-            failure = failure._replace(text=printable(failure.text))
-        weight = self._weights.get(device)
-        updates = sites.updates.sites.get(device, SiteUpdates())
-        concern = self._concerns.get(device)
-        return SiteRow(
-            device=device,
-            name=self._devices.name_of(device),
-            is_retired=device in self._retired,
-            has_left=device in sites.disconnected and device in sites.missed,
-            counted=totals.counted[device] - sites.discarded.get(device, 0),
-            last_counted=sites.last_counted.get(device),
-            samples=totals.claimed[device].get("samples"),
-            weight=None if weight is None else weight / self._total_weight,
-            version=printable(sites.versions.get(device, "")),
-            failure=failure,
-            norm=updates.norm,
-            distance=updates.distance,
-            influence=sites.updates.influence(device),
-            concern="" if concern is None else concern.kind,
-        )
+        device = summed.device
+        record = summed.shown(totals.steps, is_asynchronous=totals.is_asynchronous)
+        record.name = self._devices.name_of(device)
+        record.is_retired = device in self._retired
+        record.has_left = device in totals.by_device.disconnected and summed.sums.missed > 0
+        record.influence = totals.by_device.updates.influence(summed.sums.updates)
+        record.bytes = {
+            direction: {layer: counts[device] for layer, counts in layers.items()}
+            for direction, layers in totals.device_bytes.items()
+        }
+
+        if device in self._weights:
+            record.weight = self._weights[device] / self._total_weight
+        if device in self._concerns:
+            record.concern = self._concerns[device].kind
+        if device in self._bans:
+            record.caught = printable(self._bans[device].description)
+        return record
 
     def _broken_site_warnings(self) -> Iterator[str]:
         """Ask the user to check each site whose updates or loss stand out."""
@@ -212,8 +169,11 @@ class SiteTable:
 
     def _version_change_warning(self) -> str:
         devices_by_change = defaultdict(list)
-        for device, change in sorted(self._totals.site_totals.version_changes.items()):
-            versions = f"from {printable(change.previous)} to {self.rows[device].version}"
+        for device, record in enumerate(self._totals.by_device):
+            change = record.sums.version_change
+            if change is None:
+                continue
+            versions = f"from {printable(change.previous)} to {self.records[device].version}"
             devices_by_change[f"{versions} in round {change.round}"].append(device)
         if not devices_by_change:
             return ""
@@ -232,15 +192,15 @@ class SiteTable:
 
         texts = []
         for device in absent:
-            row = self.rows[device]
-            text = f"last counted in round {row.last_counted}"
-            if row.last_counted is None:
+            record = self.records[device]
+            text = f"last counted in round {record.last_counted}"
+            if record.last_counted is None:
                 text = "never counted"
-            if row.failure is not None:
-                text += f" ({row.failure.description})"
+            if record.failure is not None:
+                text += f" ({record.failure.description})"
             texts.append(f"{name_sites([device], self._devices)} {text}")
 
-        samples = {device: self.rows[device].samples for device in self._active}
+        samples = {device: self.records[device].samples for device in self._active}
         coverage = Coverage.of_sites(absent, samples)
         return (
             f"the last rounds lack the updates of {coverage}, so the model may be worse on their "
@@ -249,25 +209,25 @@ class SiteTable:
 
     def _absent_sites(self, is_over: bool) -> Iterator[int]:
         totals = self._totals
-        steps = totals.rounds - totals.skipped
         threshold: float = _MANY_MISSED_STEPS
         if is_over:
-            threshold = min(threshold, _LARGE_MISSED_SHARE * steps)
-        for device, missed in totals.site_totals.missed.items():
-            if device in self._expected and (self.rows[device].has_left or missed >= threshold):
+            threshold = min(threshold, _LARGE_MISSED_SHARE * totals.steps)
+        for device in self._expected:
+            missed = totals.by_device[device].sums.missed
+            if missed and (self.records[device].has_left or missed >= threshold):
                 yield device
 
     def _final_failure_warning(self) -> str:
         """Name the scripts that failed with the final model, unless the coverage names them."""
         already_named = self.uncovered() if self._has_final_metrics else ()
         texts = []
-        for row in self.rows:
-            failure = row.failure
-            has_evaluated = self._totals.claimed[row.device].get("round") == self._totals.rounds
-            if has_evaluated or row.device in already_named:
+        for record in self.records:
+            failure = record.failure
+            has_evaluated = record.claimed.get("round") == self._totals.rounds
+            if has_evaluated or record.device in already_named:
                 continue
-            if failure and failure.round is None and FailureReason(failure.reason).ends_script:
-                texts.append(f"{name_sites([row.device], self._devices)}: {failure.reason}")
+            if failure and failure.round is None and failure.reason.ends_script:
+                texts.append(f"{name_sites([record.device], self._devices)}: {failure.reason}")
         if not texts:
             return ""
         return f"the final evaluation has failed on {join_names(texts, _MAX_DESCRIBED)}"
@@ -284,7 +244,7 @@ class SiteTable:
             f"without {name_sites(missing, self._devices)}"
         )
 
-        if any("metrics" in self._totals.claimed[device] for device in missing):
+        if any("metrics" in self.records[device].claimed for device in missing):
             return f"{warning}; an improvement may only reflect the change of sites"
         return warning
 
@@ -296,7 +256,7 @@ class SiteTable:
     def _retirement_warning(self) -> str:
         """Name the retired sites that earlier site metrics have covered."""
         totals = self._totals
-        former = [device for device in self._retired if "metrics" in totals.claimed[device]]
+        former = [device for device in self._retired if "metrics" in self.records[device].claimed]
         if not former or not totals.sites:
             return ""
         return (

@@ -9,9 +9,10 @@ from comlad.rounds import Devices, SiteReport
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_server.records import (
     Coverage,
+    DeviceReview,
+    LatestFailure,
     RunState,
     RunStatus,
-    SiteTable,
     Totals,
     describe_versions,
     device_table,
@@ -32,8 +33,8 @@ def totals_of(*lines: Line, count: int = 3, restart_after: int | None = None) ->
     return totals
 
 
-def table_of(totals: Totals, **devices: Any) -> SiteTable:
-    return SiteTable(totals, Devices(count=totals.devices, **devices), seed=0)
+def table_of(totals: Totals, **devices: Any) -> DeviceReview:
+    return DeviceReview(totals, Devices(count=totals.devices, **devices), seed=0)
 
 
 def status_of(totals: Totals, **devices: Any) -> RunStatus:
@@ -64,7 +65,11 @@ class TestRows:
         rows = table_of(totals).rows
 
         assert [(row.counted, row.last_counted) for row in rows] == [(3, 2), (2, 2), (2, 1)]
-        assert [row.failure for row in rows] == [None, ("late", 1, ""), ("rejected", 2, "bad")]
+        assert [row.failure for row in rows] == [
+            None,
+            LatestFailure(FailureReason.LATE, 1, ""),
+            LatestFailure(FailureReason.REJECTED, 2, "bad"),
+        ]
 
     @pytest.mark.parametrize("restart_after", [None, 1, 3])
     def test_leave_out_rolled_back_rounds(self, restart_after: int | None) -> None:
@@ -86,8 +91,8 @@ class TestRows:
         crashed = table_of(totals_of(*crash, restart_after=restart_after)).rows[0]
         returned = table_of(totals_of(*later_outage, restart_after=restart_after)).rows[0]
 
-        assert crashed.failure == ("exception", 1, "oops")
-        assert returned.failure == ("disconnected", 5, "")
+        assert crashed.failure == LatestFailure(FailureReason.EXCEPTION, 1, "oops")
+        assert returned.failure == LatestFailure(FailureReason.DISCONNECTED, 5, "")
 
     @pytest.mark.parametrize(
         ("next_round", "has_left"), [({}, False), (failed(1, "disconnected"), True)]
@@ -99,7 +104,7 @@ class TestRows:
 
         row = table_of(totals_of(killed_but_counted, next_round)).rows[1]
 
-        assert (row.has_left, row.failure) == (has_left, ("signal", 0, ""))
+        assert (row.has_left, row.failure) == (has_left, LatestFailure(FailureReason.SIGNAL, 0, ""))
 
     def test_show_the_capped_weight_beside_the_claimed_samples(self) -> None:
         totals = totals_of({"claimed": {"samples": SAMPLES}, "weights": SAMPLES | {"0": 100}}, {})
@@ -145,7 +150,7 @@ class TestWarnings:
         totals = totals_of(reported(0, 0, 1, 2))
         reports = dict.fromkeys(evaluating, SiteReport(1, {"accuracy": 0.95}))
         totals.add_reports(1, reports, {"accuracy": 0.95} if reports else {})
-        totals.site_totals.add_failure(0, Failure(FailureReason.EXCEPTION), round=None)
+        totals.by_device.add_failure(0, Failure(FailureReason.EXCEPTION), round=None)
 
         (warning,) = table_of(totals).warnings()
 

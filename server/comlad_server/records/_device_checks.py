@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterator, Mapping
 from statistics import median
 from typing import Any, Literal, NamedTuple
 
-from comlad_server.records._update_totals import SiteUpdates, UpdateTotals
+from comlad_server.records._device_record import DeviceRecords
+from comlad_server.records._device_updates import DeviceUpdates
 
 Kind = Literal["large", "small", "loss", "opposed", "worse", "ignored"]
 
@@ -55,7 +56,7 @@ class Concern(NamedTuple):
 
 
 def find_concerns(
-    updates: UpdateTotals,
+    records: DeviceRecords,
     samples: Mapping[int, int | None],
     experiment: Mapping[str, Any],
     attackers: Collection[int] = (),
@@ -63,7 +64,7 @@ def find_concerns(
     """Return one failed check of each site that has one, by device id.
 
     Args:
-        updates: The measurements of the run.
+        records: The records of the run's devices.
         samples: The sample count, or None, of each site that still takes part.
         experiment: The tables of the run's experiment.
         attackers: The simulated attackers, which the aggregator is meant to ignore.
@@ -71,35 +72,36 @@ def find_concerns(
     # A trusted device supplies a reference, so neither its size nor its influence is comparable.
     aggregator = experiment.get("aggregator", {})
     trusted = aggregator.get("trusted")
-    sites = {
-        device: site
-        for device, site in sorted(updates.sites.items())
-        if device in samples and device != trusted
+    all_updates = {record.device: record.sums.updates for record in records}
+    devices = {
+        device: updates
+        for device, updates in all_updates.items()
+        if updates.is_measured and device in samples and device != trusted
     }
 
     concerns: dict[int, Concern] = {}
     if not experiment.get("privacy"):  # otherwise the updates are mostly noise
-        concerns.update(_high_initial_losses(updates.initial_losses, sites))
+        concerns.update(_high_initial_losses(all_updates, devices))
         uses_scripts = experiment.get("problem", {}).get("kind") == "external"
-        initial_norm = updates.initial_norm or 0
-        concerns.update(_unusual_norms(sites, samples, initial_norm, uses_scripts=uses_scripts))
+        initial_norm = records.updates.initial_norm or 0
+        concerns.update(_unusual_norms(devices, samples, initial_norm, uses_scripts=uses_scripts))
         # If a broken site dominates the aggregate, a healthy one can seem opposed. The same
         # holds for Krum, whose aggregate is a single update.
         if not concerns and aggregator.get("kind") != "krum":
-            concerns.update(_opposed_site(sites, updates))
+            concerns.update(_opposed_device(devices))
         # With a gradient code, a site's losses may belong to different subsets.
         if not concerns and _keeps_data_apart(experiment):
-            concerns.update(_site_with_risen_loss(sites, updates))
+            concerns.update(_device_with_risen_loss(devices))
 
     if _keeps_data_apart(experiment):
         unusual = {*concerns, *attackers}
-        ordinary = {device: site for device, site in sites.items() if device not in unusual}
-        concerns.update(_ignored_sites(ordinary, updates.steps))
+        ordinary = {device: updates for device, updates in devices.items() if device not in unusual}
+        concerns.update(_ignored_devices(ordinary, records.updates.steps))
     return dict(sorted(concerns.items()))
 
 
 def _unusual_norms(
-    sites: Mapping[int, SiteUpdates],
+    devices: Mapping[int, DeviceUpdates],
     samples: Mapping[int, int | None],
     initial_norm: float,
     *,
@@ -107,34 +109,39 @@ def _unusual_norms(
 ) -> Iterator[tuple[int, Concern]]:
     counts = [count for count in samples.values() if count]
     median_count = median(counts) if counts else 1
-    for device, site in sites.items():
-        if site.norm is None:
+    for device, updates in devices.items():
+        if updates.norm is None:
             continue
         # A larger site may take proportionally more steps. A smaller one has noisier gradients.
         size = (samples[device] or median_count) / median_count
         allowance = max(size, size**-0.5)
         if uses_scripts and not counts:
             allowance = _UNKNOWN_SIZE_ALLOWANCE
-        has_shrunk = site.last_norm < _SHRUNK_FRACTION * initial_norm
+        has_shrunk = updates.last_norm < _SHRUNK_FRACTION * initial_norm
         upper_limit = allowance * (_MAX_SHRUNK_NORM if has_shrunk else _MAX_NORM)
         lower_limit = _MIN_NORM * min(size, size**-0.5)
 
-        is_established = len(site.norms) >= _MIN_NORM_COUNT
-        if is_established and site.norm > upper_limit:
-            yield device, Concern("large", f"its updates are {_compared(site.norm)}")
-        elif is_established and site.norm == 0:
+        is_established = len(updates.norms) >= _MIN_NORM_COUNT
+        if is_established and updates.norm > upper_limit:
+            yield device, Concern("large", f"its updates are {_compared(updates.norm)}")
+        elif is_established and updates.norm == 0:
             yield device, Concern("small", "its updates are zero")
-        elif is_established and site.norm < lower_limit:
-            yield device, Concern("small", f"its updates are only {_compared(site.norm)}")
-        elif site.first_norm is not None and site.first_norm > allowance * _MAX_NORM:
+        elif is_established and updates.norm < lower_limit:
+            yield device, Concern("small", f"its updates are only {_compared(updates.norm)}")
+        elif updates.first_norm is not None and updates.first_norm > allowance * _MAX_NORM:
             # A huge update can change the model so much that the later ones look ordinary.
-            yield device, Concern("large", f"its first update was {_compared(site.first_norm)}")
+            yield device, Concern("large", f"its first update was {_compared(updates.first_norm)}")
 
 
 def _high_initial_losses(
-    losses: Mapping[int, float], sites: Collection[int]
+    all_updates: Mapping[int, DeviceUpdates], devices: Collection[int]
 ) -> Iterator[tuple[int, Concern]]:
     """Find wrongly scaled inputs, which an optimizer such as Adam hides from the norms."""
+    losses = {
+        device: updates.initial_loss
+        for device, updates in all_updates.items()
+        if updates.initial_loss is not None
+    }
     logarithms = {device: math.log(loss) for device, loss in losses.items() if loss > 0}
     if len(logarithms) < max(len(losses), 3):  # ratios require positive losses
         return
@@ -143,7 +150,7 @@ def _high_initial_losses(
     limit = center + max(math.log(_MAX_INITIAL_LOSS), _MAX_LOSS_DEVIATIONS * deviation)
 
     for device, logarithm in logarithms.items():
-        if device in sites and logarithm > limit:
+        if device in devices and logarithm > limit:
             evidence = (
                 f"it reported a loss of {losses[device]:.3g} for the initial model, but the "
                 f"median is {math.exp(center):.3g}"
@@ -151,21 +158,19 @@ def _high_initial_losses(
             yield device, Concern("loss", evidence)
 
 
-def _opposed_site(
-    sites: Mapping[int, SiteUpdates], updates: UpdateTotals
-) -> Iterator[tuple[int, Concern]]:
+def _opposed_device(devices: Mapping[int, DeviceUpdates]) -> Iterator[tuple[int, Concern]]:
     """Find the site that agrees least with the others, if the aggregate did not follow it either.
 
     With non-IID data, all sites disagree somewhat. The gap to the next site must therefore exceed
     the site's alignment with the aggregate, which is positive for a site that the model learns.
     """
-    agreements = _early_agreements(sites)
+    agreements = _early_agreements(devices)
     if len(agreements) < 3:
         return
     lowest, next_lowest, *_ = sorted(agreements, key=agreements.__getitem__)
     gap = agreements[next_lowest] - agreements[lowest]
-    alignment = sites[lowest].early_alignment / sites[lowest].early_count
-    loss_ratio = updates.loss_ratio(lowest)
+    alignment = devices[lowest].early_alignment / devices[lowest].early_count
+    loss_ratio = devices[lowest].loss_ratio
     is_learned = loss_ratio is not None and loss_ratio < _LEARNED_LOSS_RATIO
 
     if gap > max(alignment, _MIN_AGREEMENT_GAP) and not is_learned:
@@ -176,48 +181,48 @@ def _opposed_site(
         yield lowest, Concern("opposed", evidence)
 
 
-def _site_with_risen_loss(
-    sites: Mapping[int, SiteUpdates], updates: UpdateTotals
-) -> Iterator[tuple[int, Concern]]:
+def _device_with_risen_loss(devices: Mapping[int, DeviceUpdates]) -> Iterator[tuple[int, Concern]]:
     """Find the site on whose data the model got worse, while it improved elsewhere."""
-    agreements = _early_agreements(sites)
-    ratios = {device: ratio for device in agreements if (ratio := updates.loss_ratio(device))}
+    agreements = _early_agreements(devices)
+    ratios = {device: ratio for device in agreements if (ratio := devices[device].loss_ratio)}
     if len(ratios) < 3 or median(ratios.values()) >= 1:
         return
     worst = max(ratios, key=ratios.__getitem__)
     disagrees = agreements[worst] < min(agreements.values()) + _AGREEMENT_MARGIN
-    is_large = (sites[worst].norm or 0) > _LARGE_NORM
+    is_large = (devices[worst].norm or 0) > _LARGE_NORM
     limit = _MAX_DISAGREEING_LOSS_RATIO if disagrees else _MAX_LOSS_RATIO
 
     if (disagrees or is_large) and ratios[worst] > limit:
         evidence = (
-            f"its loss rose from {updates.initial_losses[worst]:.3g} to "
-            f"{updates.early_losses[worst]:.3g} in the early rounds, while that of most sites fell"
+            f"its loss rose from {devices[worst].initial_loss:.3g} to "
+            f"{devices[worst].early_loss:.3g} in the early rounds, while that of most sites fell"
         )
         yield worst, Concern("worse", evidence)
 
 
-def _early_agreements(sites: Mapping[int, SiteUpdates]) -> dict[int, float]:
+def _early_agreements(devices: Mapping[int, DeviceUpdates]) -> dict[int, float]:
     """The mean agreement in the early rounds, for the sites with enough measurements."""
     return {
-        device: site.early_agreement / site.early_count
-        for device, site in sites.items()
-        if site.early_count >= _MIN_EARLY_COUNT
+        device: updates.early_agreement / updates.early_count
+        for device, updates in devices.items()
+        if updates.early_count >= _MIN_EARLY_COUNT
     }
 
 
-def _ignored_sites(sites: Mapping[int, SiteUpdates], steps: int) -> Iterator[tuple[int, Concern]]:
+def _ignored_devices(
+    devices: Mapping[int, DeviceUpdates], steps: int
+) -> Iterator[tuple[int, Concern]]:
     """Compare only ordinary sites, because a huge update would dominate the mean."""
-    total = sum(site.influence for site in sites.values())
-    mean_total = sum(site.mean_influence for site in sites.values())
-    total_weight = sum(site.weight for site in sites.values())
+    total = sum(updates.influence for updates in devices.values())
+    mean_total = sum(updates.mean_influence for updates in devices.values())
+    total_weight = sum(updates.weight for updates in devices.values())
     if mean_total == 0:
         return
-    for device, site in sites.items():
+    for device, updates in devices.items():
         # Even the mean gives small updates less than their weight. Large ones deserve no more.
-        expected = total * min(site.mean_influence / mean_total, site.weight / total_weight)
-        if site.chances >= _MIN_CHANCES and site.influence < _MIN_INFLUENCE * expected:
-            evidence = f"{site.influence / steps:.1%} instead of {expected / steps:.1%}"
+        expected = total * min(updates.mean_influence / mean_total, updates.weight / total_weight)
+        if updates.chances >= _MIN_CHANCES and updates.influence < _MIN_INFLUENCE * expected:
+            evidence = f"{updates.influence / steps:.1%} instead of {expected / steps:.1%}"
             yield device, Concern("ignored", evidence)
 
 

@@ -7,7 +7,7 @@ import pytest
 from support.run_events import round_event
 
 from comlad.rounds import Devices
-from comlad_server.records import SiteTable, Totals
+from comlad_server.records import DeviceReview, Totals, to_json_values
 
 Line = dict[str, Any]
 EVEN = [0.2] * 5
@@ -22,13 +22,13 @@ def measured(norm: list[Any] | None = None, **measures: list[Any]) -> Line:
 
 def table_of(
     lines: list[Line], experiment: Any = None, *, restarts: bool = False, **devices: Any
-) -> SiteTable:
+) -> DeviceReview:
     totals = Totals(5)
     for number, line in enumerate(lines):
         totals.add(round_event(number, 5, **line)["record"])
         if restarts:
             totals = Totals.from_json(totals.to_json())
-    return SiteTable(totals, Devices(count=5, **devices), seed=0, experiment=experiment or {})
+    return DeviceReview(totals, Devices(count=5, **devices), seed=0, experiment=experiment or {})
 
 
 def concerns(lines: list[Line], experiment: Any = None, **devices: Any) -> dict[int, str]:
@@ -79,7 +79,7 @@ class TestColumns:
     def test_stay_finite(self, norm: list[float]) -> None:
         table = table_of([measured(norm, influence=EVEN)] * 9)
 
-        json.dumps([row.to_json() for row in table.rows], allow_nan=False)
+        json.dumps(to_json_values(table.rows), allow_nan=False)
 
 
 class TestNorms:

@@ -1,4 +1,4 @@
-"""The script versions and failures that sites have reported, until a round's record takes them."""
+"""The script versions and failures that devices have reported, until a record takes them."""
 
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
@@ -6,7 +6,7 @@ from typing import NamedTuple
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.wire import Utilization
 from comlad_server.coordinator import Cohort, Coordinator, ReplyStatus
-from comlad_server.records import SiteTotals
+from comlad_server.records import DeviceRecords
 
 
 class RoundNotes(NamedTuple):
@@ -18,17 +18,22 @@ class RoundNotes(NamedTuple):
     utilization: Mapping[int, Utilization] = {}
 
 
-class SiteNotes:
-    """Collects the sites' reports about themselves. Only changes of versions and weights are kept.
+class DeviceNotes:
+    """Collects the devices' reports about themselves. Of versions and weights, it keeps changes.
 
     Args:
-        recorded: The totals of the rounds that were recorded before this process started.
+        recorded: The records after the rounds that were recorded before this process started.
     """
 
-    def __init__(self, recorded: SiteTotals) -> None:
-        self.versions = dict(recorded.versions)  # the latest version of each device
-        self._recorded_versions = dict(recorded.versions)
-        self._recorded_weights: Mapping[int, int] = recorded.weights
+    def __init__(self, recorded: DeviceRecords) -> None:
+        # The latest version of each device.
+        self.versions = {record.device: record.version for record in recorded if record.version}
+        self._recorded_versions = dict(self.versions)
+        self._recorded_weights: Mapping[int, int] = {
+            record.device: record.sums.weight
+            for record in recorded
+            if record.sums.weight is not None
+        }
         self._failures: dict[int, Failure] = {}
         self._utilization: dict[int, Utilization] = {}
 
@@ -60,15 +65,15 @@ class SiteNotes:
         self._utilization = {}
         return RoundNotes(failures, versions, self._take_new_weights(coordinator), utilization)
 
-    def add_unrecorded(self, totals: SiteTotals, round: int | None) -> None:
-        """Add the notes since the last round to `totals`; `round` is None if no round follows."""
+    def add_unrecorded(self, records: DeviceRecords, round: int | None) -> None:
+        """Add the notes since the last round to `records`; `round` is None if no round follows."""
         for device, failure in self._failures.items():
-            totals.add_failure(device, failure, round)
+            records.add_failure(device, failure, round)
         for device, version in self._new_versions().items():
             if round is None:  # this version has not trained, so it is not a change during the run
-                totals.versions.setdefault(device, version)
+                records[device].version = records[device].version or version
             else:
-                totals.set_version(device, version, round)
+                records[device].set_version(version, round)
 
     def _new_versions(self) -> dict[int, str]:
         return dict(self.versions.items() - self._recorded_versions.items())

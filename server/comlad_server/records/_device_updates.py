@@ -1,0 +1,192 @@
+"""The measurements of each device's updates, compared with those of the other devices.
+
+These sums are a function of the round records, and their size does not grow with the run. A
+*relative* norm or distance is divided by the median of its round.
+"""
+
+from collections.abc import Mapping, Sequence
+from statistics import median
+
+from msgspec import Struct
+
+from comlad.rounds import EARLY_ROUNDS, SiteReport
+from comlad_server.records._records import RoundRecord
+
+# The number of a device's latest measurements that describe its current updates.
+_RECENT_COUNT = 10
+# A relative value is capped, so that it stays finite even next to a tiny median.
+_MAX_RATIO = 1e30
+
+
+class DeviceUpdates(Struct, omit_defaults=True, gc=False):
+    """The measurements of one device's updates.
+
+    Attributes:
+        is_measured: Whether any of its updates was measured.
+        norms: The latest relative norms.
+        distances: The latest relative distances from the aggregate.
+        last_norm: The latest absolute norm.
+        first_norm: The first relative norm in the early rounds, unless that update was stale.
+        early_count: The number of measurements in the early rounds.
+        early_alignment: The sum of their cosine similarities to the aggregate.
+        early_agreement: The sum of their cosine similarities to the other devices' updates.
+        influence: The sum of its influences. Each also stands for the unmeasured steps before it.
+        mean_influence: The same sum if the aggregator had been the mean.
+        weight: The same sum of its shares of the weight.
+        chances: The expected number of measured rounds in which it would have had any influence, if
+            the aggregator had picked its updates at random.
+        initial_loss: The loss of the initial model that the device has reported.
+        early_loss: Its latest reported loss of a later model in the early rounds.
+    """
+
+    is_measured: bool = False
+    norms: list[float] = []
+    distances: list[float] = []
+    last_norm: float = 0.0
+    first_norm: float | None = None
+    early_count: int = 0
+    early_alignment: float = 0.0
+    early_agreement: float = 0.0
+    influence: float = 0.0
+    mean_influence: float = 0.0
+    weight: float = 0.0
+    chances: float = 0.0
+    initial_loss: float | None = None
+    early_loss: float | None = None
+
+    @property
+    def norm(self) -> float | None:
+        """The typical relative norm of the latest updates."""
+        return median(self.norms) if self.norms else None
+
+    @property
+    def distance(self) -> float | None:
+        """The typical relative distance of the latest updates."""
+        return median(self.distances) if self.distances else None
+
+    @property
+    def loss_ratio(self) -> float | None:
+        """The early loss divided by the initial loss; None unless both are positive."""
+        initial = self.initial_loss or 0
+        early = self.early_loss or 0
+        return min(early / initial, _MAX_RATIO) if initial > 0 and early > 0 else None
+
+    def add_report(self, report: SiteReport) -> None:
+        """Note the loss that the device has reported, if it is from the early rounds."""
+        if report.round > EARLY_ROUNDS or "loss" not in report.metrics:
+            return
+        if report.round == 0:
+            self.initial_loss = report.metrics["loss"]
+        else:
+            self.early_loss = report.metrics["loss"]
+
+
+class UpdateTotals(Struct):
+    """The part of the measurements that all devices share.
+
+    Attributes:
+        initial_norm: The median norm of the updates in the first measured round.
+        steps: The number of steps that the sums of influences stand for.
+        unmeasured_steps: The number of steps since the last measurement, including the latest one.
+    """
+
+    initial_norm: float | None = None
+    steps: int = 0
+    unmeasured_steps: int = 0
+
+    def influence(self, updates: DeviceUpdates) -> float | None:
+        """A device's mean influence in all steps, also those without it; None if it is unknown."""
+        if not self.steps or not updates.is_measured:
+            return None
+        return updates.influence / self.steps
+
+    def add(
+        self, record: RoundRecord, devices: Sequence[DeviceUpdates], weights: Sequence[int]
+    ) -> None:
+        """Add the measurements of a step to `devices`. Both sequences are indexed by device id."""
+        norms = _measured(record, "norm")
+        if not norms:
+            return
+        if self.initial_norm is None:
+            self.initial_norm = median(norms.values())
+        for device in norms:
+            devices[device].is_measured = True
+
+        _add_lengths(record, norms, devices)
+        # Near convergence, the updates of healthy devices cancel out, so they disagree too.
+        if record.round < EARLY_ROUNDS:
+            _add_directions(record, devices)
+        self._add_influences(_measured(record, "influence"), norms, devices, weights)
+        self.unmeasured_steps = 0
+
+    def _add_influences(
+        self,
+        influences: Mapping[int, float],
+        norms: Mapping[int, float],
+        devices: Sequence[DeviceUpdates],
+        weights: Sequence[int],
+    ) -> None:
+        largest = max(norms.values())
+        if not influences or largest == 0:
+            return
+        steps = self.unmeasured_steps
+        self.steps += steps
+
+        mean_terms = {device: weights[device] * (norm / largest) for device, norm in norms.items()}
+        mean_total = sum(mean_terms.values())
+        total_weight = sum([weights[device] for device in norms])
+        picked_share = sum([influence > 0 for influence in influences.values()]) / len(influences)
+        for device, term in mean_terms.items():
+            updates = devices[device]
+            updates.influence += steps * influences[device]
+            updates.mean_influence += steps * term / mean_total
+            updates.weight += steps * weights[device] / total_weight
+            updates.chances += picked_share
+
+
+def _add_lengths(
+    record: RoundRecord, norms: Mapping[int, float], devices: Sequence[DeviceUpdates]
+) -> None:
+    for device, norm in _relative(norms).items():
+        updates = devices[device]
+        updates.last_norm = norms[device]
+        # A stale update was computed at an earlier model, where all updates were larger.
+        if not updates.norms and not record.staleness.get(device) and record.round < EARLY_ROUNDS:
+            updates.first_norm = norm
+        updates.norms.append(norm)
+        if len(updates.norms) > _RECENT_COUNT:
+            del updates.norms[0]
+
+    for device, distance in _relative(_measured(record, "distance")).items():
+        updates = devices[device]
+        updates.is_measured = True
+        updates.distances.append(distance)
+        if len(updates.distances) > _RECENT_COUNT:
+            del updates.distances[0]
+
+
+def _add_directions(record: RoundRecord, devices: Sequence[DeviceUpdates]) -> None:
+    alignments = _measured(record, "alignment")
+    agreements = _measured(record, "agreement")
+    for device in alignments.keys() & agreements.keys():
+        updates = devices[device]
+        if updates.is_measured:
+            updates.early_count += 1
+            updates.early_alignment += alignments[device]
+            updates.early_agreement += agreements[device]
+
+
+def _measured(record: RoundRecord, name: str) -> dict[int, float]:
+    numbers = record.replies.get(name, ())
+    return {device: number for device, number in enumerate(numbers) if number is not None}
+
+
+def _relative(values: Mapping[int, float]) -> dict[int, float]:
+    """Divide the values by their median; empty if there is nothing to compare."""
+    typical = median(values.values()) if len(values) > 1 else 0
+    if typical == 0:
+        return {}
+    ratios = {device: value / typical for device, value in values.items()}
+    if max(ratios.values()) > _MAX_RATIO:
+        return {device: min(ratio, _MAX_RATIO) for device, ratio in ratios.items()}
+    return ratios

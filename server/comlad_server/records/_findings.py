@@ -1,0 +1,66 @@
+"""The results of audits: findings about single replies, and rollbacks of the model."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from comlad.config import format_ids
+
+
+class Finding(Struct, frozen=True):
+    """A failed audit of a device's reply in a round, or an audit that could not be completed."""
+
+    device: int
+    round: int
+    # "wrong": the reply differs from the recomputed one.
+    # "earlier": a reply in an earlier round differs from the recomputed one.
+    # "unanswered": the device did not send its estimator state, and was suspended.
+    # "overdue": the device still owed that state after the last round.
+    # "key": the device shares its TLS certificate with an excluded device.
+    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key"]
+    reason: str
+    out: bool = True  # the key of `is_ban` in result files
+
+    @property
+    def is_ban(self) -> bool:
+        """True if this finding bans the device from the run."""
+        return self.out
+
+    @property
+    def description(self) -> str:
+        """The consequence, round and reason: "caught in round 7: its reply …"."""
+        if self.is_ban:
+            verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
+        else:
+            verb = "still suspended" if self.kind == "overdue" else "suspended"
+        return f"{verb} in round {self.round}: {self.reason}"
+
+    @property
+    def sentence(self) -> str:
+        return f"device {self.device} was {self.description}"
+
+
+class RollbackRecord(Struct, frozen=True):
+    """The search for the wrong updates of newly excluded devices, and the resulting rollback."""
+
+    round: int  # the round that ends with the restored model
+    devices: list[int]  # the ids of the devices whose updates were searched
+    recomputed: int  # the number of updates that the server recomputed
+    found: bool  # a recomputed update differs from the one that was sent
+    restored: int | None = None  # the round whose starting model was restored, if any
+    discarded: int = 0  # the number of rounds that were removed from the model, and are repeated
+
+    @property
+    def sentence(self) -> str:
+        noun = "devices" if len(self.devices) > 1 else "device"
+        devices = f"{noun} {format_ids(self.devices)}"
+        if self.restored is None:
+            outcome = f"the model has no wrong update from {devices}"
+            return f"no rollback in round {self.round}: {outcome}"
+
+        if self.found:
+            cause = f"which has the first wrong update from {devices}"
+        else:
+            cause = f"where [audit] history_mb ends; later updates from {devices} cannot be checked"
+        action = f"rolled back {self.discarded:,} rounds in round {self.round}"
+        return f"{action}, to before round {self.restored}, {cause}"

@@ -1,0 +1,115 @@
+"""The layout of a line of rounds.jsonl; see docs/reference/result-files.md.
+
+msgspec checks every line against these types. A key with its default value is not written, and an
+unknown key is ignored.
+"""
+
+from collections.abc import Mapping
+from typing import Annotated, TypedDict
+
+from msgspec import UNSET, Meta, Struct, UnsetType, field
+
+from comlad.rounds.stages import FailureReason
+from comlad.wire import Bytes, DeviceBytes, Utilization
+from comlad_server.coordinator import Membership
+from comlad_server.records._assignment import AssignmentRecord
+from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._metrics import Metrics
+
+# A negative id would silently index another device's record.
+DeviceId = Annotated[int, Meta(ge=0)]
+
+# For each measurement, one number per device; None if the device has no update or the number is not
+# finite. "distance" is ‖v_i − g_t‖, between the device's update and the aggregate. `Measures` also
+# defines "norm", "influence", "alignment" and "agreement". "seconds" is the time from the broadcast
+# to the reply. Measurements that were not taken are absent.
+ReplyMeasures = Mapping[str, list[float | None]]
+
+
+class StreamBytes(TypedDict):
+    """The bytes that the devices of one stream share, by layer."""
+
+    devices: list[int]
+    up: dict[str, int]
+    down: dict[str, int]
+
+
+class ReportKeys(Struct):
+    round: int
+    metrics: Mapping[str, float]
+
+
+class ClaimedKeys(Struct, omit_defaults=True):
+    samples: Mapping[DeviceId, int] = {}
+    held_out: Mapping[DeviceId, int] = {}
+    steps: Mapping[DeviceId, int] = {}
+    reports: Mapping[DeviceId, ReportKeys] = {}
+
+
+class FailureKeys(Struct, omit_defaults=True):
+    reason: FailureReason
+    text: str = ""
+
+
+class DigestKeys(Struct):
+    model: str
+    replies: list[str]
+
+
+class RoundLine(Struct, kw_only=True, omit_defaults=True, gc=False):
+    """The keys in the order in which they are written. UNSET differs from null, and is omitted."""
+
+    round: int
+    loss: float | UnsetType | None = UNSET
+    accuracy: float | UnsetType | None = UNSET
+    metrics: Metrics = {}
+    sites: Mapping[str, float] = {}
+    update_norm: float | UnsetType | None = UNSET
+    skipped: str | None = None
+
+    participants: list[DeviceId] | None = None
+    missing: list[DeviceId]
+    rejected: Mapping[DeviceId, str]
+    excluded: list[DeviceId] = []
+    sent: list[DeviceId] = []
+    pending: list[DeviceId] = []
+    recovered: list[DeviceId] = []
+    arrived: Mapping[DeviceId, int] = {}
+    too_late: Mapping[DeviceId, int] = {}
+    max_staleness: int = 0
+    attack_sees_cache: bool = False
+    claimed: ClaimedKeys | None = None
+    membership: Membership | None = None
+
+    rollback: RollbackRecord | None = None
+    audited: list[DeviceId] | None = None
+    caught: list[Finding] = []
+    suspended: list[DeviceId] = []
+    state_bytes: int = 0
+    sha256: DigestKeys | None = None
+
+    bytes: Bytes = {}
+    devices: DeviceBytes = {}
+    failures: Mapping[DeviceId, FailureKeys] = {}
+    script_versions: Mapping[DeviceId, str] = {}
+    weights: Mapping[DeviceId, int] = {}
+    utilization: Mapping[DeviceId, Utilization] = {}
+    suspects: list[DeviceId] = []
+    staleness: Mapping[DeviceId, int] = {}
+    stray: list[tuple[DeviceId, str]] = []
+    mismatched_builds: Mapping[DeviceId, str] = {}
+    streams: list[StreamBytes] = []
+    decode_failed: bool = False
+    stops_early: bool = False
+    framing: Mapping[str, Mapping[str, int]] = {}
+    replies: ReplyMeasures = {}
+    phases: Mapping[str, float] = {}
+    assignment: AssignmentRecord | None = None
+    simulated_seconds: float | None = None
+    seconds: float | UnsetType = UNSET
+
+
+class ShortRoundLine(RoundLine, kw_only=True):
+    """A line whose key "devices", the largest one in a run with many devices, is skipped."""
+
+    devices: DeviceBytes = field(default_factory=dict, name="no such key")
