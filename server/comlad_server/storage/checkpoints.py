@@ -332,7 +332,11 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
         if header.get("files", {}).get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
 
-    max_rounds = experiment.rounds + added_rounds(experiment, snapshot.totals())
+    try:
+        totals = snapshot.totals()
+    except ValueError as error:
+        raise ConfigError(f"has invalid totals ({error})", code="unreadable") from error
+    max_rounds = experiment.rounds + added_rounds(experiment, totals)
     if experiment.rounds == 0:
         problem = "belongs to a training run; to evaluate its model, use --start-from, not --resume"
         raise ConfigError(problem, key="rounds", code="mismatch")
