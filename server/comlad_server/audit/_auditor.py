@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
+from msgspec import structs
 from numpy.random import Generator
 
 from comlad import rng
@@ -325,7 +326,9 @@ class Auditor(RoundHook):
         if self._replayed is not None:
             self.apply_findings(self._replayed.findings)
             model, replies = audit.digests()
-            audit.record = replace(self._replayed, model_sha256=model, replies_sha256=replies)
+            audit.record = structs.replace(
+                self._replayed, model_sha256=model, replies_sha256=replies
+            )
             return
 
         is_last_chance = self._is_last_round() and bool(self.debts.not_yet_overdue())

@@ -3,13 +3,13 @@
 import json
 import re
 from collections.abc import Sequence
-from dataclasses import replace
 from math import inf
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from msgspec import structs
 from support.arrival_samples import Timetable
 from support.feature_pairs import BASE, FEATURES
 
@@ -196,8 +196,8 @@ def test_the_model_stops_changing_when_all_honest_devices_freeze(too_few: str) -
 def test_a_rejected_reply_lowers_f_until_the_next_accepted_one() -> None:
     everyone = frozenset(range(9))
     first = Participation(max_staleness=4, sent=everyone, arrived=dict.fromkeys(everyone, 0))
-    others = replace(first, sent=everyone - {4}, arrived=dict.fromkeys(everyone - {4}, 0))
-    recorded = [first, replace(first, rejected={4: "invalid"}), others, first]
+    others = structs.replace(first, sent=everyone - {4}, arrived=dict.fromkeys(everyone - {4}, 0))
+    recorded = [first, structs.replace(first, rejected={4: "invalid"}), others, first]
     prepared = experiment(ASYNCHRONOUS)
     simulation = Simulation(prepared, participation=recorded)
     policy = TallyPolicy(prepared.experiment.devices, prepared.method.aggregator)
@@ -404,7 +404,7 @@ def test_replays_a_state_recovery_in_the_round_in_which_the_reply_expires() -> N
 
     def recovered_in(round: int) -> str:
         edited = [*recorded]
-        edited[round] = replace(edited[round], recovered=frozenset([0]))
+        edited[round] = structs.replace(edited[round], recovered=frozenset([0]))
         return digest(prepared, participation=edited)
 
     # In both rounds, the device rebuilds its state at the model of round 1.

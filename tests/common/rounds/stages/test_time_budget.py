@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from msgspec import structs
 from support.expected_errors import raises
 from support.feature_pairs import BASE, FEATURES
 from support.parity import run_simulated
@@ -106,7 +107,7 @@ def test_replay_and_snapshot_reproduce_the_model(name: str) -> None:
     assert digest(Simulation(prepared, participation=recorded)) == digest(simulation)
     assert digest(Simulation(prepared, snapshot=snapshot)) == digest(simulation)
     if not name.endswith("caching"):
-        unrecorded = [replace(each, steps={}) for each in recorded]
+        unrecorded = [structs.replace(each, steps={}) for each in recorded]
         assert digest(Simulation(prepared, participation=unrecorded)) != digest(simulation)
 
 
