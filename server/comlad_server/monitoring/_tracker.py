@@ -98,8 +98,10 @@ class StatusTracker:
         self.observe({"event": "summary", "summary": summary})
 
         unfinished = summary.get("unfinished")  # the bytes of rounds that have no record
-        if unfinished:  # a finished run keeps only the total bytes, not those of each device
+        if unfinished:
             self.observe({"event": "unfinished", "traffic": unfinished | {"devices": {}}})
+        with self._lock:  # the records of a finished run lack the bytes of each device
+            self._totals.set_device_bytes(summary["devices"])
 
     def status(self) -> RunStatus:
         with self._lock:

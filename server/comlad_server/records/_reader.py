@@ -18,9 +18,8 @@ from comlad_server.records._records import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._totals import Totals
 
-# The types of byte counts in summary.json, by direction and layer.
+# The type of byte counts in summary.json, by direction and layer.
 _LayerTotals = dict[str, dict[str, int]]
-_LayerLists = dict[str, dict[str, list[int]]]
 
 
 class RunReader:
@@ -96,7 +95,7 @@ class RunReader:
         """Complete the totals from summary.json, and check that no round is missing."""
         totals = self.totals
         with translate_read_errors(self.directory / "summary.json"):
-            totals.device_bytes = from_json_values(summary["devices"], _LayerLists)
+            totals.set_device_bytes(summary["devices"])
             rounds = from_json_values(summary["rounds"], int)
             if rounds == 0:  # no line has the server's evaluation
                 totals.metrics = metrics_from_json(summary.get("initial", {}))

@@ -391,6 +391,11 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
             framing=traffic.get("framing", {}),
         )
 
+    def set_device_bytes(self, table: object) -> None:
+        """Take the key `devices` of summary.json; raises ValueError if it has a wrong type."""
+        counts = from_json_values(table, dict[str, dict[str, list[int]]])
+        self.device_bytes = _padded(counts, self.devices)
+
     def _add_traffic(
         self,
         totals: Bytes,

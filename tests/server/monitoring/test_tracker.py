@@ -1,7 +1,10 @@
+from pathlib import Path
+
 import pytest
 from support.run_events import Event, ready, round_event, tracker_after
+from support.run_files import RunFiles
 
-from comlad_server.records import RunState
+from comlad_server.records import RunReader, RunState, RunStatus, read_summary
 
 STARTED: Event = {"event": "started", "round": 0}
 WAITING_FOR_ALL: Event = {"event": "waiting", "devices": [0, 1, 2]}
@@ -86,3 +89,15 @@ def test_measures_the_speed_of_the_last_seconds() -> None:
     assert tracker.status().rounds_per_second == pytest.approx(2, rel=0.1)
     now += 1000
     assert tracker.status().rounds_per_second == pytest.approx(0, abs=0.1)
+
+
+def test_restores_the_bytes_of_each_device_of_a_finished_run(tmp_path: Path) -> None:
+    run = RunFiles(tmp_path)
+    run.add({}, {})
+    run.finish()
+    tracker = tracker_after()
+
+    tracker.restore(RunReader(tmp_path).read(), read_summary(tmp_path) or {})
+
+    status = RunStatus.from_json(tracker.status().to_json())
+    assert [device.bytes["up"]["message"] for device in status.devices] == [240] * 3
