@@ -21,7 +21,6 @@ from comlad_lab.study._command import (
 from comlad_lab.study._file import Study, find_study, read_study, study_file
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Best, TableOptions
-from comlad_lab.study._report import Report
 from comlad_lab.study._run_result import CurvePoint, RunResult
 from comlad_lab.study._runner import Runner, RunOptions
 from comlad_lab.study._simulator import Simulator
