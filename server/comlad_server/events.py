@@ -280,8 +280,8 @@ class EventLog:
         self._stray_period_start_s = -math.inf
 
         # The lines for each of the `_LIMITED_EVENTS` in this period, by event, device and reason.
-        self._site_lines_in_period: Counter[tuple[str, int, str]] = Counter()
-        self._site_period_start_s = -math.inf
+        self._script_lines_in_period: Counter[tuple[str, int, str]] = Counter()
+        self._script_period_start_s = -math.inf
 
         self._unlogged_rejections = 0  # connections rejected since the last log line
         self._rejection_logged_s = -math.inf
@@ -312,7 +312,7 @@ class EventLog:
                 notice = Notice("no-device-connected", "no device is connected; waiting")
                 log_notice(logger, notice, extra=event)
             case kind if kind in _LIMITED_EVENTS:
-                self._log_site_event(event)
+                self._log_script_event(event)
             case kind if kind in _LOGGED_EVENTS:
                 _log_with_template(event)
 
@@ -367,18 +367,18 @@ class EventLog:
         count = str(most) if most == fewest else f"{fewest} to {most}"
         return f" ({count} of {self._device_count} sites)"
 
-    def _log_site_event(self, event: Event) -> None:
+    def _log_script_event(self, event: Event) -> None:
         """Log a site's version or failure, unless the site has caused too many such lines."""
         now = self._clock()
-        if now - self._site_period_start_s >= _STRAY_PERIOD_S:
-            self._site_lines_in_period.clear()
-            self._site_period_start_s = now
+        if now - self._script_period_start_s >= _STRAY_PERIOD_S:
+            self._script_lines_in_period.clear()
+            self._script_period_start_s = now
         kind = event["event"]
         # Skipped rounds must not use up the lines for a crash.
         reason = event["reason"] if kind == "site_failed" else ""
         key = (kind, event["devices"][0], reason)
-        self._site_lines_in_period[key] += 1
-        lines = self._site_lines_in_period[key]
+        self._script_lines_in_period[key] += 1
+        lines = self._script_lines_in_period[key]
         if lines > _MAX_STRAY_LINES:
             return
 
@@ -501,7 +501,7 @@ def log_table(status: RunStatus) -> None:
 
     columns: Final = (
         "state",
-        "site",
+        "contribution",
         "updates",
         "replies",
         "staleness",

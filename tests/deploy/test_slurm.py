@@ -51,7 +51,7 @@ def test_the_batch_script_uses_existing_options() -> None:
     os.environ.get("COMLAD_TEST_SLURM") != "1" or not shutil.which("slurmd"),
     reason="needs COMLAD_TEST_SLURM=1, root, slurm-wlm, munge and socat, and takes minutes",
 )
-def test_a_site_continues_after_its_time_limit(tmp_path: Path) -> None:
+def test_a_device_continues_after_its_time_limit(tmp_path: Path) -> None:
     comlad.save_initial({"w": np.zeros(1)}, tmp_path / "initial.safetensors")
     experiment = {
         "name": "slurm",

@@ -42,7 +42,7 @@ def test_the_experiments_train_a_model_with_buffers(tables: dict[str, Any]) -> N
     assert warnings_of(tables) == []
 
 
-def test_fltrust_warns_unless_the_trusted_site_is_awaited() -> None:
+def test_fltrust_warns_unless_the_trusted_device_is_awaited() -> None:
     devices = FLTRUST["devices"] | {"always_await": []}
 
     [warning] = warnings_of(FLTRUST | {"devices": devices})

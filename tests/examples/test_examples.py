@@ -74,7 +74,7 @@ def test_scikit_learn_withstands_an_attacker(tmp_path: Path) -> None:
 
 
 @pytest.mark.examples
-def test_validated_weights_withstand_an_attacker_among_non_iid_sites(tmp_path: Path) -> None:
+def test_validated_weights_withstand_an_attacker_among_non_iid_devices(tmp_path: Path) -> None:
     assert train("non-iid", tmp_path)["accuracy"] > 0.88
 
 
@@ -101,7 +101,7 @@ def test_private_heads_stay_on_their_sites(tmp_path: Path) -> None:
 
 
 @pytest.mark.examples
-def test_fsdp_learns_on_two_ranks_per_site(tmp_path: Path) -> None:
+def test_fsdp_learns_on_two_ranks_per_device(tmp_path: Path) -> None:
     assert train("fsdp", tmp_path, "rounds=3")["accuracy"] > 0.7
 
 

@@ -33,7 +33,7 @@ def run(*options: str) -> dict[str, Any]:
 
 
 @pytest.mark.long
-def test_scaffold_reaches_the_optimum_despite_absent_sites_and_a_restart(
+def test_scaffold_reaches_the_optimum_despite_absent_devices_and_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     script = enter_example("scaffold", tmp_path, monkeypatch)

@@ -149,7 +149,7 @@ def test_a_first_start_waits_for_everybody_but_a_resume_does_not(tmp_path: Path)
 
 
 @pytest.mark.parametrize(("cap", "skipped"), [({}, 0), ({"cap": 1.0}, 3)], ids=["capped", "no cap"])
-def test_a_site_that_inflates_its_count_and_skips_cannot_use_up_a_run_unnoticed(
+def test_a_device_that_inflates_its_count_and_skips_cannot_use_up_a_run_unnoticed(
     tmp_path: Path, cap: dict[str, float], skipped: int
 ) -> None:
     experiment = with_scripts(4, count=5, tolerate=1, **cap)
@@ -185,7 +185,7 @@ def test_the_advice_after_too_many_skipped_rounds_works(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("settings", [{"tolerate": 0}, {"tolerate": 1, "always_await": [3]}])
-def test_a_slow_site_contributes_to_every_round(
+def test_a_slow_device_contributes_to_every_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
     for module, name in (

@@ -121,7 +121,7 @@ def test_evaluate_changes_no_model_and_reports_of_own_weights_select_nothing() -
 
 
 @pytest.mark.long
-def test_the_selection_continues_without_a_retired_site() -> None:
+def test_the_selection_continues_without_a_retired_device() -> None:
     experiment = with_scripts(preset="fedavg", rounds=2)
     options: dict[str, Any] = {"out": "out", "engine": "inprocess", "progress": False}
     comlad.run(experiment, **options)
@@ -199,7 +199,7 @@ def assert_same_best(directory: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("rounds", "is_last_best"), [(1, True), (15, False)])
-def test_only_a_site_that_saves_downloads_the_best_model(
+def test_only_a_device_that_saves_downloads_the_best_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rounds: int, is_last_best: bool
 ) -> None:
     prepared = reporting(built_in(rounds=rounds, preset="fedavg"))
@@ -226,7 +226,7 @@ def test_only_a_site_that_saves_downloads_the_best_model(
 
 
 @pytest.mark.long
-def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
+def test_a_restarted_device_gets_the_best_model_from_a_restarted_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared = reporting(built_in(preset=LOW_BANDWIDTH))
@@ -250,7 +250,7 @@ def test_a_restarted_site_gets_the_best_model_from_a_restarted_server(
 
 
 @pytest.mark.long
-def test_a_site_that_keeps_running_completes_the_directory_of_its_killed_predecessor(
+def test_a_device_that_keeps_running_completes_the_directory_of_its_killed_predecessor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     prepared = reporting(built_in(preset="fedavg"))

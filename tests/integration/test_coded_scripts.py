@@ -108,18 +108,18 @@ def test_one_sgd_step_matches_the_built_in_lad(engine: Any, settings: list[str])
     assert_matches_built_in(model, *settings)
 
 
-def test_restarts_of_the_server_and_of_a_site_change_nothing(tmp_path: Path) -> None:
+def test_restarts_of_the_server_and_of_a_device_change_nothing(tmp_path: Path) -> None:
     tables = scripts(f"devices.quorum={COUNT}", "devices.too_few=wait")
     Path("hold").touch()
 
     with ExitStack() as stack:
 
-        def start_site(address: str, device: int) -> Any:
+        def start_script_device(address: str, device: int) -> Any:
             options = ["--device", device, "--", sys.executable, coded_script.__file__, "hold:0"]
             return stack.enter_context(devices(address, None, options=options))[0]
 
         with serving(tables, tmp_path) as first:
-            sites = [start_site(first.address, device) for device in range(COUNT)]
+            sites = [start_script_device(first.address, device) for device in range(COUNT)]
             wait_until(Path("holding").exists, "round 2")
             wait_until(lambda: len(logged(1)) == 3, "round 2 on device 1")
             first.process.send_signal(signal.SIGTERM)
@@ -129,7 +129,7 @@ def test_restarts_of_the_server_and_of_a_site_change_nothing(tmp_path: Path) -> 
 
         Path("hold").unlink()
         with serving(tables, tmp_path, "--resume", listen=first.address) as last:
-            start_site(first.address, 1)
+            start_script_device(first.address, 1)
             last.finish()
 
     assert_matches_built_in(np.load("out/model.npy"))
@@ -167,7 +167,7 @@ def test_a_script_that_ignores_its_subsets_ends_comlad_run(engine: str) -> None:
     assert "has not read round.subsets" in done.stderr
 
 
-def test_only_the_site_with_outdated_subsets_stops(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_the_device_with_outdated_subsets_stops(caplog: pytest.LogCaptureFixture) -> None:
     tables = scripts("coding.tasks=rotating", habits="read-once:2 skip:3")
 
     comlad.run(tables, out="out", progress=False)

@@ -121,7 +121,7 @@ def test_does_not_present_an_old_evaluation_as_that_of_a_new_model() -> None:
 
 
 @pytest.mark.long
-def test_names_a_site_without_metrics() -> None:
+def test_names_a_device_without_metrics() -> None:
     assert run(scripts("silent-0"), "out") == 0
 
     warnings = summary_in(Path("out"))["warnings"]

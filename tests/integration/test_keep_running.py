@@ -61,7 +61,7 @@ def site(address: str, *command: str) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def site_log() -> str:
+def device_log() -> str:
     return Path("site.log").read_text("utf-8")
 
 
@@ -91,7 +91,7 @@ class TestChangedSettings:
         with site(address, *SCRIPT) as script:
             stop_in_round_2(experiment(step=1), address)
             weight, summary = finish(experiment(step=10, rounds=5), address)
-            assert script.wait(PATIENCE_S) == 0, site_log()
+            assert script.wait(PATIENCE_S) == 0, device_log()
 
         assert weight == 2 * 1 + 3 * 10
         assert started_scripts() == [f"{summary['run_id']} first"]
@@ -106,7 +106,7 @@ class TestChangedSettings:
         with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
             stop_in_round_2(experiment(step=1), address)
             weight, summary = finish(experiment(step=10), address)
-            assert device.wait(PATIENCE_S) == 0, site_log()
+            assert device.wait(PATIENCE_S) == 0, device_log()
 
         assert weight == 2 * 1 + 2 * 10
         assert len(started_scripts()) == 2
@@ -119,10 +119,10 @@ class TestChangedSettings:
             stop_in_round_2(experiment(step=1), address)
             Path("edited").touch()
             _, summary = finish(experiment(step=10), address)
-            assert device.wait(PATIENCE_S) == 0, site_log()
+            assert device.wait(PATIENCE_S) == 0, device_log()
 
         assert summary["lost_states"]
-        assert "has lost its state after round 1" in site_log()
+        assert "has lost its state after round 1" in device_log()
 
     @pytest.mark.long
     def test_a_directly_started_script_that_keeps_the_old_value_fails(self) -> None:
@@ -136,7 +136,7 @@ class TestChangedSettings:
                 summary = server.stop()
 
         assert summary["rounds"] == 2
-        assert "run.config['step'] has changed from 1 to 10, but the script read" in site_log()
+        assert "run.config['step'] has changed from 1 to 10, but the script read" in device_log()
 
     @pytest.mark.long
     def test_a_script_whose_state_has_decayed_the_old_value_fails(self) -> None:
@@ -194,7 +194,7 @@ def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_re
 
 
 @pytest.mark.long
-def test_a_site_takes_part_in_one_run_after_another() -> None:
+def test_a_device_takes_part_in_one_run_after_another() -> None:
     address = free_address()
     with site(address, *DEVICE, "--keep-running", "--save=models", "--", *SCRIPT) as device:
         selecting = experiment(step=1) | {"evaluation": {"maximize": "site_weight"}}
@@ -213,16 +213,18 @@ def test_a_site_takes_part_in_one_run_after_another() -> None:
 
         # The script fails in this run, because its setting is missing.
         with loopback_server(experiment("broken"), Path("broken"), listen=address) as server:
-            wait_until(lambda: "trying again in 2 s" in site_log(), "the second failure")
+            wait_until(lambda: "trying again in 2 s" in device_log(), "the second failure")
             server.stop()
 
         stop_in_round_2(experiment("replaced", step=100), address, "replaced")
         last_weight, last = finish(experiment("../last", step=1), address, "last")
-        wait_until(lambda: site_log().count("waiting for the next run") == 3, "the end of the run")
+        wait_until(
+            lambda: device_log().count("waiting for the next run") == 3, "the end of the run"
+        )
         assert device.poll() is None
 
     assert (first_weight, extended_weight, last_weight) == (4, 6, 4)
-    assert "run.config has no key 'step'; add it to [script]" in site_log()
+    assert "run.config has no key 'step'; add it to [script]" in device_log()
     assert started_scripts()[-1] == f"{last['run_id']} ../last"
     saved = {path.parent.name: np.load(path).item() for path in Path("models").glob("*/model.npy")}
     assert saved == {
@@ -252,7 +254,7 @@ def test_the_privacy_budget_holds_across_runs() -> None:
             with loopback_server(tables, Path(directory), listen=address) as server:
                 server.finish()
         with loopback_server(tables, Path("third"), listen=address) as server:
-            wait_until(lambda: site_log().count("exceeds --max-epsilon") == 2, "two refusals")
+            wait_until(lambda: device_log().count("exceeds --max-epsilon") == 2, "two refusals")
             assert server.stop()["accepted"] == 0
         assert device.poll() is None
 

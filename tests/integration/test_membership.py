@@ -245,21 +245,23 @@ def issue_certificate(directory: str, holder: object) -> Path:
 
 
 @pytest.mark.long
-def test_a_sixth_site_joins_and_one_retires_in_the_middle_of_a_run(tmp_path: Path) -> None:
+def test_a_sixth_device_joins_and_one_retires_in_the_middle_of_a_run(tmp_path: Path) -> None:
     comlad.save_initial(training_script.new_model(), "initial.safetensors")
     main(["keys", "ca", "--init"])
     server_keys = issue_certificate("server", "server")
 
     with ExitStack() as stack:
 
-        def start_site(address: str, device: int, faults: Sequence[str] = ()) -> Any:
+        def start_script_device(address: str, device: int, faults: Sequence[str] = ()) -> Any:
             keys = issue_certificate(f"site-{device}", device).absolute()
             script = [sys.executable, training_script.__file__, *faults]
             options = ["--keys", keys, "--state", f"state-{device}", "--", *script]
             return stack.enter_context(devices(address, None, options=options))[0]
 
         with serving(scripts(4, FIVE), tmp_path, keys=server_keys) as first:
-            sites = [start_site(first.address, device, ["wait:0:2"]) for device in range(5)]
+            sites = [
+                start_script_device(first.address, device, ["wait:0:2"]) for device in range(5)
+            ]
             wait_until(Path("waiting-0").exists, "round 2")
             first.process.send_signal(signal.SIGTERM)
             first.end()
@@ -268,7 +270,7 @@ def test_a_sixth_site_joins_and_one_retires_in_the_middle_of_a_run(tmp_path: Pat
         resumed = scripts(4, CHANGED)
         with serving(resumed, tmp_path, "--resume", listen=first.address, keys=server_keys) as last:
             refusal = sites.pop(2).communicate(timeout=PATIENCE_S)[1]
-            sites.append(start_site(first.address, 5))
+            sites.append(start_script_device(first.address, 5))
             summary = last.finish()
         statuses = [site.wait(PATIENCE_S) for site in sites]
 

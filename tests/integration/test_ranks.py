@@ -66,7 +66,7 @@ def server_for(count: int = 1, rounds: int = 2, **changes: Any) -> Iterator[Serv
         yield server
 
 
-def run_site(function: Callable[..., Any], *arguments: Any, **options: Any) -> list[Outcome]:
+def run_one_device(function: Callable[..., Any], *arguments: Any, **options: Any) -> list[Outcome]:
     """Run the ranks of the only site of a run."""
     with server_for(rounds=options.pop("rounds", 2), **options.pop("tables", {})) as server:
         variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
@@ -115,7 +115,7 @@ def kill_with_descendants(process: subprocess.Popen[bytes]) -> None:
                 member.kill()
 
 
-def test_ddp_and_fsdp_match_fedavg_by_hand_after_both_sites_are_killed() -> None:
+def test_ddp_and_fsdp_match_fedavg_by_hand_after_both_devices_are_killed() -> None:
     with server_for(count=2, rounds=4) as server:
         with torchrun(server.address, 0, "ddp", "2"), torchrun(server.address, 1, "fsdp", "2"):
             wait_until(lambda: server.rounds_closed() > 0, "the first round")
@@ -168,7 +168,7 @@ def _train_hybrid_shards(rank: int) -> Any:
 
 
 def test_hybrid_shards_are_saved_and_trained_like_the_plain_model() -> None:
-    outcomes = run_site(_train_hybrid_shards, size=4)
+    outcomes = run_one_device(_train_hybrid_shards, size=4)
 
     expected = rank_script.fedavg_by_hand(count=1, rounds=2, ranks=4)[0].state_dict()
     for outcome in outcomes:
@@ -202,7 +202,7 @@ def _measure_on_rank_0(rank: int, wrapper: str) -> Any:
 
 @pytest.mark.parametrize("wrapper", ["ddp", "fsdp"])
 def test_measuring_on_rank_0_alone_keeps_the_ranks_in_step(wrapper: str) -> None:
-    outcomes = run_site(_measure_on_rank_0, wrapper)
+    outcomes = run_one_device(_measure_on_rank_0, wrapper)
 
     expected = rank_script.fedavg_by_hand(count=1, rounds=2)[0].state_dict()
     for outcome in outcomes:
@@ -231,7 +231,7 @@ def test_all_ranks_get_the_same_seed_and_subsets_and_one_must_read_them() -> Non
 
     def run_readers(*ranks: int) -> list[Outcome]:
         shutil.rmtree("out", ignore_errors=True)
-        return run_site(_read_subsets, list(ranks), tables=coded)
+        return run_one_device(_read_subsets, list(ranks), tables=coded)
 
     first, second = run_readers(0, 1)
     assert first == second
@@ -268,7 +268,7 @@ def run_with_best(loading_ranks: list[int]) -> list[Outcome]:
     comlad.save_initial(network, "initial.safetensors")
     preset = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits": 4}
     tables = {"preset": preset, "evaluation": {"minimize": "site_mse"}}
-    return run_site(_load_best, loading_ranks, rounds=3, tables=tables)
+    return run_one_device(_load_best, loading_ranks, rounds=3, tables=tables)
 
 
 def test_all_ranks_score_and_load_the_best_model_despite_error_feedback() -> None:
@@ -370,7 +370,7 @@ def _end_rounds_differently(rank: int) -> list[int]:
 
 
 def test_all_ranks_skip_a_round_if_one_of_them_has_no_update() -> None:
-    leader, other = run_site(_end_rounds_differently, rounds=4)
+    leader, other = run_one_device(_end_rounds_differently, rounds=4)
 
     assert leader.value == other.value == [0, 1, 2, 3]
     assert other.log == []
@@ -396,7 +396,7 @@ def _forget_ddp(rank: int) -> None:
 
 
 def test_warns_once_of_ranks_that_train_or_evaluate_separately() -> None:
-    leader, other = run_site(_forget_ddp)
+    leader, other = run_one_device(_forget_ddp)
 
     assert errors_of([leader, other]) == ["", ""]
     assert len(leader.log) == 2
@@ -431,7 +431,7 @@ def _fail(rank: int, fault: str, failing_rank: int) -> None:
 def test_an_exception_reaches_the_ranks_that_wait_in_a_training_collective(
     failing_rank: int,
 ) -> None:
-    outcomes = run_site(_fail, "raise", failing_rank, size=3)
+    outcomes = run_one_device(_fail, "raise", failing_rank, size=3)
 
     assert outcomes.pop(failing_rank).error == "ValueError: the disk is full"
     message = f"rank {failing_rank} has failed: ValueError: the disk is full"
@@ -449,7 +449,7 @@ def test_an_exception_reaches_the_ranks_that_wait_in_a_training_collective(
     ],
 )
 def test_a_mistake_on_one_rank_ends_all_ranks_with_its_message(fault: str, message: str) -> None:
-    outcomes = run_site(_fail, fault, 1)
+    outcomes = run_one_device(_fail, fault, 1)
 
     assert all(message in error for error in errors_of(outcomes)), outcomes
 
@@ -462,7 +462,7 @@ def test_a_mistake_on_one_rank_ends_all_ranks_with_its_message(fault: str, messa
     ],
 )
 def test_does_not_wait_for_a_rank_that_has_left(fault: str, message: str) -> None:
-    leader, _ = run_site(_fail, fault, 1)
+    leader, _ = run_one_device(_fail, fault, 1)
 
     assert message in leader.error
 
@@ -540,13 +540,13 @@ def test_ranks_may_initialize_their_process_group_after_joining() -> None:
     assert_close(load_file("out/model.safetensors"), expected)
 
 
-def test_processes_with_different_devices_and_no_process_group_are_separate_sites() -> None:
+def test_processes_with_different_devices_and_no_process_group_are_separate_devices() -> None:
     outcomes = run_late(devices=[0, 1], wrapper="")
 
     assert [(outcome.value, outcome.error) for outcome in outcomes] == [(0, ""), (1, "")]
 
 
-def test_separate_sites_must_not_train_together() -> None:
+def test_separate_devices_must_not_train_together() -> None:
     errors = errors_of(run_late(devices=[0, 1], wrapper="ddp"))
 
     assert all("joined alone, but now trains as one of 2 ranks" in error for error in errors), (

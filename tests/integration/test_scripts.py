@@ -128,7 +128,7 @@ def wait_for_exit(pid: int) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str) -> None:
+def test_matches_fedavg_by_hand_and_gives_every_device_the_final_model(engine: str) -> None:
     done = run(experiment(), engine)
 
     assert done.returncode == 0, done.stderr
@@ -150,7 +150,7 @@ def test_matches_fedavg_by_hand_and_gives_every_site_the_final_model(engine: str
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_site_keeps_its_own_weights_without_the_final_model(engine: str) -> None:
+def test_a_device_keeps_its_own_weights_without_the_final_model(engine: str) -> None:
     done = run(experiment(count=2, rounds=1, devices={"final_model": False}), engine)
 
     assert done.returncode == 0, done.stderr
@@ -353,7 +353,7 @@ def test_a_study_counts_the_bytes_per_round_without_a_final_report() -> None:
 
 
 @pytest.mark.long
-def test_a_killed_site_and_a_killed_server_continue_the_run(tmp_path: Path) -> None:
+def test_a_killed_device_and_a_killed_server_continue_the_run(tmp_path: Path) -> None:
     tables = experiment(rounds=6, devices={"quorum": 3})
     address = free_address()
     with ExitStack() as stack:
@@ -492,7 +492,7 @@ def test_tracks_site_metrics_at_the_round_of_their_model(monkeypatch: pytest.Mon
 
 
 @pytest.mark.long
-def test_a_site_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> None:
+def test_a_device_that_inflates_its_count_and_then_skips_cannot_block_rounds() -> None:
     faults = ["inflate:4:0", "forget:4:1", "forget:4:2", "forget:4:3"]
     tables = experiment(*faults, count=5, devices={"tolerate": 1}, aggregator=ROBUST)
     warning = "device 4 reports 1,000,000 samples, but its weight is capped"

@@ -148,7 +148,7 @@ def test_skips_a_round_without_a_finite_loss_and_keeps_the_scores() -> None:
     assert (closed.state.aggregator_state["states"] == before.aggregator_state["states"]).all()
 
 
-def test_names_a_site_whose_norm_overflows() -> None:
+def test_names_a_device_whose_norm_overflows() -> None:
     run = comlad.run(experiment('attack={kind="constant",value=1e308}'), progress=False)
 
     assert run.metrics["accuracy"] > 0.8

@@ -42,7 +42,7 @@ class Driver:
         count: N.
         aggregator: The [aggregator] table, or only its kind.
         is_weighted: Weigh updates by the sample counts that devices claim.
-        has_site_data: Give the devices their own data, even if updates are unweighted.
+        has_device_data: Give the devices their own data, even if updates are unweighted.
         connected: The devices that join at time 0, each in its own process (default: all).
         was_absent: As for `Coordinator`.
         devices: Further keys of the [devices] table.
@@ -59,13 +59,13 @@ class Driver:
         *,
         aggregator: str | Mapping[str, Any] = "median",
         is_weighted: bool = False,
-        has_site_data: bool = False,
+        has_device_data: bool = False,
         connected: Collection[int] | None = None,
         was_absent: Set[int] | None = None,
         **devices: Any,
     ) -> None:
         tables: dict[str, Any] = {}
-        if is_weighted or has_site_data:
+        if is_weighted or has_device_data:
             weights = "samples" if is_weighted else "equal"
             tables["problem"] = _WEIGHTED_PROBLEM | {"weights": weights}
         prepared = small(

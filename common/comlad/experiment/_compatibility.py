@@ -368,7 +368,7 @@ _CODED_SCRIPTS = Condition(
     "training scripts with [coding]",
     lambda run: _SCRIPTS.applies(run) and _SHARED_SUBSETS.applies(run),
 )
-_SITE_DATA = Condition(
+_DEVICE_DATA = Condition(
     'training scripts or [problem] data = "devices"',
     lambda run: _SCRIPTS.applies(run) or _DATA_ON_DEVICES.applies(run),
 )
@@ -852,7 +852,7 @@ CONFLICTS: tuple[Conflict, ...] = (
     ),
     Requires(
         _RETIRED_DEVICES,
-        _SITE_DATA,
+        _DEVICE_DATA,
         reason=(
             "otherwise the server splits the data into one subset per id, and a subset would be "
             "lost"

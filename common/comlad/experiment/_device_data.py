@@ -20,7 +20,7 @@ from comlad.rounds import Secrets
 
 
 class HeldOutEvaluator:
-    """A `SiteEvaluator` that measures models on the samples that devices hold out.
+    """A `DeviceEvaluator` that measures models on the samples that devices hold out.
 
     Args:
         problem: A problem with data = "devices".

@@ -154,7 +154,7 @@ class Experiment:
         return isinstance(self.problem, External)
 
     @property
-    def has_site_data(self) -> bool:
+    def has_device_data(self) -> bool:
         """True if each device brings its own data, which the server never sees."""
         return self.uses_scripts or is_on_devices(self.problem)
 
@@ -242,7 +242,7 @@ class Experiment:
             tolerate,
             _without(certified_counts, dropped),
             devices.cap,
-            are_trusted=not self.has_site_data,
+            are_trusted=not self.has_device_data,
             caps_by_default=True,
         )
 

@@ -43,7 +43,7 @@ from comlad.rounds._evaluation import (
     SITE_PREFIX,
     Estimates,
     Evaluation,
-    SiteReport,
+    MetricReport,
     is_local_metric,
 )
 from comlad.rounds._plan import (
@@ -97,10 +97,10 @@ __all__ = [
     "Estimates",
     "Evaluation",
     "LastAccepted",
+    "MetricReport",
     "RoundPlan",
     "Secrets",
     "ServerState",
-    "SiteReport",
     "StateHistory",
     "StateRequest",
     "UpdateCache",

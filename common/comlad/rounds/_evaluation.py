@@ -146,7 +146,7 @@ class Estimates(NamedTuple):
     states: Mapping[int, StateVectors]
 
 
-class SiteReport(NamedTuple):
+class MetricReport(NamedTuple):
     """A device's metrics of the model that it received in a round; finite, but not verified."""
 
     round: int

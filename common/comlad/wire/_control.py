@@ -9,7 +9,7 @@ import numpy as np
 
 from comlad.errors import ConfigError, ErrorCode, MessageError, Status
 from comlad.problems.datasets import Scales
-from comlad.rounds import Arithmetic, SiteReport
+from comlad.rounds import Arithmetic, MetricReport
 from comlad.rounds.stages import Failure
 from comlad.system.tls import PeerIdentity
 from comlad.v1 import training_pb2 as pb
@@ -317,7 +317,7 @@ def report_bound(devices: int) -> int:
     return _REPORT_BYTES_PER_DEVICE * devices + header_bytes
 
 
-def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, SiteReport]]:
+def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, MetricReport]]:
     """Return a Report's round and the report of each device by id, or raise MessageError."""
     report = parse_event(data, "report", report_bound(len(stream))).report
     round = report.round
@@ -327,7 +327,7 @@ def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, Sit
         message = f"the parts of a Report must have distinct slots below {len(stream)}"
         raise MessageError(message, key="parts")
 
-    by_device = {stream[part.slot]: SiteReport(round, _parse_metrics(part)) for part in parts}
+    by_device = {stream[part.slot]: MetricReport(round, _parse_metrics(part)) for part in parts}
     return round, by_device
 
 

@@ -9,13 +9,13 @@ Read `_run.py` first: it is the API that a script uses. `_channel.py` describes 
 """
 
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
+from comlad_device.script._communicator import RANKS_LOGGER
 from comlad_device.script._facts import Readings, RunFacts
 from comlad_device.script._failures import FailureReports, failure_in, failure_of_exit
 from comlad_device.script._guards import FROZEN_LOGGER
 from comlad_device.script._initial import save_initial
 from comlad_device.script._inspection import LoggedWarning, TensorEntry, TensorKind
 from comlad_device.script._run import Round, Run, join
-from comlad_device.script._site import RANKS_LOGGER
 from comlad_device.script._snapshots import SnapshotVersions
 
 __all__ = [

@@ -11,7 +11,7 @@ import numpy as np
 from comlad.arrays.blocks import blocks
 from comlad.arrays.tensors import Array, Layout, is_half_precision, total_size, views
 from comlad.errors import Notice
-from comlad_device.script._site import Site
+from comlad_device.script._communicator import Communicator
 from comlad_device.script.model import ModelTensors, plain_parts
 
 # `comlad check` recognizes the warnings about frozen tensors by the name of their logger.
@@ -37,8 +37,8 @@ class Fingerprint(NamedTuple):
 class Guards:
     """Watches the rounds of one script. All ranks of a site must call its methods."""
 
-    def __init__(self, site: Site, layout: Layout) -> None:
-        self._site = site
+    def __init__(self, communicator: Communicator, layout: Layout) -> None:
+        self._communicator = communicator
         self._layout = layout
         self._fingerprints: dict[str, Fingerprint] | None = None
         self._has_checked_rounding = False
@@ -61,7 +61,7 @@ class Guards:
 
     def initial_frozen_warning(self, tensors: ModelTensors) -> Notice | None:
         """Warn if the frozen tensors of any rank differ from those of the initial model."""
-        checksums = self._site.exchange(tensors.frozen_checksum())
+        checksums = self._communicator.exchange(tensors.frozen_checksum())
         if self._layout.frozen is None or set(checksums) == {self._layout.frozen}:
             return None
         return Notice(
@@ -74,7 +74,7 @@ class Guards:
         """Remember what the warnings need of the model, whose flat weights are `start`."""
         if self._fingerprints is None:
             self._fingerprints = self._frozen_fingerprints(tensors)
-        if self._site.is_leader and not self._has_checked_rounding:
+        if self._communicator.is_leader and not self._has_checked_rounding:
             self._magnitudes = {
                 name: np.abs(_sample(values))
                 for name, values in views(self._layout.parameters, start)
@@ -92,7 +92,7 @@ class Guards:
             if before.dtype == current.dtype and before.sums != current.sums:
                 changed_here.append(name)
 
-        changed = sorted(set().union(*self._site.exchange(changed_here)))
+        changed = sorted(set().union(*self._communicator.exchange(changed_here)))
         self._changed_frozen += changed
         return _describe_changed_frozen(changed) if changed else None
 
@@ -115,7 +115,7 @@ class Guards:
             tensors: The trained model.
             change: The flat weights at the start of the round minus the trained weights.
         """
-        if not self._site.is_leader:
+        if not self._communicator.is_leader:
             return None
 
         shapes = self._layout.parameters

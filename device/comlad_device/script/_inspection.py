@@ -17,8 +17,8 @@ from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
+from comlad_device.script._communicator import Communicator
 from comlad_device.script._initial import write_initial
-from comlad_device.script._site import Site
 from comlad_device.script._unsaved import UnsavedObjects
 from comlad_device.script.model import ModelTensors
 
@@ -47,12 +47,12 @@ class Inspection:
     """Inspects one rank of a script. All ranks must call its methods.
 
     Args:
-        site: The script's site.
+        communicator: Connects the script's ranks to the device.
         state: The argument of `comlad.join`.
     """
 
-    def __init__(self, site: Site, state: Any) -> None:
-        self._site = site
+    def __init__(self, communicator: Communicator, state: Any) -> None:
+        self._communicator = communicator
         self._unsaved = UnsavedObjects(state)
         self._recorder = _WarningRecorder()
         self._first_checksums: dict[str, int] = {}  # of the generators, as the script left them
@@ -63,8 +63,10 @@ class Inspection:
     def send_inventory(self, tensors: ModelTensors, path: str | None) -> None:
         """Write the initial file to `path`, unless that is None, and then list the tensors."""
         if path is not None:
-            write_initial(tensors, Path(path), is_writer=self._site.is_leader)
-        self._site.send("inventory", tensors=_list_tensors(tensors), ranks=self._site.size)
+            write_initial(tensors, Path(path), is_writer=self._communicator.is_leader)
+        self._communicator.send(
+            "inventory", tensors=_list_tensors(tensors), ranks=self._communicator.size
+        )
 
     def begin_round(self, number: int, varied: Collection[str]) -> None:
         """Seed the global random generators, so that a restarted script can repeat the round.
@@ -88,13 +90,13 @@ class Inspection:
     def end_round(self) -> None:
         """Send what all ranks have observed since the last round."""
         warnings = []
-        for rank_warnings in self._site.exchange(self._recorder.take()):
+        for rank_warnings in self._communicator.exchange(self._recorder.take()):
             warnings += rank_warnings
-        self._site.send(
+        self._communicator.send(
             "observations",
             warnings=warnings,
             unsaved=self._unsaved.after_round(),
-            generators=self._site.exchange(_generator_checksums()),
+            generators=self._communicator.exchange(_generator_checksums()),
             first_generators=self._first_checksums,
         )
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from comlad.errors import ConfigError
-from comlad_device.script._site import Site
+from comlad_device.script._communicator import Communicator
 
 _LAUNCHER_VARIABLES = ("RANK", "MASTER_ADDR", "MASTER_PORT")
 _LAUNCH_HINT = (
@@ -19,24 +19,24 @@ _LAUNCH_HINT = (
 )
 
 
-def find_site(options: Mapping[str, Any]) -> Site:
+def find_communicator(options: Mapping[str, Any]) -> Communicator:
     """Return the site of this process. With several ranks, this waits for all of them.
 
     Args:
         options: The connection options of `comlad.join`.
     """
     if not _has_several_ranks():
-        return Site()
+        return Communicator()
 
     from comlad_device.script.ranks import join_ranks
 
     return join_ranks(options)
 
 
-def check_all_ranks_joined(site: Site) -> None:
+def check_all_ranks_joined(communicator: Communicator) -> None:
     """Raise ConfigError if a process that has joined alone has since become one of many ranks."""
     size = _process_group_size()
-    if site.size == 1 and size is not None and size > 1:
+    if communicator.size == 1 and size is not None and size > 1:
         problem = f"this process joined alone, but now trains as one of {size} ranks"
         raise ConfigError(f"{problem}; {_LAUNCH_HINT}", code="conflict")
 

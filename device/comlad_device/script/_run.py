@@ -20,7 +20,7 @@ from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFact
 from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
-from comlad_device.script._launch import check_all_ranks_joined, find_site
+from comlad_device.script._launch import check_all_ranks_joined, find_communicator
 from comlad_device.script._scores import Evaluate, Scores
 from comlad_device.script._snapshots import SnapshotSender
 from comlad_device.script._state import ScriptState
@@ -157,15 +157,15 @@ class Run:
         self._is_over = False  # true once the metrics of the final model have been sent
         self._inspection: Inspection | None = None  # only under `comlad check`
 
-        self._site = find_site(options)
+        self._communicator = find_communicator(options)
         self._cleanup = ExitStack()
         try:
             self._scores = Scores(model, keep_local, evaluate)
             tensors = ModelTensors(model, keep_local, buffers)
             self._state = ScriptState(model, keep_local, state)
-            self._snapshots = SnapshotSender(self._site, self._state)
-            self._site.connect(self._cleanup)
-            self._site.send("join", **options)
+            self._snapshots = SnapshotSender(self._communicator, self._state)
+            self._communicator.connect(self._cleanup)
+            self._communicator.send("join", **options)
             welcome = self._receive_welcome(tensors, state)
             self.device: int = welcome["device"]
             self._facts = FactReader(RunFacts(**welcome["facts"]))
@@ -174,8 +174,8 @@ class Run:
             self.seed: int = welcome["seed"]
             self._layout = Layout.from_json(welcome["layout"])
             self._is_weighted = welcome["weighs"]
-            self._subsets = SubsetReader(self._site, is_coded=welcome["is_coded"])
-            self._guards = Guards(self._site, self._layout)
+            self._subsets = SubsetReader(self._communicator, is_coded=welcome["is_coded"])
+            self._guards = Guards(self._communicator, self._layout)
             self._send_ready(tensors)
         except BaseException as error:
             self._close(error)
@@ -197,11 +197,11 @@ class Run:
         return self._facts.read("run.device_count").device_count
 
     def _receive_welcome(self, tensors: ModelTensors, state: Any) -> dict[str, Any]:
-        message = self._site.receive()
+        message = self._communicator.receive()
         if message.event == "inspect":
-            self._inspection = Inspection(self._site, state)
+            self._inspection = Inspection(self._communicator, state)
             self._inspection.send_inventory(tensors, message.fields["initial"])
-            message = self._site.receive()
+            message = self._communicator.receive()
         return message.fields
 
     def _send_ready(self, tensors: ModelTensors) -> None:
@@ -213,9 +213,9 @@ class Run:
         if warning := self._guards.initial_frozen_warning(tensors):
             self._warn(warning, frozen_logger)
 
-        weights = self._site.initial_vector(layout.parameters, layout.dtype)
-        self._site.read(ModelTensors.read_into, tensors, layout.parameters, weights)
-        self._site.send(
+        weights = self._communicator.initial_vector(layout.parameters, layout.dtype)
+        self._communicator.read(ModelTensors.read_into, tensors, layout.parameters, weights)
+        self._communicator.send(
             "ready",
             weights,
             has_local_tensors=bool(tensors.local),
@@ -224,7 +224,7 @@ class Run:
         )
 
     def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
-        if self._site.is_leader:
+        if self._communicator.is_leader:
             notice = replace(notice, devices=(self.device,))
             log_notice(logger, notice.with_prefix(f"comlad: device {self.device}: "))
 
@@ -245,7 +245,7 @@ class Run:
             message = self._snapshots.next_task()
         if message.event == "evaluate":
             self._evaluate_global_model(message)
-            message = self._site.receive()
+            message = self._communicator.receive()
         self._facts.update(RunFacts(**message.fields["facts"]))
         if message.event == "no-final":
             self._warn(_NO_FINAL_MODEL)
@@ -257,7 +257,7 @@ class Run:
         self._has_final_model = message.event == "final"
         if message.fields["evaluate"]:
             self._load(weights, buffers)
-            self._scores.evaluate(is_leader=self._site.is_leader)
+            self._scores.evaluate(is_leader=self._communicator.is_leader)
         tensors = self._load(weights, buffers)
         self._scores.loaded(is_global=is_global)
         if self._has_final_model:
@@ -266,7 +266,7 @@ class Run:
         # Read the weights back, because a half-precision model has rounded them. The update is
         # measured from the rounded weights, so that the rounding error is not part of it.
         shapes = self._layout.parameters
-        start = self._site.read(ModelTensors.read_rounded_into, tensors, shapes, weights)
+        start = self._communicator.read(ModelTensors.read_rounded_into, tensors, shapes, weights)
         self._guards.begin_round(tensors, start)
         if self._inspection is not None:
             self._inspection.begin_round(message.fields["number"], message.fields["varied"])
@@ -278,15 +278,15 @@ class Run:
         """Evaluate the global model, before a round that starts from a different model."""
         self._facts.update(RunFacts(**message.fields["facts"]))
         self._load(*message.vectors)
-        self._site.send("loaded")
-        self._scores.evaluate(is_leader=self._site.is_leader)
+        self._communicator.send("loaded")
+        self._scores.evaluate(is_leader=self._communicator.is_leader)
 
     def _score(self, message: Message) -> None:
         """Evaluate the global model of the round that the script has just trained."""
         self._load(*message.vectors)
         self._scores.put_back(message.fields["metrics"])
-        self._scores.evaluate(is_leader=self._site.is_leader)
-        self._site.send("reply", metrics=self._scores.take())
+        self._scores.evaluate(is_leader=self._communicator.is_leader)
+        self._communicator.send("reply", metrics=self._scores.take())
         self._snapshots.is_due = message.fields["needs_snapshot"]
 
     def _end_loop(self) -> NoReturn:
@@ -298,8 +298,8 @@ class Run:
     def _load(self, weights: Array, buffers: Array) -> ModelTensors:
         """Copy flat vectors into the model, and return its tensors."""
         tensors = self._tensors()
-        self._site.load(tensors, self._layout.parameters, weights)
-        self._site.load(tensors, self._layout.buffers, buffers)
+        self._communicator.load(tensors, self._layout.parameters, weights)
+        self._communicator.load(tensors, self._layout.buffers, buffers)
         return tensors
 
     def report(self, metrics: Mapping[str, Any]) -> None:
@@ -325,9 +325,9 @@ class Run:
         if not self._has_final_model or self._is_over:
             raise ComladError("call run.load_best() once, after the loop and in the `with` block")
         self._is_over = True
-        self._site.send("reply", metrics=self._scores.take(), wants_best=True)
+        self._communicator.send("reply", metrics=self._scores.take(), wants_best=True)
 
-        message = self._site.receive()
+        message = self._communicator.receive()
         if message.event != "best":
             self._warn(_NO_BEST_MODEL)
             return None
@@ -350,7 +350,9 @@ class Run:
         with self._cleanup:
             if self._has_final_model:
                 failure = None if is_clean_exit(error) else failure_of_error(error)
-                self._site.leave(error, "reply", metrics=self._scores.take(), failure=failure)
+                self._communicator.leave(
+                    error, "reply", metrics=self._scores.take(), failure=failure
+                )
                 return
 
             if error is None:
@@ -360,7 +362,7 @@ class Run:
                 reason = f"raised {type(error).__name__}: {error}".removesuffix(": ")
             where = "" if self._round is None else f" in round {self._round.number}"
             reason = f"the script{where} {reason}"
-            self._site.leave(error, "error", reason=reason, failure=failure_of_error(error))
+            self._communicator.leave(error, "error", reason=reason, failure=failure_of_error(error))
 
     def _tensors(self) -> ModelTensors:
         """Look up the model's tensors and check them again, since the script may change them."""
@@ -432,7 +434,7 @@ class Round:
         self._require_current_facts()
         run = self._run
         layout = run._layout
-        check_all_ranks_joined(run._site)
+        check_all_ranks_joined(run._communicator)
         run._subsets.require_seen(self._subsets)
         tensors = run._tensors()
         count = self._sample_count(samples) if run._is_weighted else 0
@@ -440,17 +442,19 @@ class Round:
         start = self._start
         assert start is not None
         self._start = None
-        change = run._site.read(ModelTensors.subtract_from, tensors, layout.parameters, start)
+        change = run._communicator.read(
+            ModelTensors.subtract_from, tensors, layout.parameters, start
+        )
         buffers = run._buffers.copy()
         with np.errstate(over="ignore", invalid="ignore"):
-            run._site.read(ModelTensors.read_into, tensors, layout.buffers, buffers)
+            run._communicator.read(ModelTensors.read_into, tensors, layout.buffers, buffers)
 
-        name = run._site.decide(lambda: _first_non_finite(layout, change, buffers))
+        name = run._communicator.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:
             problem = f"tensor {name!r} contains NaN or infinity; try a smaller learning rate"
             self._skip(Failure(FailureReason.NON_FINITE, problem))
             return
-        run._site.check_replicas(tensors)
+        run._communicator.check_replicas(tensors)
         if warning := run._guards.update_warning(tensors, change):
             self._warn(warning)
         if warning := run._guards.frozen_warning(tensors):
@@ -468,7 +472,7 @@ class Round:
 
     def _agree_to_end(self, skip_reason: str | None) -> bool:
         """Return True if all ranks send an update. If any rank skips the round, all of them do."""
-        reasons = self._run._site.exchange(skip_reason)
+        reasons = self._run._communicator.exchange(skip_reason)
         skipping = [rank for rank, reason in enumerate(reasons) if reason is not None]
         if not skipping:
             return True
@@ -492,10 +496,10 @@ class Round:
         if self._run._inspection is not None:
             self._run._inspection.end_round()
         seen_facts: Readings = {}
-        for seen_by_rank in self._run._site.exchange(self._run._facts.seen):
+        for seen_by_rank in self._run._communicator.exchange(self._run._facts.seen):
             seen_facts |= seen_by_rank
         fields["seen_facts"] = seen_facts
-        self._run._site.send("reply", *vectors, metrics=self._run._scores.take(), **fields)
+        self._run._communicator.send("reply", *vectors, metrics=self._run._scores.take(), **fields)
 
     def _sample_count(self, samples: Any) -> int:
         hint = 'call round.send(samples=len(dataset)), or set problem.weights = "equal"'
@@ -511,9 +515,9 @@ class Round:
     def _require_current_facts(self) -> None:
         """Leave the run if any rank may have trained with an outdated fact."""
         run = self._run
-        for reason in run._site.exchange(run._facts.outdated_reason()):
+        for reason in run._communicator.exchange(run._facts.outdated_reason()):
             if reason is not None:
-                run._site.send("outdated", reason=reason)
+                run._communicator.send("outdated", reason=reason)
                 raise ComladError(reason, code="mismatch")
         if run._state.conflict is not None:  # a fresh script would restore the same state
             run._state.conflict.check(run._facts)
@@ -524,7 +528,7 @@ class Round:
             raise ComladError(f"{message}; call round.send() once, at the end of the loop body")
 
     def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
-        if self._run._site.is_leader:
+        if self._run._communicator.is_leader:
             device = self._run.device
             prefix = f"comlad: device {device}, round {self.number}: "
             log_notice(logger, replace(notice, devices=(device,)).with_prefix(prefix))

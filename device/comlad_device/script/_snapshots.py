@@ -17,7 +17,7 @@ import numpy as np
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.tensors import Array
 from comlad_device.script._channel import Message
-from comlad_device.script._site import Site
+from comlad_device.script._communicator import Communicator
 from comlad_device.script._state import ScriptState
 
 _INITIAL_VERSION = b""
@@ -30,15 +30,15 @@ class SnapshotSender:
         is_due: True from the moment that the script sends an update until its snapshot follows.
     """
 
-    def __init__(self, site: Site, state: ScriptState) -> None:
-        self._site = site
+    def __init__(self, communicator: Communicator, state: ScriptState) -> None:
+        self._communicator = communicator
         self._state = state
         self._has_state = False  # on any rank; known after `signature`
         self.is_due = False
 
     def signature(self) -> str:
         """The signature of the state of all ranks; empty if the script has no state."""
-        signatures = self._site.exchange(self._state.signature)
+        signatures = self._communicator.exchange(self._state.signature)
         self._has_state = any(signatures)
         if not self._has_state:
             return ""
@@ -47,23 +47,23 @@ class SnapshotSender:
     def send_if_due(self) -> None:
         """Send the snapshot that belongs to the latest update."""
         if self.is_due and self._has_state:
-            snapshots = self._site.gather(self._state.capture())
+            snapshots = self._communicator.gather(self._state.capture())
             vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
-            self._site.send("snapshot", *vectors)
+            self._communicator.send("snapshot", *vectors)
         self.is_due = False
 
     def next_task(self) -> Message:
         """End the previous round, and return the device's next message once the state fits it."""
         self.send_if_due()
-        message = self._site.receive()
+        message = self._communicator.receive()
         if message.event != "restore":
             return message
 
         snapshot = None
         if not message.fields["initial"]:
-            snapshot = self._site.scatter([vector.tobytes() for vector in message.vectors])
+            snapshot = self._communicator.scatter([vector.tobytes() for vector in message.vectors])
         self._state.restore(snapshot)
-        return self._site.receive()
+        return self._communicator.receive()
 
 
 class SnapshotVersions:

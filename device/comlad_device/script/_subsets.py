@@ -9,19 +9,19 @@ The site checks this itself, so a device cannot use the rule to stop the run.
 from collections.abc import Sequence
 
 from comlad.errors import ConfigError
-from comlad_device.script._site import Site
+from comlad_device.script._communicator import Communicator
 
 
 class SubsetReader:
     """Records the subsets that one rank of a script has seen.
 
     Args:
-        site: The script's site.
+        communicator: Connects the script's ranks to the device.
         is_coded: Whether the run uses a gradient code. Otherwise the script need not read them.
     """
 
-    def __init__(self, site: Site, *, is_coded: bool) -> None:
-        self._site = site
+    def __init__(self, communicator: Communicator, *, is_coded: bool) -> None:
+        self._communicator = communicator
         self._is_coded = is_coded
         self._seen: tuple[int, ...] | None = None
 
@@ -35,7 +35,7 @@ class SubsetReader:
         if not self._is_coded:
             return
         # One rank suffices, because it may load the data for the others.
-        seen_by_rank = self._site.exchange(self._seen)
+        seen_by_rank = self._communicator.exchange(self._seen)
         if tuple(subsets) in seen_by_rank:
             return
 

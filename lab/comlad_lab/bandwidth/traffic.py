@@ -12,7 +12,7 @@ from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_s
 from comlad_server.setup import method_for_layout
 
 # Aggregators have requirements, such as validation samples, that do not affect the messages.
-SITE_AGGREGATOR: dict[str, Any] = {"aggregator": {"kind": "mean"}}
+PLACEHOLDER_AGGREGATOR: dict[str, Any] = {"aggregator": {"kind": "mean"}}
 RANGE_NOTE = (
     "A range depends on the updates. Its lower end applies if all devices send the same "
     "coordinates, and its upper end if they choose them independently."
@@ -46,7 +46,7 @@ class Federation:
             ConfigError: The tables are invalid, or do not fit the model.
         """
         run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "external"}}
-        experiment = read_experiment({**run, **tables, **SITE_AGGREGATOR}, directory)
+        experiment = read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
         return expected_message_sizes(method_for_layout(experiment, self.layout))
 
 

@@ -12,7 +12,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
 from comlad.problems import External
 from comlad.rounds import Devices
-from comlad_lab.bandwidth.traffic import SITE_AGGREGATOR
+from comlad_lab.bandwidth.traffic import PLACEHOLDER_AGGREGATOR
 
 Tables = dict[str, Any]
 
@@ -87,7 +87,7 @@ def read_setup(
         require(device_count >= 1, "--devices", device_count, "must be at least 1")
         assignments = [*assignments, f"devices.count={device_count}"]
     all_tables = changed_tables(tables, assignments, tables_directory)
-    tables = _site_tables(all_tables)
+    tables = _device_side_tables(all_tables)
 
     with error_context(f"{path}:") if path else nullcontext():
         experiment = read_experiment(tables, tables_directory)
@@ -118,7 +118,7 @@ def read_setup(
     )
 
 
-def _site_tables(tables: Tables) -> Tables:
+def _device_side_tables(tables: Tables) -> Tables:
     """Remove the settings that only the server or the other devices need."""
     used = {key: value for key, value in tables.items() if key not in _IGNORED_KEYS}
     devices = used.get("devices")
@@ -127,7 +127,7 @@ def _site_tables(tables: Tables) -> Tables:
     problem = used.get("problem")
     if isinstance(problem, dict):
         used["problem"] = {key: problem[key] for key in problem if key not in _IGNORED_PROBLEM_KEYS}
-    return used | SITE_AGGREGATOR
+    return used | PLACEHOLDER_AGGREGATOR
 
 
 def _default_defense(tables: Tables, directory: Path) -> str | None:
@@ -136,7 +136,7 @@ def _default_defense(tables: Tables, directory: Path) -> str | None:
     if not isinstance(aggregator, dict) or "kind" in aggregator:
         return None
 
-    with_defense = _site_tables(tables)
+    with_defense = _device_side_tables(tables)
     del with_defense["aggregator"]
     if aggregator:
         with_defense["aggregator"] = aggregator

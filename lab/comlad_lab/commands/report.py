@@ -153,7 +153,7 @@ def _format_report(
         print(f"  replay    {replay}", file=stream)
     print(file=stream)
 
-    for line in _site_table(summary, status):
+    for line in _device_table_lines(summary, status):
         print(line, file=stream)
 
     if status.rounds > 0:  # an evaluation has no replies, and no traffic in rounds
@@ -168,7 +168,7 @@ def _format_report(
     return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
 
 
-def _site_table(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+def _device_table_lines(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
     """Return the lines of the table of sites, for the width of the terminal."""
     width = min(shutil.get_terminal_size((_MAX_WIDTH, 0)).columns, _MAX_WIDTH)
     table = partial(
@@ -178,8 +178,8 @@ def _site_table(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
         width=max(width, _MIN_WIDTH),
         marked=summary.get("configured_byzantine", ()),
     )
-    lines = table(["state", "site", "staleness", "mean_staleness", "updates", "failure"])
-    without_updates = table(["state", "site", "staleness", "mean_staleness", "failure"])
+    lines = table(["state", "contribution", "staleness", "mean_staleness", "updates", "failure"])
+    without_updates = table(["state", "contribution", "staleness", "mean_staleness", "failure"])
     is_measured = any(device.relative_norm is not None for device in status.devices)
     if is_measured and lines == without_updates:  # these columns did not fit
         lines += ["", *table(["updates"])]

@@ -174,9 +174,13 @@ def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, floa
             seconds = run.totals.seconds
             yield run.totals.row(record)
 
-    final_sites = run.totals.sites
-    if final_sites and final_sites["rounds"] == logged_rounds:
-        yield {"rounds": logged_rounds, "seconds": seconds, **site_metrics(final_sites["metrics"])}
+    final_site_metrics = run.totals.sites
+    if final_site_metrics and final_site_metrics["rounds"] == logged_rounds:
+        yield {
+            "rounds": logged_rounds,
+            "seconds": seconds,
+            **site_metrics(final_site_metrics["metrics"]),
+        }
 
 
 def _wait_for(directory: Path) -> WaitForEnd:

@@ -55,7 +55,7 @@ _FAULT_NAMES = {
     "repeated": "extended rounds",
 }
 # The column groups of the device table.
-_COUNT_COLUMNS: Final = ("state", "site", "staleness", "replies", "mean_staleness", "bytes")
+_COUNT_COLUMNS: Final = ("state", "contribution", "staleness", "replies", "mean_staleness", "bytes")
 _DETAIL_COLUMNS: Final = ("reported", "updates", "claimed", "measured", "failure")
 # Lines reserved for the title, the headings and totals of the device table, and the cursor.
 _RESERVED_LINES = 7
@@ -178,7 +178,7 @@ def status_line(status: RunStatus) -> str:
         *_caught_texts(status),
         _faults_text(status),
         _failures_text(status),
-        *_site_warnings(status),
+        *_device_warnings(status),
         _expiring_text(status),
         status.reason,
     ]
@@ -230,7 +230,7 @@ def _failures_text(status: RunStatus) -> str:
     return f"failed: {join_names(texts, max_count=3)}" if texts else ""
 
 
-def _site_warnings(status: RunStatus) -> list[str]:
+def _device_warnings(status: RunStatus) -> list[str]:
     return [printable(warning, _MAX_WARNING_LENGTH) for warning in status.site_warnings]
 
 
@@ -280,7 +280,9 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     )
 
     lines = [Text("   ".join(_metric_texts(status)))]
-    lines += _site_warning_lines(status, max_lines=height // _WARNINGS_HEIGHT_DIVISOR, width=width)
+    lines += _device_warning_lines(
+        status, max_lines=height // _WARNINGS_HEIGHT_DIVISOR, width=width
+    )
     for warning in (_expiring_text(status), status.reason):
         if warning:
             lines.append(Text(warning, style="yellow"))
@@ -306,11 +308,11 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     return Group(head, *lines, headings, rows)
 
 
-def _site_warning_lines(status: RunStatus, max_lines: int, width: int) -> list["Text"]:
+def _device_warning_lines(status: RunStatus, max_lines: int, width: int) -> list["Text"]:
     """The warnings about the sites. They are cut short if they would crowd out the table."""
     from rich.text import Text
 
-    warnings = _site_warnings(status)
+    warnings = _device_warnings(status)
     lines_each = max(max_lines // max(len(warnings), 1), 1)
     lines = []
     for warning in warnings:

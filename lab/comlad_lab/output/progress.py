@@ -86,8 +86,8 @@ def metric_texts(event: dict[str, Any]) -> dict[str, str]:
             texts[metric] = f"{metric} {value:{number_format}}"
 
     if event.get("sites"):
-        site_texts = describe_metrics(site_metrics(event["sites"]))
-        texts["sites"] = ", ".join(site_texts[:_MAX_SITE_METRICS])
+        descriptions = describe_metrics(site_metrics(event["sites"]))
+        texts["sites"] = ", ".join(descriptions[:_MAX_SITE_METRICS])
     return texts
 
 

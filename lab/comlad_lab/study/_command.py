@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 from comlad.config import require
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad_lab.engines.run import Engine
+from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._file import Study, Tables, find_study, read_study
 from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._search import with_strongest_attacks
-from comlad_lab.study._sites import WaitingSites
 from comlad_lab.study._tuning import Choices
 
 if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
@@ -38,7 +38,7 @@ class Changes:
         engine: The engine to use instead of the study's.
         seed: The only seed to run; takes precedence over `seeds`.
         pdf: Whether to write the figures as PDF too.
-        sites: The real federation that computes the runs.
+        federation: The real federation that computes the runs.
     """
 
     assignments: Sequence[str] = ()
@@ -46,7 +46,7 @@ class Changes:
     engine: Engine | None = None
     seed: int | None = None
     pdf: bool = False
-    sites: WaitingSites | None = None
+    federation: WaitingDevices | None = None
 
     def read(self, path: Path | Tables) -> Study:
         """Read a study from a file or from tables, and apply the overrides."""
@@ -57,8 +57,8 @@ class Changes:
         if self.seed is not None:
             require(0 <= self.seed < 2**63, "--seed", self.seed, "must be between 0 and 2^63 − 1")
             study = replace(study, seeds=(self.seed,))
-        if self.sites is not None:
-            study = replace(study, engine="processes", sites=self.sites)
+        if self.federation is not None:
+            study = replace(study, engine="processes", federation=self.federation)
         return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
 
     def read_checked(self, path: Path | Tables) -> Study:
@@ -84,8 +84,8 @@ class Changes:
             words += ["--seeds", str(self.seeds)]
         if self.engine:
             words += ["--engine", self.engine]
-        if self.sites is not None:
-            words += self.sites.options()
+        if self.federation is not None:
+            words += self.federation.options()
         return shlex.join(words)
 
 
@@ -99,7 +99,7 @@ def run_studies(
         out: The output directory (default: out/NAME). Several studies each get a subdirectory.
         dry_run: Whether to list the runs instead of computing them.
         as_json: Whether to print the results as JSON instead of tables.
-        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of `WaitingSites`,
+        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of `WaitingDevices`,
             and any other fields of `Changes`.
     """
     if all(path.is_dir() for path in paths):
@@ -112,11 +112,11 @@ def run_studies(
         compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
         return
 
-    sites = _take_sites(settings)
+    federation = _take_federation(settings)
     options = RunOptions(
         jobs=settings.pop("jobs"), on=settings.pop("on"), shard=settings.pop("shard")
     )
-    changes = Changes(**settings, sites=sites)
+    changes = Changes(**settings, federation=federation)
     for path in map(find_study, paths):
         study = changes.read_checked(path)
         if out is None:
@@ -141,7 +141,7 @@ def run_studies(
                 print(f"this study uses [tune]: {fix}")
 
 
-def _take_sites(settings: dict[str, Any]) -> WaitingSites | None:
+def _take_federation(settings: dict[str, Any]) -> WaitingDevices | None:
     """Remove --listen and its related options from `settings`, and check them."""
     listen = settings.pop("listen", None)
     keys = settings.pop("keys", None)
@@ -157,7 +157,7 @@ def _take_sites(settings: dict[str, Any]) -> WaitingSites | None:
             problem = f"--{name} cannot be combined with --listen"
             reason = "the sites compute one run after another"
             raise ConfigError(f"{problem}, because {reason}", key=f"--{name}", code="conflict")
-    return WaitingSites(listen, keys=keys, insecure=insecure)
+    return WaitingDevices(listen, keys=keys, insecure=insecure)
 
 
 def _list_runs(study: Study, out: Path, options: RunOptions) -> None:

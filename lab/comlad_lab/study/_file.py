@@ -28,9 +28,9 @@ from comlad.experiment import (
 )
 from comlad_lab.engines.run import Engine
 from comlad_lab.output.listing import REGISTRIES
+from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._options import Search, TableOptions, Tuning
 from comlad_lab.study._run_result import RunResult
-from comlad_lab.study._sites import WaitingSites
 
 # The nested dicts of a parsed TOML file, or of a part of one.
 Tables = Mapping[str, Any]
@@ -103,7 +103,7 @@ class Study(_Settings):
         search: The `[search]` table, if any.
         chosen: The outcome of tuning and searching. Maps the labels of a variant to the name of the
             choice and the overrides that apply it.
-        sites: The real federation that computes the runs; None if the study starts its own devices.
+        federation: The real federation that computes the runs; None if the study starts its own devices.
 
     Raises:
         ConfigError: The seeds, axes and tables are inconsistent.
@@ -118,7 +118,7 @@ class Study(_Settings):
     tune: Tuning | None = None
     search: Search | None = None
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
-    sites: WaitingSites | None = None
+    federation: WaitingDevices | None = None
 
     def __post_init__(self) -> None:
         require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
@@ -136,10 +136,10 @@ class Study(_Settings):
 
         self._check_relative_targets()
         self._check_axis_roles()
-        if self.sites is not None:
-            self._check_keys_for_sites()
+        if self.federation is not None:
+            self._check_keys_for_federation()
 
-    def _check_keys_for_sites(self) -> None:
+    def _check_keys_for_federation(self) -> None:
         for key, value in (("data", self.data), ("search", self.search)):
             if value is not None:
                 problem = f"the key {key} cannot be combined with --listen"

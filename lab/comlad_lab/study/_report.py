@@ -240,7 +240,7 @@ class Report:
             yield "Runs without metrics of their final model:", unscored_runs
         # The cache key of any other run covers its scripts, so they differ only on purpose.
         versions = {tuple(run.script_versions) for run in finished}
-        if self.results.study.sites is not None and len(versions) > 1:
+        if self.results.study.federation is not None and len(versions) > 1:
             lines = self._lines_by_message(lambda run: ", ".join(run.script_versions))
             yield "The sites ran different versions of the script in these runs:", list(lines)
 

@@ -350,7 +350,7 @@ def result_key(
     digest_of: Callable[[Path], str] = sha256_of,
     simulator: object = None,
     report: bool = False,
-    on_sites: bool = False,
+    on_federation: bool = False,
 ) -> str:
     """The cache key of a run: a digest of every setting and file that determines its result.
 
@@ -361,7 +361,7 @@ def result_key(
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         simulator: The variant's custom `Simulator`, if any.
         report: Whether honest devices report metrics on held-out local data.
-        on_sites: Whether a real federation computes the run. The key cannot cover the scripts and
+        on_federation: Whether a real federation computes the run. The key cannot cover the scripts and
             the data of its sites.
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
@@ -384,7 +384,7 @@ def result_key(
     content = {"version": _CACHE_VERSION, "engine": engine, "experiment": tables, "files": files}
     if experiment.network is not None:
         content["traces"] = [digest_of(path) for path in experiment.network.trace_files()]
-    if on_sites:
+    if on_federation:
         content["on_sites"] = True
     elif experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
@@ -458,7 +458,9 @@ class Evaluations:
     def __init__(self) -> None:
         self._latest = CurvePoint(rounds=0, metrics={})
         self._server_points: list[CurvePoint] = []
-        self._site_points: dict[int, CurvePoint] = {}  # keyed by the number of completed rounds
+        self._site_metric_points: dict[
+            int, CurvePoint
+        ] = {}  # keyed by the number of completed rounds
 
     def add(self, record: RoundRecord, totals: Totals) -> None:
         """Add a round that `totals` already includes."""
@@ -519,7 +521,7 @@ class Evaluations:
         Sites omit numbers that are not finite. A script that scores only inside its loop misses the
         final model, so the last gap may be as long as the others.
         """
-        if self._server_points or not self._site_points:
+        if self._server_points or not self._site_metric_points:
             return None
         rounds = [point.rounds for point in curve]
         longest_gap = max(np.diff(rounds), default=1)
@@ -534,13 +536,13 @@ class Evaluations:
         """Record the combined site metrics of the model after the latest completed round."""
         if combined:
             point = self._latest._replace(metrics=site_metrics(combined))
-            self._site_points[point.rounds] = point
+            self._site_metric_points[point.rounds] = point
 
     def _curve(self, initial: Metrics) -> list[CurvePoint]:
         """All points from round 0 on, each with the site metrics of its round."""
         points = self._server_points
         if not points:
-            points = [point for point in self._site_points.values() if point.rounds > 0]
+            points = [point for point in self._site_metric_points.values() if point.rounds > 0]
             # Local metrics may arrive in every round, which would leave gaps between the scores.
             scored = [point for point in points if not all(map(is_local_metric, point.metrics))]
             points = scored or points
@@ -550,8 +552,8 @@ class Evaluations:
         curve = []
         for point in (CurvePoint(rounds=0, metrics=initial), *points):
             metrics = dict(point.metrics)
-            if point.rounds in self._site_points:
-                metrics.update(self._site_points[point.rounds].metrics)
+            if point.rounds in self._site_metric_points:
+                metrics.update(self._site_metric_points[point.rounds].metrics)
             curve.append(point._replace(metrics=metrics))
         return curve
 

@@ -22,11 +22,11 @@ from comlad_deploy.processes import check_platform
 from comlad_lab.engines.interrupts import interrupt_on_signals
 from comlad_lab.engines.run import Engine
 from comlad_lab.output.progress import progress_bar
+from comlad_lab.study._federation import check_variants, federation_warnings
 from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._simulator import read_variant
-from comlad_lab.study._sites import check_variants, site_warnings
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
 
@@ -122,7 +122,7 @@ class Runner:
             message = f"{self._variants[labels]}: {first_error}"
             raise ConfigError(message, key=first_error.key, code=first_error.code)
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
-        if study.sites is not None:
+        if study.federation is not None:
             check_variants([job.experiment() for job in self.jobs])
         self._warn_of_unequal_defaults()
 
@@ -153,7 +153,7 @@ class Runner:
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment, simulator = read_variant(tables, study.directory, study.engine)
-        if study.sites is None and simulator is None:
+        if study.federation is None and simulator is None:
             _check_local_devices(experiment, study.engine, data)
         if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
             self._has_server_data = True
@@ -165,7 +165,7 @@ class Runner:
             digest_of=self._cached_digest,
             simulator=simulator,
             report=study.report,
-            on_sites=study.sites is not None,
+            on_federation=study.federation is not None,
         )
 
         # A variant without Byzantine devices is the usual baseline, so its unused attack does not
@@ -179,12 +179,12 @@ class Runner:
             warnings += [Notice("simulator-caveat", text) for text in simulator.warnings()]
         if study.engine == "inprocess":
             warnings += experiment.simulation_warnings()
-        if study.sites is not None:
-            warnings += site_warnings(experiment)
+        if study.federation is not None:
+            warnings += federation_warnings(experiment)
         for warning in warnings:
             self._warnings.setdefault(warning, variant)
 
-        keeps_files = self._options.keep_runs or study.sites is not None
+        keeps_files = self._options.keep_runs or study.federation is not None
         return RunJob(
             key=key,
             name=f"{variant}, seed {seed}",
@@ -194,7 +194,7 @@ class Runner:
             data=data,
             out=self._cache_directory / key if keeps_files else None,
             report=study.report,
-            sites=study.sites,
+            federation=study.federation,
         )
 
     def load_cached(self) -> dict[str, RunResult]:

@@ -44,9 +44,9 @@ from comlad_deploy.supervisor import run_server
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
+from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._simulator import Simulator, read_variant
-from comlad_lab.study._sites import WaitingSites
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 from comlad_server.storage.result_files import versions
 
@@ -66,7 +66,7 @@ class RunJob:
         data: The devices' local data, if any.
         out: The directory in which a networked run keeps its files; None discards them.
         report: Whether honest devices report metrics on held-out local data.
-        sites: The real federation that computes the run; None if the job starts its own devices.
+        federation: The real federation that computes the run; None if the job starts its own devices.
     """
 
     key: str
@@ -77,7 +77,7 @@ class RunJob:
     data: str | None = None
     out: Path | None = None
     report: bool = False
-    sites: WaitingSites | None = None
+    federation: WaitingDevices | None = None
 
     def experiment(self) -> Experiment:
         experiment, _ = read_variant(self.tables, self.directory, self.engine)
@@ -89,7 +89,7 @@ class RunJob:
         if self.data is not None:
             prepared = with_local_data(prepared, self.data, report=self.report)
 
-        if self.sites is None:
+        if self.federation is None:
             prepared.check_device_data()
         prepared.check_weights()
         network = prepared.experiment.network
@@ -125,12 +125,17 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
         job.data,
         simulator=simulator,
         report=job.report,
-        on_sites=job.sites is not None,
+        on_federation=job.federation is not None,
     )
     if key != job.key:
         return RunResult(failure="an input file or comlad itself changed since the study began")
 
-    if fork_server and job.engine == "processes" and job.sites is None and not experiment.network:
+    if (
+        fork_server
+        and job.engine == "processes"
+        and job.federation is None
+        and not experiment.network
+    ):
         fork_server.warm_up()  # while this process loads the data
     prepared = job.prepare()
     if job.engine == "processes":
@@ -206,14 +211,14 @@ def _simulate(prepared: PreparedRun) -> RunResult:
 def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:
     with TemporaryDirectory() as scratch:
         directory = job.out or Path(scratch)
-        if job.sites is None:
+        if job.federation is None:
             # Overwriting is safe: a job runs only if it has no stored result.
             settings = RunSettings(
                 "processes", overwrite=True, strict=True, fork_server=fork_server
             )
             run_prepared(prepared, directory, settings)
         else:
-            run_until_signal(run_server(prepared.experiment, directory, job.sites.options()))
+            run_until_signal(run_server(prepared.experiment, directory, job.federation.options()))
         _, result = read_run(directory)
         return result
 

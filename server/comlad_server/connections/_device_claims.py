@@ -10,7 +10,7 @@ from comlad.algorithms.coding import DecodableCoding
 from comlad.algorithms.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
 from comlad.errors import MessageError
 from comlad.problems.datasets import Scales
-from comlad.rounds import Arithmetic, ArithmeticProbe, SiteReport
+from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.system.printable import printable
 from comlad.wire import ReadyClaims
 from comlad_server.events import Event
@@ -42,7 +42,7 @@ class Claims:
         self.held_out: dict[int, int] = {}  # sample counts of the devices' held-out data
         self.scales: dict[int, Scales] = {}  # feature statistics
         self.with_local_tensors: set[int] = set()  # devices whose scripts keep tensors local
-        self._reports: dict[int, SiteReport] = {}  # the latest ones since the last round closed
+        self._reports: dict[int, MetricReport] = {}  # the latest ones since the last round closed
         self._last_reported_round: dict[int, int] = {}  # the last round that each device reported
         self._builds: dict[int, _ClaimedBuild] = {}
         self._mismatched: dict[int, str] = {}  # builds that round differently, until recorded
@@ -75,7 +75,7 @@ class Claims:
             self._mismatched |= dict.fromkeys(devices, build)
         return is_new
 
-    def add_reports(self, reports: Mapping[int, SiteReport], open_round: int) -> None:
+    def add_reports(self, reports: Mapping[int, MetricReport], open_round: int) -> None:
         """Add reports by device id. If a device reports a round twice, its first report counts.
 
         Raises:
@@ -89,7 +89,7 @@ class Claims:
                 self._last_reported_round[device] = report.round
                 self._reports[device] = report
 
-    def take_reports(self) -> dict[int, SiteReport]:
+    def take_reports(self) -> dict[int, MetricReport]:
         """Return each device's latest report since the previous call."""
         reports = self._reports
         self._reports = {}

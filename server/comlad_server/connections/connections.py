@@ -25,8 +25,8 @@ from comlad.wire import (
     starts_with_event,
 )
 from comlad_server.connections._device_claims import Claims
+from comlad_server.connections._device_feedback import ScriptReports, UnusedUpdates
 from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic, is_same_key
-from comlad_server.connections._sites import SiteReports, UnusedUpdates
 from comlad_server.connections._slow_devices import SlowDevices
 from comlad_server.connections._stream import Stream
 from comlad_server.connections._traffic import TrafficCounter
@@ -62,7 +62,7 @@ class Connections:
         self.ready: set[Stream] = set()  # streams that have sent Ready, and receive rounds
         self.run_is_over = False  # once this is set, replies are ignored
         self.claims = Claims()
-        self.sites = SiteReports(coordinator.devices, observe)
+        self.scripts = ScriptReports(coordinator.devices, observe)
         self.unused = UnusedUpdates(self.stream_of)
         self.final = FinalModelSender(coordinator)
         self.unnotified = UnnotifiedDevices(observe)
@@ -102,7 +102,7 @@ class Connections:
             return
         if owed is not None and is_utilization(data) and not owed.has_utilization:  # likewise
             owed.has_utilization = True
-            self.sites.notes.add_utilization(stream.devices, parse_utilization(data))
+            self.scripts.notes.add_utilization(stream.devices, parse_utilization(data))
             return
         if owed is not None and starts_with_event(data, "declined"):
             self._decline(owed, parse_declined(data))
@@ -145,7 +145,7 @@ class Connections:
         if not isinstance(self._open_round.replies.method.local, ScriptUpdate):
             raise _protocol_error("only a training script may decline", Status.FAILED_PRECONDITION)
         self.dispatcher.handle(events.Declined(owed.exchange.devices))
-        self.sites.add_failure(owed.exchange.devices, failure, is_final=False)
+        self.scripts.add_failure(owed.exchange.devices, failure, is_final=False)
 
     def _receive_reply(self, stream: Stream, opened: OpenRound, data: bytes) -> None:
         """Pass a reply to the inbox, and send back a `Rejection` for each part that it refuses.
@@ -293,7 +293,7 @@ class Connections:
                 reason = f"device {device} is connected through a different process"
                 raise _protocol_error(reason, Status.ALREADY_EXISTS, key="device_ids")
         if self.coordinator.roster.excluded.isdisjoint(devices):
-            self.sites.add_failure(devices, failure, is_final=self.run_is_over)
+            self.scripts.add_failure(devices, failure, is_final=self.run_is_over)
 
     def receive_state(self, stream: Stream, data: bytes) -> None:
         """Receive a StateChunk; raises MessageError if it is invalid or was never requested."""

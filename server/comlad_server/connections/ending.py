@@ -13,7 +13,7 @@ from functools import cache, partial
 from typing import Any
 
 from comlad.errors import Notice
-from comlad.rounds import LastAccepted, SiteReport
+from comlad.rounds import LastAccepted, MetricReport
 from comlad.rounds.stages import TrainedModel
 from comlad.system.tcp import ConnectionIndex, TcpCounter
 from comlad.v1 import training_pb2 as pb
@@ -51,7 +51,7 @@ class FinalModelSender:
     """The final model and the best earlier one, for the device processes that ask for it."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.reports: dict[int, SiteReport] = {}  # the devices' metrics of the model, by id
+        self.reports: dict[int, MetricReport] = {}  # the devices' metrics of the model, by id
         self.lost_states: set[int] = set()  # the scripts that evaluate it without their state
         self._coordinator = coordinator
         self._last_accepted: Mapping[int, LastAccepted] | None = None
@@ -136,7 +136,7 @@ class FinalModelSender:
             transfers[stream.devices] = events.Transfer(total_bytes, max_bytes=2 * size)
         return events.Measured(transfers)
 
-    def confirm(self, stream: Stream, round: int, reports: Mapping[int, SiteReport]) -> bool:
+    def confirm(self, stream: Stream, round: int, reports: Mapping[int, MetricReport]) -> bool:
         """Receive a Report, and return True if it confirms the model."""
         if not self.is_due(stream) or round != self._rounds:
             return False

@@ -330,7 +330,7 @@ class TrainingService:
 
         connections.set_counts(devices, claims)
         if self._prepared.experiment.uses_scripts:
-            connections.sites.set_version(devices, claims.script_version)
+            connections.scripts.set_version(devices, claims.script_version)
         stream.wants_unused = claims.wants_unused
         stream.set_model(claims.model_id)
         connections.set_ready(stream, claims.resume)

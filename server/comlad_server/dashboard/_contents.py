@@ -141,7 +141,7 @@ class RunContents:
                 self._clear()
             if run.totals.sites.get("rounds") == run.totals.rounds:
                 # The devices have evaluated the final model, which no round record covers.
-                self._add_sites(run.totals.sites["metrics"])
+                self._add_site_metrics(run.totals.sites["metrics"])
 
             # Parse only [devices]: other components may require PyTorch.
             devices = read_fields(Devices, run.experiment["devices"])
@@ -169,7 +169,7 @@ class RunContents:
                 "traffic": self._traffic.view(facts.parameters, run, status),
                 "coding": self._coding(),
                 "curve": self._evaluated.columns(),
-                "site_curve": self._sites.columns(),
+                "site_curve": self._site_metric_curve.columns(),
                 "selection": {key: summary.get(key) for key in _SELECTION_KEYS},
                 "replies": means,
                 "device_table": describe_devices(typed_status, means),
@@ -213,7 +213,7 @@ class RunContents:
     def _clear(self) -> None:
         self._traffic = TrafficComparison()
         self._evaluated = Curve()
-        self._sites = Curve()
+        self._site_metric_curve = Curve()
         self._last_row: _Row = dict.fromkeys(_AXES, 0.0)
         self._replies: deque[ReplyMeasures] = deque(maxlen=_MEAN_ROUNDS)
 
@@ -221,7 +221,7 @@ class RunContents:
         if record.round == 0:
             self._clear()
         if record.sites:  # site metrics describe the model before the round
-            self._add_sites(record.sites)
+            self._add_site_metrics(record.sites)
         row = self.reader.totals.row(record)
         self._evaluated.add(row, record.metrics)
         self._last_row = row
@@ -229,7 +229,7 @@ class RunContents:
             self._replies.append(record.replies)
         self._traffic.add(record, self.reader.totals.devices)
 
-    def _add_sites(self, combined: Mapping[str, float]) -> None:
+    def _add_site_metrics(self, combined: Mapping[str, float]) -> None:
         if metrics := site_metrics(combined):
             # The totals already include this evaluation.
             reporters = self.reader.totals.sites.get("reporters", {})
@@ -237,7 +237,7 @@ class RunContents:
                 _REPORTERS + SITE_PREFIX + name: len(ids) for name, ids in reporters.items() if ids
             }
             axes = {name: self._last_row[name] for name in _AXES}
-            self._sites.add(axes | metrics | counts, metrics)
+            self._site_metric_curve.add(axes | metrics | counts, metrics)
 
 
 class Curve:

@@ -37,8 +37,11 @@ def describe_devices(status: RunStatus, means: ReplyMeasures) -> dict[str, Any]:
         keys["sort_keys"] = sort_key and [sort_key(device) for device in devices]
         columns.append(keys)
 
-    are_sites = any(device.name or device.version for device in devices)
-    return {"columns": columns, "first_set": "site" if are_sites else "measured"}
+    has_names_or_versions = any(device.name or device.version for device in devices)
+    return {
+        "columns": columns,
+        "first_set": "contribution" if has_names_or_versions else "measured",
+    }
 
 
 def _as_shown(device: DeviceRecord, state: RunState, means: ReplyMeasures) -> DeviceRecord:

@@ -52,7 +52,7 @@ class TrainingRun:
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
-        connections.sites.notes = session.device_notes
+        connections.scripts.notes = session.device_notes
         self._weight_log = WeightLog(
             session.coordinator, experiment.aggregator, observe, connections.notices
         )
@@ -81,9 +81,9 @@ class TrainingRun:
         connections = self.connections
         self._announce_resumption()
         try:
-            if self._prepared.needs_site_reports:
+            if self._prepared.needs_metric_reports:
                 await self._start(max_connections)
-                await self._evaluate_at_sites()
+                await self._evaluate_on_devices()
             elif not session.is_over or session.rounds == 0:
                 await self._start(max_connections)
                 await self._run_rounds()
@@ -195,7 +195,7 @@ class TrainingRun:
         method = self._session.method
         return is_large(method.width, method.dtype) and not self._worker.has_work_after_close
 
-    async def _evaluate_at_sites(self) -> None:
+    async def _evaluate_on_devices(self) -> None:
         """Let the devices evaluate the initial model; raises RoundError if the server is stopped.
 
         No result is written before the reports have arrived. A server that is killed in the
@@ -274,7 +274,7 @@ class TrainingRun:
             await self._recorder.record_all()
             seconds = totals.seconds
             await self._recorder.save_last()
-            if not self._prepared.needs_site_reports and self._publish_final_model():
+            if not self._prepared.needs_metric_reports and self._publish_final_model():
                 # Devices can prolong the delivery, so the results must not depend on its end.
                 provisional = self._summary(transport, seconds) | {"provisional": True}
                 self._results.finish_run(self._prepared, session, provisional)
@@ -347,7 +347,7 @@ class TrainingRun:
         """Send the final model, and collect the devices' metrics of it."""
         connections = self.connections
         coordinator = self._session.coordinator
-        needs_reports = self._prepared.needs_site_reports
+        needs_reports = self._prepared.needs_metric_reports
         if coordinator.final_missing and (notice := connections.final.cost_notice()):
             connections.notices.report([notice])
         connections.offer_final_model(needs_reports=needs_reports)

@@ -87,7 +87,7 @@ class StatusTracker:
                 self._faults[event["event"]] += 1
             self._update_run(event)
             self._update_devices(event)
-            self._update_sites(event)
+            self._update_script_reports(event)
             self._update_setup_and_warnings(event)
             self.changes += 1
 
@@ -193,7 +193,7 @@ class StatusTracker:
         for device in self._totals.by_device:
             device.late = device.device in ids and device.connected is True
 
-    def _update_sites(self, event: Event) -> None:
+    def _update_script_reports(self, event: Event) -> None:
         """Show the sites' reports at once. The record of their round will repeat them."""
         totals = self._totals
         match event["event"]:

@@ -15,14 +15,14 @@ from comlad_server.records._device_record import (
     DeviceRow,
     LatestFailure,
 )
-from comlad_server.records._device_review import DeviceReview, describe_versions, name_sites
+from comlad_server.records._device_review import DeviceReview, describe_versions, name_devices
 from comlad_server.records._device_table import device_table
 from comlad_server.records._findings import Finding, RollbackRecord
 from comlad_server.records._json import from_json_values, to_json_values
 from comlad_server.records._line import ReplyMeasures, StreamBytes
 from comlad_server.records._metrics import (
+    DeviceEvaluation,
     Metrics,
-    SiteEvaluation,
     describe_metrics,
     finite,
     metrics_from_json,
@@ -60,6 +60,7 @@ __all__ = [
     "AuditRecord",
     "Column",
     "Coverage",
+    "DeviceEvaluation",
     "DeviceRecord",
     "DeviceRecords",
     "DeviceReview",
@@ -74,7 +75,6 @@ __all__ = [
     "RunReader",
     "RunState",
     "RunStatus",
-    "SiteEvaluation",
     "StreamBytes",
     "Totals",
     "check_skipped_rounds",
@@ -93,7 +93,7 @@ __all__ = [
     "metrics_from_json",
     "metrics_to_json",
     "model_sha256",
-    "name_sites",
+    "name_devices",
     "read_participation",
     "read_summary",
     "reporters_of",

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec import Struct
 
-from comlad.rounds import SiteReport
+from comlad.rounds import MetricReport
 from comlad.system.printable import printable
 from comlad_server.records._metrics import Metrics, describe_metrics
 
@@ -24,7 +24,7 @@ class Coverage(Struct, frozen=True):
     without_count: int = 0  # the number of sites that this share, if it is known, leaves out
 
     @classmethod
-    def of_sites(cls, covered: Collection[int], samples: Mapping[int, int | None]) -> "Coverage":
+    def of_devices(cls, covered: Collection[int], samples: Mapping[int, int | None]) -> "Coverage":
         """The coverage of some devices; `samples` has the count, or None, of every active site."""
         known = {device: count for device, count in samples.items() if count}
         active = samples.keys() & covered
@@ -58,7 +58,7 @@ def format_share(share: float) -> str:
 
 def reporters_of(
     combined: Collection[str],
-    reports: Mapping[int, SiteReport],
+    reports: Mapping[int, MetricReport],
     round: int,
     excluded: Collection[int],
 ) -> dict[str, list[int]]:

@@ -19,7 +19,7 @@ from comlad_server.records._device_record import DeviceRecord
 # shows all layers.
 Group = Literal[
     "state",
-    "site",
+    "contribution",
     "updates",
     "replies",
     "staleness",
@@ -85,7 +85,7 @@ class Web(NamedTuple):
     heading: str
     format: WebFormat
     # If the columns do not fit, the user chooses one of two sets. None belongs to both.
-    set: Literal["site", "measured"] | None = None
+    set: Literal["contribution", "measured"] | None = None
     hint: str = ""
     is_low_unusual: bool = False  # sort in ascending order at the first click
     metric: str = ""  # the metric's name, for the format "metric"
@@ -265,43 +265,45 @@ COLUMNS: tuple[Column | Callable[[Sequence[DeviceRecord]], Iterator[Column]], ..
     ),
     Column(
         lambda device: device.kept_rounds,
-        Terminal("site", ("rounds", "counted")),
+        Terminal("contribution", ("rounds", "counted")),
         Web(
             "Rounds counted",
             "count",
-            set="site",
+            set="contribution",
             hint="The rounds whose step used an update from this site, without rolled-back rounds",
             is_low_unusual=True,
         ),
     ),
     Column(
         lambda device: device.last_counted,
-        Terminal("site", ("last", "counted")),
+        Terminal("contribution", ("last", "counted")),
         Web(
             "Last counted",
             "count",
-            set="site",
+            set="contribution",
             hint="The last round that used an update from this site",
             is_low_unusual=True,
         ),
     ),
     Column(
         lambda device: device.samples,
-        Terminal("site", ("claimed", "samples"), _format_samples),
+        Terminal("contribution", ("claimed", "samples"), _format_samples),
         Web(
             "Claimed samples",
             "count",
-            set="site",
+            set="contribution",
             hint="The number of training samples that the site reported",
         ),
     ),
     Column(
         lambda device: device.weight,
-        Terminal("site", ("", "weight"), lambda share: format_share(share) if share else ""),
+        Terminal(
+            "contribution", ("", "weight"), lambda share: format_share(share) if share else ""
+        ),
         Web(
             "Weight",
             "whole_percent",
-            set="site",
+            set="contribution",
             hint="The share of the total weight, after any cap",
         ),
     ),
@@ -330,7 +332,7 @@ COLUMNS: tuple[Column | Callable[[Sequence[DeviceRecord]], Iterator[Column]], ..
         Web(
             "Relative distance",
             "ratio",
-            set="site",
+            set="contribution",
             hint=(
                 "The distance of its latest updates from the aggregate, as a multiple of the median"
             ),
@@ -338,9 +340,16 @@ COLUMNS: tuple[Column | Callable[[Sequence[DeviceRecord]], Iterator[Column]], ..
     ),
     Column(
         lambda device: device.version or None,
-        Terminal("site", ("script", "version"), partial(printable, max_length=_MAX_VERSION_LENGTH)),
+        Terminal(
+            "contribution",
+            ("script", "version"),
+            partial(printable, max_length=_MAX_VERSION_LENGTH),
+        ),
         Web(
-            "Version", "code", set="site", hint="The version of the script, as the site reported it"
+            "Version",
+            "code",
+            set="contribution",
+            hint="The version of the script, as the site reported it",
         ),
     ),
     Column(failure_reason, Terminal("failure", ("latest", "failure"), is_left_aligned=True)),
@@ -350,7 +359,7 @@ COLUMNS: tuple[Column | Callable[[Sequence[DeviceRecord]], Iterator[Column]], ..
         web=Web(
             "Latest failure",
             "error",
-            set="site",
+            set="contribution",
             hint="A site states the reason itself if its script has failed",
             detail=_failure_text,
         ),

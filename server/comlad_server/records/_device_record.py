@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Self, TypedDict
 from msgspec import Struct, field
 from msgspec.structs import asdict, replace
 
-from comlad.rounds import SiteReport
+from comlad.rounds import MetricReport
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.printable import printable
 from comlad.wire import Bytes, Utilization
@@ -299,7 +299,7 @@ class DeviceRecords(Struct):
         for device in devices:
             self[device].sums.lost_states += 1
 
-    def add_reports(self, reports: Mapping[int, SiteReport]) -> None:
+    def add_reports(self, reports: Mapping[int, MetricReport]) -> None:
         """Keep the latest metrics that the devices have reported."""
         for device, report in reports.items():
             claimed = self.records[device].claimed
@@ -366,7 +366,7 @@ class DeviceRecords(Struct):
             claimed["cut_short"] = count
             claimed["mean_steps"] = mean + (steps - mean) / count
 
-    def _add_round_reports(self, reports: Mapping[int, SiteReport]) -> None:
+    def _add_round_reports(self, reports: Mapping[int, MetricReport]) -> None:
         self.add_reports(reports)
         for device, report in reports.items():
             self.records[device].sums.updates.add_report(report)

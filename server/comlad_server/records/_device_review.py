@@ -89,7 +89,7 @@ class DeviceReview:
         """The coverage of each of the latest combined site metrics, by the metric's name."""
         samples = {device: self.records[device].samples for device in self._active}
         reporters = self._totals.sites.get("reporters", {})
-        return {name: Coverage.of_sites(devices, samples) for name, devices in reporters.items()}
+        return {name: Coverage.of_devices(devices, samples) for name, devices in reporters.items()}
 
     def uncovered(self) -> frozenset[int]:
         """The sites that were asked for the latest site metrics, but have reported none of them."""
@@ -117,8 +117,8 @@ class DeviceReview:
             self._final_failure_warning(),
             self._coverage_warning(),
             self._retirement_warning(),
-            *self._broken_site_warnings(),
-            self._ignored_site_warning(),
+            *self._broken_device_warnings(),
+            self._ignored_device_warning(),
         ]
         return [warning for warning in warnings if warning]
 
@@ -143,16 +143,16 @@ class DeviceReview:
             record.caught = printable(self._bans[device].description)
         return record
 
-    def _broken_site_warnings(self) -> Iterator[str]:
+    def _broken_device_warnings(self) -> Iterator[str]:
         """Ask the user to check each site whose updates or loss stand out."""
         devices = [device for device, concern in self._concerns.items() if concern.kind in _CAUSES]
         for device in devices[:_MAX_DESCRIBED]:
             kind, evidence = self._concerns[device]
-            yield f"check {name_sites([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
+            yield f"check {name_devices([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
         if others := devices[_MAX_DESCRIBED:]:
-            yield f"also check {name_sites(others, self._devices)}; see the table of sites"
+            yield f"also check {name_devices(others, self._devices)}; see the table of sites"
 
-    def _ignored_site_warning(self) -> str:
+    def _ignored_device_warning(self) -> str:
         ignored = {
             device: concern.evidence
             for device, concern in self._concerns.items()
@@ -163,7 +163,7 @@ class DeviceReview:
         shares = join_names(list(ignored.values()), _MAX_DESCRIBED)
         pronoun = "its" if len(ignored) == 1 else "their"
         return (
-            f"the aggregator has almost ignored {name_sites(ignored, self._devices)}, so the model "
+            f"the aggregator has almost ignored {name_devices(ignored, self._devices)}, so the model "
             f"may be worse on {pronoun} data: influence {shares}"
         )
 
@@ -179,14 +179,14 @@ class DeviceReview:
             return ""
 
         changes = [
-            f"{name_sites(devices, self._devices)} {change}"
+            f"{name_devices(devices, self._devices)} {change}"
             for change, devices in devices_by_change.items()
         ]
         return f"the script's version changed during the run: {join_names(changes, _MAX_DESCRIBED)}"
 
     def _absence_warning(self, is_over: bool) -> str:
         """Name the sites whose updates are missing from the last rounds."""
-        absent = sorted(self._absent_sites(is_over))
+        absent = sorted(self._absent_devices(is_over))
         if not absent:
             return ""
 
@@ -198,16 +198,16 @@ class DeviceReview:
                 text = "never counted"
             if record.failure is not None:
                 text += f" ({record.failure.description})"
-            texts.append(f"{name_sites([device], self._devices)} {text}")
+            texts.append(f"{name_devices([device], self._devices)} {text}")
 
         samples = {device: self.records[device].samples for device in self._active}
-        coverage = Coverage.of_sites(absent, samples)
+        coverage = Coverage.of_devices(absent, samples)
         return (
             f"the last rounds lack the updates of {coverage}, so the model may be worse on their "
             f"data: {join_names(texts, _MAX_DESCRIBED)}"
         )
 
-    def _absent_sites(self, is_over: bool) -> Iterator[int]:
+    def _absent_devices(self, is_over: bool) -> Iterator[int]:
         totals = self._totals
         threshold: float = _MANY_MISSED_STEPS
         if is_over:
@@ -227,7 +227,7 @@ class DeviceReview:
             if has_evaluated or record.device in already_named:
                 continue
             if failure and failure.round is None and failure.reason.ends_script:
-                texts.append(f"{name_sites([record.device], self._devices)}: {failure.reason}")
+                texts.append(f"{name_devices([record.device], self._devices)}: {failure.reason}")
         if not texts:
             return ""
         return f"the final evaluation has failed on {join_names(texts, _MAX_DESCRIBED)}"
@@ -241,7 +241,7 @@ class DeviceReview:
         coverage = self.coverage()[self._widest_metric()]
         warning = (
             f"the {evaluation} site metrics cover only {coverage}, "
-            f"without {name_sites(missing, self._devices)}"
+            f"without {name_devices(missing, self._devices)}"
         )
 
         if any("metrics" in self.records[device].claimed for device in missing):
@@ -261,7 +261,7 @@ class DeviceReview:
             return ""
         return (
             "site metrics from before and after the retirement of "
-            f"{name_sites(former, self._devices)} cover different data, and are not comparable"
+            f"{name_devices(former, self._devices)} cover different data, and are not comparable"
         )
 
 
@@ -279,7 +279,7 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> str:
 
     rarest_first = sorted(devices_by_version, key=lambda version: len(devices_by_version[version]))
     groups = [
-        f"{version} on {name_sites(devices_by_version[version], devices)}"
+        f"{version} on {name_devices(devices_by_version[version], devices)}"
         for version in rarest_first
     ]
     return (
@@ -288,7 +288,7 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> str:
     )
 
 
-def name_sites(ids: Collection[int], devices: Devices) -> str:
+def name_devices(ids: Collection[int], devices: Devices) -> str:
     """Name some devices in a sentence: "device 2", "device 2 (Lyon)" or "devices 0,4-6"."""
     noun = "device" if len(ids) == 1 else "devices"
     text = f"{noun} {printable(format_ids(ids), max_length=60)}"

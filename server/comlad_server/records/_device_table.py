@@ -21,7 +21,7 @@ from comlad_server.records._device_columns import (
 from comlad_server.records._device_record import DeviceRecord
 from comlad_server.records._status import RunStatus
 
-_MAIN_GROUPS = ("state", "site")
+_MAIN_GROUPS = ("state", "contribution")
 
 _HEADER_LINES = 2
 # Names are shortened to fit the table's width, but not below this length.
@@ -43,13 +43,13 @@ def device_table(
     """Format the table: two header lines, one row per device, and up to three lines of totals.
 
     Args:
-        groups: The column groups. Empty columns are omitted. "site" also adds the names after the
+        groups: The column groups. Empty columns are omitted. "contribution" also adds the names after the
             ids. "failure" comes last, and puts its details on further lines below each row.
         limit: The maximum number of device rows. Excluded, offline and late devices take priority,
             then those that have failed a check, and those with a rare script version. Ties are
             broken by the most faults, the fewest used updates, the highest staleness, and the most
             bytes sent, in that order.
-        width: The maximum line length. "state" and "site" are always shown, and "failure" moves
+        width: The maximum line length. "state" and "contribution" are always shown, and "failure" moves
             below the rows if it does not fit. Other groups are omitted if they do not fit.
         marked: The ids of the devices to mark with an asterisk.
     """
@@ -94,7 +94,7 @@ def _main_lines(
     for group in groups:
         if group in _MAIN_GROUPS:
             columns += _columns(group, rows)
-    if "site" in groups:
+    if "contribution" in groups:
         width_without_names = len(_append_columns(lines, columns)[0])
         max_length = int(min(width - width_without_names - _GAP, _MAX_NAME_LENGTH))
         names = [printable(row.name, max(max_length, _MIN_NAME_LENGTH)) for row in rows]

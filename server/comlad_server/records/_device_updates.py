@@ -9,7 +9,7 @@ from statistics import median
 
 from msgspec import Struct
 
-from comlad.rounds import EARLY_ROUNDS, SiteReport
+from comlad.rounds import EARLY_ROUNDS, MetricReport
 from comlad_server.records._records import RoundRecord
 
 # The number of a device's latest measurements that describe its current updates.
@@ -71,7 +71,7 @@ class DeviceUpdates(Struct, omit_defaults=True, gc=False):
         early = self.early_loss or 0
         return min(early / initial, _MAX_RATIO) if initial > 0 and early > 0 else None
 
-    def add_report(self, report: SiteReport) -> None:
+    def add_report(self, report: MetricReport) -> None:
         """Note the loss that the device has reported, if it is from the early rounds."""
         if report.round > EARLY_ROUNDS or "loss" not in report.metrics:
             return

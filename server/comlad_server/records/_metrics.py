@@ -56,7 +56,7 @@ def metrics_from_json(table: Mapping[str, Any]) -> Metrics:
     return top_level | dict(table.get("metrics", {}))
 
 
-class SiteEvaluation(NamedTuple):
+class DeviceEvaluation(NamedTuple):
     """All reports on one model, of which `f` may be Byzantine.
 
     A metric normally needs more than 2f reports. The `expected` devices are those that were able to

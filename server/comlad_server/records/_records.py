@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from comlad.arrays.blocks import blocks
 from comlad.errors import ConfigError
-from comlad.rounds import SiteReport
+from comlad.rounds import MetricReport
 from comlad.rounds.stages import Failure
 from comlad.wire import Bytes, DeviceBytes, Utilization
 from comlad_server.coordinator import Membership
@@ -114,7 +114,7 @@ class Participation(Struct, frozen=True, gc=False):
     pending: frozenset[int] = frozenset()
     too_late: Mapping[int, int] = {}
     attack_sees_cache: bool = False
-    reports: Mapping[int, SiteReport] = {}
+    reports: Mapping[int, MetricReport] = {}
     membership: Membership | None = None
     was_networked: bool = False
 
@@ -358,7 +358,7 @@ def _participation_in(line: RoundLine) -> Participation:
     claimed = line.claimed or _NO_CLAIMS
     reports = {}
     for device, report in claimed.reports.items():
-        reports[device] = SiteReport(report.round, report.metrics)
+        reports[device] = MetricReport(report.round, report.metrics)
 
     return Participation(
         missing=frozenset(line.missing) if line.missing else _NOBODY,

@@ -11,7 +11,7 @@ from typing import Any, NotRequired, TypedDict
 from msgspec import Struct, field
 
 from comlad.config import format_ids
-from comlad.rounds import SiteReport
+from comlad.rounds import MetricReport
 from comlad.wire import ByteCount, Bytes, DeviceBytes, median_share, overhead, readable_bytes
 from comlad_server.coordinator import Membership
 from comlad_server.records._coverage import reporters_of
@@ -352,13 +352,13 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
             self.loss_range[1] = loss
 
     def _add_site_metrics(
-        self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
+        self, rounds: int, reports: Mapping[int, MetricReport], combined: Mapping[str, float]
     ) -> None:
         reporters = reporters_of(combined, reports, rounds, self.excluded)
         self.sites = SiteMetrics(rounds=rounds, metrics=dict(combined), reporters=reporters)
 
     def add_reports(
-        self, rounds: int, reports: Mapping[int, SiteReport], combined: Mapping[str, float]
+        self, rounds: int, reports: Mapping[int, MetricReport], combined: Mapping[str, float]
     ) -> None:
         """Add the devices' reports, and the combined metrics of the model after `rounds` rounds."""
         self.by_device.add_reports(reports)

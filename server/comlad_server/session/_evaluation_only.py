@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from comlad.errors import Notice, RoundError
 from comlad.rounds import Devices
-from comlad_server.records import SiteEvaluation, name_sites
+from comlad_server.records import DeviceEvaluation, name_devices
 
 _HOW_TO_REPORT = (
     "a script needs comlad.join(model, evaluate=function), and a device with --data needs "
@@ -22,25 +22,25 @@ class EvaluationVerdict(NamedTuple):
 
 
 def judge_evaluation(
-    sites: SiteEvaluation, devices: Devices, with_local_tensors: Collection[int]
+    evaluation: DeviceEvaluation, devices: Devices, with_local_tensors: Collection[int]
 ) -> EvaluationVerdict:
     """Decide whether the devices' reports suffice. [devices] quorum and always_await apply.
 
     Args:
-        sites: The reports on the model.
+        evaluation: The reports on the model.
         devices: The [devices] table.
         with_local_tensors: The devices whose scripts keep tensors local.
     """
-    silent = set(devices.members).difference(sites.reports)
-    shortfall = _shortfall(sites, devices, silent)
+    silent = set(devices.members).difference(evaluation.reports)
+    shortfall = _shortfall(evaluation, devices, silent)
     if shortfall:
         reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
         return EvaluationVerdict(RoundError(reason, code="too-few-replies"), warnings=[])
 
     warnings = []  # `DeviceReview` names the sites without metrics, as in any run
-    personalized = sites.reports.keys() & set(with_local_tensors)
+    personalized = evaluation.reports.keys() & set(with_local_tensors)
     if personalized:
-        names = name_sites(personalized, devices)
+        names = name_devices(personalized, devices)
         warnings.append(
             Notice(
                 "evaluated-without-local-tensors",
@@ -52,17 +52,17 @@ def judge_evaluation(
     return EvaluationVerdict(failure=None, warnings=warnings)
 
 
-def _shortfall(sites: SiteEvaluation, devices: Devices, silent: set[int]) -> str | None:
+def _shortfall(evaluation: DeviceEvaluation, devices: Devices, silent: set[int]) -> str | None:
     """The reason why the reports do not suffice; None if they do."""
-    if not sites.reports:
+    if not evaluation.reports:
         return "no device reported metrics"
 
-    coverage = f"only {len(sites.reports)} of {devices.member_count} devices reported metrics"
-    if devices.quorum is not None and len(sites.reports) < devices.quorum:
+    coverage = f"only {len(evaluation.reports)} of {devices.member_count} devices reported metrics"
+    if devices.quorum is not None and len(evaluation.reports) < devices.quorum:
         return f"{coverage}, but the quorum is {devices.quorum}"
     required = silent.intersection(devices.always_await)
     if required:
-        return f"{name_sites(required, devices)} of [devices] always_await reported no metrics"
-    if not sites.combined():
-        return f"no metric has the {2 * sites.f + 1} reports that f = {sites.f} requires"
+        return f"{name_devices(required, devices)} of [devices] always_await reported no metrics"
+    if not evaluation.combined():
+        return f"no metric has the {2 * evaluation.f + 1} reports that f = {evaluation.f} requires"
     return None

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from comlad.rounds import ServerState, SiteReport
+from comlad.rounds import MetricReport, ServerState
 from comlad.wire import ByteCount
 from comlad_server.messages import Broadcast, Inbox
-from comlad_server.records import Participation, SiteEvaluation
+from comlad_server.records import DeviceEvaluation, Participation
 from comlad_server.rounds import Outcome, Replies
 from comlad_server.session._device_notes import RoundNotes
 
@@ -30,7 +30,7 @@ class OpenRound:
         # The time from the broadcast to the reply, keyed by the device ids of each process.
         self.reply_seconds: dict[tuple[int, ...], float] = {}
         self.attack_sees_cache = False  # an omniscient attack reads the server's cached updates
-        self.reports: dict[int, SiteReport] = {}  # the metrics that devices have reported
+        self.reports: dict[int, MetricReport] = {}  # the metrics that devices have reported
         self.samples: Mapping[int, int] = {}  # the claimed numbers of training samples
         self.held_out: Mapping[int, int] = {}  # the claimed numbers of held-out samples
         self.byte_count = ByteCount(replies.method.device_count)
@@ -46,7 +46,9 @@ class ClosedRound(NamedTuple):
     samples: Mapping[int, int]  # the counts that are known after the round
     absent: list[int]  # the devices that were not connected when the round closed
     pending: frozenset[int] = frozenset()  # the devices whose replies may count in a later round
-    sites: SiteEvaluation | None = None  # the reports on the model that the round started from
+    device_evaluation: DeviceEvaluation | None = (
+        None  # the reports on the model that the round started from
+    )
     notes: RoundNotes = RoundNotes()
 
     def participation(self) -> Participation:

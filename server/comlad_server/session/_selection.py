@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from comlad.algorithms.estimators import Vector
 from comlad.rounds import SITE_PREFIX, Evaluation, RoundPlan, ServerState
-from comlad_server.records import Metrics, RollbackRecord, SiteEvaluation
+from comlad_server.records import DeviceEvaluation, Metrics, RollbackRecord
 from comlad_server.rounds import HookState
 
 
@@ -91,10 +91,10 @@ class Selection(NamedTuple):
         )
         return self._consider(candidate)
 
-    def after_site_evaluation(
+    def after_device_evaluation(
         self,
         state: ServerState | RoundPlan,
-        sites: SiteEvaluation,
+        evaluation: DeviceEvaluation,
         *,
         departed: Collection[int] = (),
         expects_all: bool = True,
@@ -104,13 +104,13 @@ class Selection(NamedTuple):
 
         Args:
             state: The model.
-            sites: The devices' reports on it.
+            evaluation: The devices' reports on it.
             departed: The devices that no longer take part in the run.
             expects_all: False if rounds leave out devices by design, so that few are complete.
             is_final: True for the final model. It is saved anyway, so it has to be better to
                 replace the best model, even if more sites have scored it.
         """
-        candidate = self._site_candidate(state, sites)
+        candidate = self._reported_candidate(state, evaluation)
         if candidate is None:
             return self
 
@@ -124,25 +124,29 @@ class Selection(NamedTuple):
 
         if expects_all:
             absent = scorers.difference(candidate.by_device)
-            if len(absent) > sites.f:
+            if len(absent) > evaluation.f:
                 return selection._replace(ignored=self.ignored + 1, last_absent=absent)
-            is_best_incomplete = len(scorers.difference(best.by_device)) > sites.f
+            is_best_incomplete = len(scorers.difference(best.by_device)) > evaluation.f
             if is_best_incomplete and not is_final:
                 return selection._replace(best=candidate, evaluations_since_best=0)
 
         if best.rounds == state.round:  # a resumed run may evaluate a model again
             return selection
-        return selection._consider(candidate, _paired_change(candidate, best, sites))
+        return selection._consider(candidate, _paired_change(candidate, best, evaluation))
 
-    def _site_candidate(self, state: ServerState | RoundPlan, sites: SiteEvaluation) -> Best | None:
+    def _reported_candidate(
+        self, state: ServerState | RoundPlan, evaluation: DeviceEvaluation
+    ) -> Best | None:
         """The model with its score; None if too few devices have reported the monitored metric."""
         name = self.site_metric
         if name is None:
             return None
         values = {
-            device: metrics[name] for device, metrics in sites.reports.items() if name in metrics
+            device: metrics[name]
+            for device, metrics in evaluation.reports.items()
+            if name in metrics
         }
-        trimmed_mean = sites.mean(values, expected=sites.expected)
+        trimmed_mean = evaluation.mean(values, expected=evaluation.expected)
         if trimmed_mean is None:
             return None
         return Best(
@@ -151,7 +155,7 @@ class Selection(NamedTuple):
             model=state.model,
             buffers=state.buffers,
             by_device=values,
-            expected=sites.expected,
+            expected=evaluation.expected,
         )
 
     def _consider(self, candidate: Best, change: float | None = None) -> "Selection":
@@ -225,7 +229,7 @@ class Selection(NamedTuple):
         return [self.settings.minimize, self.settings.maximize, self.settings.samples]
 
 
-def _paired_change(candidate: Best, best: Best, sites: SiteEvaluation) -> float | None:
+def _paired_change(candidate: Best, best: Best, evaluation: DeviceEvaluation) -> float | None:
     """The trimmed mean of the change of each device's metric since the best model.
 
     Attackers can shift the trimmed mean of the reports to anywhere between the lowest and the
@@ -240,4 +244,4 @@ def _paired_change(candidate: Best, best: Best, sites: SiteEvaluation) -> float 
         for device, value in candidate.by_device.items()
         if device in best.by_device
     }
-    return sites.mean(changes, expected=candidate.expected & best.expected)
+    return evaluation.mean(changes, expected=candidate.expected & best.expected)

@@ -27,19 +27,19 @@ from comlad.rounds import (
     DeviceStates,
     Estimates,
     Evaluation,
+    MetricReport,
     RoundPlan,
     ServerState,
-    SiteReport,
 )
 from comlad.rounds.stages import Failure, FailureReason, TrainedModel
 from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.messages import Broadcast
 from comlad_server.records import (
     AssignmentRecord,
+    DeviceEvaluation,
     DeviceReview,
     Metrics,
     RoundRecord,
-    SiteEvaluation,
     StreamBytes,
     Totals,
     describe_membership_change,
@@ -80,7 +80,7 @@ class Job(Protocol):
         """T, the configured number of rounds."""
 
     @property
-    def needs_site_reports(self) -> bool:
+    def needs_metric_reports(self) -> bool:
         """True if the run has no rounds, and its result is the devices' evaluation of the model."""
 
     @property
@@ -332,11 +332,11 @@ class Session:
 
         pending = self.coordinator.pending
         self.plans = {round: opened.replies.plans[round] for round in pending.values()}
-        sites = None
+        evaluation = None
         if opened.reports:
-            sites = self._round_evaluation(opened)
-            self._selection = self._select(opened.plan, sites)
-        self._check_selection(opened.plan.round, sites)
+            evaluation = self._round_evaluation(opened)
+            self._selection = self._select(opened.plan, evaluation)
+        self._check_selection(opened.plan.round, evaluation)
         lost_state = () if self.method.state.is_recoverable else opened.cohort.recovered
         return ClosedRound(
             opened,
@@ -345,12 +345,12 @@ class Session:
             samples=self.coordinator.roster.samples,
             absent=self.coordinator.absent(),
             pending=frozenset(pending),
-            sites=sites,
+            device_evaluation=evaluation,
             notes=self.device_notes.take(opened.cohort, self.coordinator, lost_state),
         )
 
     def add_final_reports(
-        self, reports: Mapping[int, SiteReport], missing: _Ids = (), with_local_tensors: _Ids = ()
+        self, reports: Mapping[int, MetricReport], missing: _Ids = (), with_local_tensors: _Ids = ()
     ) -> None:
         """Add the reports on the final model to the summary.
 
@@ -363,34 +363,38 @@ class Session:
         """
         devices = self.coordinator.devices
         state = self.recorded_state
-        sites = self._site_evaluation(
+        evaluation = self._device_evaluation(
             state.round, reports, asked=devices.members, missing=missing, f=devices.tolerated
         )
-        self.totals.add_reports(state.round, reports, sites.combined())
-        selection = self._select(state, sites, is_final=True)
+        self.totals.add_reports(state.round, reports, evaluation.combined())
+        selection = self._select(state, evaluation, is_final=True)
         self._recorded = self._recorded._replace(selection=selection)
 
-        if self._job.needs_site_reports:
-            verdict = judge_evaluation(sites, devices, with_local_tensors)
+        if self._job.needs_metric_reports:
+            verdict = judge_evaluation(evaluation, devices, with_local_tensors)
             self._evaluation_warnings = verdict.warnings
             self.failure = verdict.failure
             self.is_resumable = verdict.failure is None  # devices would send the same reports again
 
     def _select(
-        self, state: ServerState | RoundPlan, sites: SiteEvaluation, *, is_final: bool = False
+        self,
+        state: ServerState | RoundPlan,
+        evaluation: DeviceEvaluation,
+        *,
+        is_final: bool = False,
     ) -> Selection:
         devices = self.coordinator.devices
-        return self._selection.after_site_evaluation(
+        return self._selection.after_device_evaluation(
             state,
-            sites,
+            evaluation,
             departed={*self.last_excluded, *devices.retired},
             expects_all=devices.per_round is None and devices.grace_factor is None,
             is_final=is_final,
         )
 
-    def _check_selection(self, round: int, sites: SiteEvaluation | None) -> None:
+    def _check_selection(self, round: int, evaluation: DeviceEvaluation | None) -> None:
         if self._selection.site_metric is not None:
-            names = sites.combined() if sites else ()
+            names = evaluation.combined() if evaluation else ()
             is_due = self._job.evaluation.is_due(round, self._job.rounds)
             self._selection_warnings.after_round(self._selection, names, is_due=is_due)
 
@@ -399,11 +403,11 @@ class Session:
         self.totals.by_device.add_lost_states(devices)
         self.device_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
 
-    def _round_evaluation(self, opened: OpenRound) -> SiteEvaluation:
+    def _round_evaluation(self, opened: OpenRound) -> DeviceEvaluation:
         """The devices' evaluation of the model that a round started from."""
         cohort = opened.cohort
         participants = set(opened.plan.participants or cohort.devices)
-        return self._site_evaluation(
+        return self._device_evaluation(
             opened.plan.round,
             opened.reports,
             asked=participants.difference(cohort.earlier_rounds),
@@ -411,9 +415,9 @@ class Session:
             f=self.coordinator.devices.tolerated_per_round,
         )
 
-    def _site_evaluation(
-        self, round: int, reports: Mapping[int, SiteReport], *, asked: _Ids, missing: _Ids, f: int
-    ) -> SiteEvaluation:
+    def _device_evaluation(
+        self, round: int, reports: Mapping[int, MetricReport], *, asked: _Ids, missing: _Ids, f: int
+    ) -> DeviceEvaluation:
         """Collect the reports on a round's model from the asked devices that are not excluded."""
         eligible = set(asked).difference(self.last_excluded)
         metrics = {
@@ -423,7 +427,7 @@ class Session:
         }
         stragglers = missing if self.coordinator.devices.missing == "slow" else ()
         expected = frozenset(asked).difference(stragglers)
-        return SiteEvaluation(metrics, expected, f)
+        return DeviceEvaluation(metrics, expected, f)
 
     def record(
         self, closed: ClosedRound, seconds: float = 0.0, simulated_seconds: float | None = None
@@ -503,7 +507,7 @@ class Session:
             stray=tuple(opened.replies.stray),
             seconds=seconds,
             simulated_seconds=now,
-            sites=closed.sites.combined() if closed.sites else {},
+            sites=closed.device_evaluation.combined() if closed.device_evaluation else {},
             staleness=staleness,
             failures=closed.notes.failures,
             versions=closed.notes.versions,
@@ -603,22 +607,22 @@ class Session:
         summary["versions"] = {**versions, "numpy": np.__version__}
         summary.update(recorded.selection.summary())
 
-        sites = DeviceReview(
+        review = DeviceReview(
             totals, self.coordinator.devices, self.method.seed, summary["experiment"]
         )
-        sites.add_to(summary)
+        review.add_to(summary)
         if self.failure is not None:
             summary["stopped"] = str(self.failure)
         elif self._stops_early:
             summary["stopped_early"] = True
 
-        notices = [*engine_warnings, *self._result_warnings(summary, totals, sites)]
+        notices = [*engine_warnings, *self._result_warnings(summary, totals, review)]
         if notices:
             summary |= notices_to_json(notices)
         return summary
 
     def _result_warnings(
-        self, summary: Mapping[str, Any], totals: Totals, sites: DeviceReview
+        self, summary: Mapping[str, Any], totals: Totals, review: DeviceReview
     ) -> list[Notice]:
         """The warnings of the summary that do not depend on the engine, in their order."""
         recorded = self._recorded
@@ -628,7 +632,7 @@ class Session:
         warnings += self._evaluation_warnings
         if totals.skipped:
             warnings.append(Notice("skipped-rounds", describe_skipped(totals)))
-        warnings += [Notice("site-caveat", text) for text in sites.warnings()]
+        warnings += [Notice("device-caveat", text) for text in review.warnings()]
         if self.failure is not None:
             return warnings
 
@@ -638,7 +642,7 @@ class Session:
             recorded.selection,
             names=totals.sites.get("metrics", ()),
             has_unscored_rounds=totals.rounds > 0 and self._selection.best is None,
-            already_named=sites.uncovered() if is_best_latest else (),
+            already_named=review.uncovered() if is_best_latest else (),
         )
 
     def _capture(

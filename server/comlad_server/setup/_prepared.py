@@ -86,8 +86,8 @@ class PreparedRun(LoadedRun):
         return self.experiment.rounds
 
     @property
-    def needs_site_reports(self) -> bool:
-        return self.rounds == 0 and self.experiment.has_site_data
+    def needs_metric_reports(self) -> bool:
+        return self.rounds == 0 and self.experiment.has_device_data
 
     @property
     def evaluation(self) -> Evaluation:
@@ -146,7 +146,7 @@ class PreparedRun(LoadedRun):
             samples = self.samples
         policy = TallyPolicy(experiment.devices, self.method.aggregator, weighting_fn)
         return Coordinator(
-            policy, experiment.seed, samples, was_absent, accepts_claims=experiment.has_site_data
+            policy, experiment.seed, samples, was_absent, accepts_claims=experiment.has_device_data
         )
 
     def hooks(

@@ -113,7 +113,7 @@ def _robustness_warnings(experiment: Experiment) -> Iterator[Notice]:
 def _trusted_device_warnings(experiment: Experiment) -> Iterator[Notice]:
     rule = experiment.aggregator.rule
     devices = experiment.devices
-    if not isinstance(rule, UsesTrustedDevice) or not experiment.has_site_data:
+    if not isinstance(rule, UsesTrustedDevice) or not experiment.has_device_data:
         return
     is_awaited = rule.trusted in devices.always_await or devices.quorum == devices.member_count
     if not is_awaited and not devices.max_staleness:

@@ -5,7 +5,7 @@ import pytest
 from support.expected_errors import raises
 
 from comlad.errors import ConfigError, ErrorCode, MessageError
-from comlad.rounds import SiteReport
+from comlad.rounds import MetricReport
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join, encode_report, parse_report, starts_with_event
 
@@ -21,7 +21,7 @@ def test_arrives_without_its_non_finite_numbers() -> None:
     data = encode_report(20, metrics)
 
     assert starts_with_event(data, "report")
-    expected = {4: SiteReport(20, metrics[0]), 7: SiteReport(20, {"a": 3.0})}
+    expected = {4: MetricReport(20, metrics[0]), 7: MetricReport(20, {"a": 3.0})}
     assert parse_report(data, (4, 0, 7)) == (20, expected)
 
 

@@ -11,8 +11,8 @@ from support.notices import codes
 import comlad
 from comlad.arrays.tensors import read_tensors, total_size
 from comlad.errors import Notice
+from comlad_device.script._communicator import Communicator
 from comlad_device.script._guards import Guards
-from comlad_device.script._site import Site
 from comlad_device.script.model._tensors import ModelTensors
 
 pytestmark = pytest.mark.torch
@@ -27,7 +27,7 @@ class Rounds:
         comlad.save_initial(model, directory / "initial", keep_local=keep_local)
         self._layout = read_tensors(directory / "initial")[0]
         self._tensors: Callable[[], ModelTensors] = lambda: ModelTensors(model, keep_local)
-        self._guards = Guards(Site(), self._layout)
+        self._guards = Guards(Communicator(), self._layout)
 
     def warnings(self, train: Callable[[], object]) -> list[Notice]:
         start = self._weights()
@@ -140,7 +140,7 @@ class TestRounding:
 
         assert self.warnings(model, torch.arange(20), 1e-2, tmp_path) == []
 
-    def test_accepts_features_that_a_site_lacks(self, tmp_path: Path) -> None:
+    def test_accepts_features_that_a_device_lacks(self, tmp_path: Path) -> None:
         inputs = torch.zeros(8, 500).bfloat16()
         inputs[:, :10] = 1
 

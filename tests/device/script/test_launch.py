@@ -16,8 +16,8 @@ from comlad_deploy.scripts import script_environment
 from comlad_device.launcher import process
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script._channel import INVITATION, listen
-from comlad_device.script._launch import find_site
-from comlad_device.script._site import Site
+from comlad_device.script._communicator import Communicator
+from comlad_device.script._launch import find_communicator
 
 TORCHRUN = {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}
 UNINITIALIZED = SimpleNamespace(is_available=lambda: True, is_initialized=lambda: False)
@@ -32,20 +32,20 @@ UNINITIALIZED = SimpleNamespace(is_available=lambda: True, is_initialized=lambda
         TORCHRUN | {"RANK": "0", "WORLD_SIZE": "1"},
     ],
 )
-def test_tasks_of_a_scheduler_are_separate_sites(
+def test_tasks_of_a_scheduler_are_separate_devices(
     variables: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "torch.distributed", UNINITIALIZED)
     monkeypatch.setattr(os, "environ", variables)
 
-    assert type(find_site({})) is Site
+    assert type(find_communicator({})) is Communicator
 
 
 def test_does_not_import_pytorch_for_a_script_that_has_not(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "torch.distributed", raising=False)
     monkeypatch.setattr(os, "environ", TORCHRUN)
 
-    assert type(find_site({})) is Site
+    assert type(find_communicator({})) is Communicator
     assert "torch.distributed" not in sys.modules
 
 
@@ -54,7 +54,7 @@ def test_refuses_a_rank_that_lightning_has_started(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(os, "environ", {"LOCAL_RANK": "1", "NODE_RANK": "0", "WORLD_SIZE": "2"})
 
     with pytest.raises(ConfigError, match="start the script with torchrun"):
-        find_site({})
+        find_communicator({})
 
 
 def test_scripts_are_not_ranks_of_the_job_that_runs_comlad(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +62,7 @@ def test_scripts_are_not_ranks_of_the_job_that_runs_comlad(monkeypatch: pytest.M
     monkeypatch.setattr(os, "environ", TORCHRUN)
     monkeypatch.setattr(os, "environ", script_environment(Devices(count=2), 1))
 
-    assert type(find_site({})) is Site
+    assert type(find_communicator({})) is Communicator
 
 
 def test_explains_an_invitation_that_was_already_used(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,7 +71,7 @@ def test_explains_an_invitation_that_was_already_used(monkeypatch: pytest.Monkey
     monkeypatch.setenv(INVITATION, invitation)
 
     with pytest.raises(ComladError, match="It accepts one connection"):
-        Site().connect(ExitStack())
+        Communicator().connect(ExitStack())
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no sessions")

@@ -110,9 +110,9 @@ def test_writes_site_metrics_of_any_name(
 
     comlad(["track", str(file.parent), "--to", "mlflow"])
 
-    of_server, of_sites = (values for _, step, values in calls()[2:-2] if step == 1)
+    of_server, of_devices = (values for _, step, values in calls()[2:-2] if step == 1)
     expected = {"site_acc_at_5_2": 1.0, "site_acc_at_5": 2.0, "site_model_bytes": 3.0}
-    assert expected.items() <= of_sites.items()
+    assert expected.items() <= of_devices.items()
     assert (of_server["metric_rounds"], of_server["metric_seconds"]) == (4.0, 5.0)
     assert capsys.readouterr().out.count("'site_acc@5' as 'site_acc_at_5_2'") == 1
 

@@ -107,7 +107,7 @@ def test_shows_staleness_only_in_asynchronous_runs() -> None:
     assert synchronous.to_json()["devices"][0]["counted"] is None
 
 
-def test_keeps_room_for_the_sites_if_there_are_long_warnings() -> None:
+def test_keeps_room_for_the_devices_if_there_are_long_warnings() -> None:
     status = status_after(4, ready(0, 1, 2, 3), round_event(0, 4))
     status = structs.replace(status, site_warnings=("a long warning " * 30,) * 3)
     console = Console(file=StringIO(), width=80, record=True)

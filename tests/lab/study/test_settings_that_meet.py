@@ -39,7 +39,7 @@ def test_a_target_applies_only_to_metrics() -> None:
     assert [*map(table.largest_is_best, table.columns)] == [False, False, True]
 
 
-def test_a_common_target_ignores_the_round_before_the_first_site_report() -> None:
+def test_a_common_target_ignores_the_round_before_the_first_device_report() -> None:
     table = TableOptions("site_accuracy", target="common")
 
     assert cells(table, site_accuracy=[math.nan, 0.5, 0.75]).target == 0.75
@@ -57,7 +57,7 @@ def test_a_simulated_network_needs_no_namespaces(
     check.assert_not_called()
 
 
-def test_the_search_runs_with_the_site_reports_of_the_study(
+def test_the_search_runs_with_the_device_reports_of_the_study(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runner = Mock(**{"return_value.run.side_effect": StopIteration})

@@ -14,7 +14,7 @@ from comlad.algorithms.attacks import View
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment
-from comlad.rounds import SiteReport
+from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
 from comlad_server.audit._rollback import History
@@ -229,9 +229,9 @@ def test_forgets_a_best_model_from_a_discarded_round() -> None:
     assert not simulation.session.best.model[MARKED].any()
 
 
-def test_forgets_a_best_model_that_the_sites_chose_in_a_discarded_round() -> None:
-    def reports(round: int) -> dict[int, SiteReport]:
-        return dict.fromkeys(range(5), SiteReport(round, {"score": -abs(round - 8.0)}))
+def test_forgets_a_best_model_that_the_devices_chose_in_a_discarded_round() -> None:
+    def reports(round: int) -> dict[int, MetricReport]:
+        return dict.fromkeys(range(5), MetricReport(round, {"score": -abs(round - 8.0)}))
 
     participation = [Participation(reports=reports(round)) for round in range(30)]
     prepared = experiment([4, 11], "evaluation.maximize=site_score")

@@ -65,7 +65,7 @@ def test_a_notice_follows_a_change_of_the_missing_devices() -> None:
     assert [notice.devices for notice in driver.actions(events.Paused)][-2:] == [[1, 2], [2]]
 
 
-def test_a_skip_at_one_site_does_not_use_up_the_round_of_an_absent_site() -> None:
+def test_a_skip_at_one_device_does_not_use_up_the_round_of_an_absent_device() -> None:
     driver = Driver(3, too_few="wait", always_await=[2]).open()
     driver.leave(2)
     driver.reply(0)
@@ -181,7 +181,7 @@ def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
     ],
     ids=str,
 )
-def test_a_much_slower_site_is_awaited_or_reported(
+def test_a_much_slower_device_is_awaited_or_reported(
     settings: dict[str, Any], is_awaited: bool
 ) -> None:
     driver = Driver(5, **settings).open()

@@ -133,7 +133,7 @@ def test_text_from_outside_stays_text(tmp_path: Path, browser: Browser) -> None:
     assert shown.count(HOSTILE) >= 4
 
 
-def test_shows_the_table_of_sites_and_an_error_as_text(run: RunFiles, browser: Browser) -> None:
+def test_shows_the_table_of_devices_and_an_error_as_text(run: RunFiles, browser: Browser) -> None:
     run.configure(devices={"count": 3, "names": ["Lyon", "<b>Oslo", ""]})
     failures = {"1": {"reason": "exception", "text": HOSTILE}}
     versions = {"0": "1.0", "1": "<img>"}

@@ -83,7 +83,7 @@ class TestColumns:
 
 
 class TestNorms:
-    def test_name_the_site_and_the_ratio(self) -> None:
+    def test_name_the_device_and_the_ratio(self) -> None:
         table = table_of([measured([0, 1, 1, 1, 6])] * 3, names=("", "", "", "", "Quito"))
 
         assert [warning.partition(";")[0] for warning in table.warnings()] == [
@@ -117,7 +117,7 @@ class TestNorms:
         assert concerns([line] * 5, scripts) == {4: "large"}
         assert concerns([with_samples(line, *[9] * 5)] * 5, scripts) == {3: "large", 4: "large"}
 
-    def test_allow_for_a_site_that_converges_more_slowly(self) -> None:
+    def test_allow_for_a_device_that_converges_more_slowly(self) -> None:
         assert concerns([measured()] + [measured([0.01] * 4 + [0.1])] * 9) == {}
         assert concerns([measured()] + [measured([0.01] * 4 + [0.5])] * 9) == {4: "large"}
 
@@ -150,7 +150,7 @@ class TestDirections:
     def line(self, alignment: float) -> Line:
         return measured(agreement=list(self.AGREEMENT), alignment=[0.5] * 4 + [alignment])
 
-    def test_name_a_site_that_disagrees_unless_the_aggregate_follows_it(self) -> None:
+    def test_name_a_device_that_disagrees_unless_the_aggregate_follows_it(self) -> None:
         assert concerns([self.line(alignment=0.1)] * 10) == {4: "opposed"}
         assert concerns([self.line(alignment=0.4)] * 10) == {}
 
@@ -168,13 +168,13 @@ class TestDirections:
 
         return [reporting(0, [2.0] * 5), *[line] * 9, reporting(10, later)]
 
-    def test_spare_a_site_whose_data_the_model_learns(self) -> None:
+    def test_spare_a_device_whose_data_the_model_learns(self) -> None:
         line = self.line(alignment=0.1)
 
         assert concerns(self.with_losses(line, 1, 1, 1, 1, 0.9)) == {}
         assert concerns(self.with_losses(line, 1, 1, 1, 1, 1.1)) == {4: "opposed"}
 
-    def test_name_a_site_whose_loss_alone_has_risen(self) -> None:
+    def test_name_a_device_whose_loss_alone_has_risen(self) -> None:
         line = self.line(alignment=0.4)
         risen = self.with_losses(line, 1, 1, 1, 1, 4)
 
@@ -183,7 +183,7 @@ class TestDirections:
         assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
         assert concerns(risen, {"coding": {"load": 3, "tasks": "redrawn"}}) == {}
 
-    def test_name_an_agreeing_site_only_if_its_loss_and_its_updates_are_large(self) -> None:
+    def test_name_an_agreeing_device_only_if_its_loss_and_its_updates_are_large(self) -> None:
         ordinary = self.line(alignment=0.4)
         large = ordinary | {"replies": ordinary["replies"] | {"norm": [3, 1, 1, 1, 1]}}
 
@@ -192,31 +192,31 @@ class TestDirections:
         assert concerns(self.with_losses(ordinary, 9, 1, 1, 1, 1)) == {}
 
 
-class TestIgnoredSites:
+class TestIgnoredDevices:
     def test_are_named_with_their_influence(self) -> None:
         (warning,) = table_of([measured(influence=IGNORING)] * 9).warnings()
 
         assert "almost ignored device 4" in warning
         assert warning.endswith("influence 0.0% instead of 20.0%")
 
-    def test_exclude_small_and_rarely_sampled_sites(self) -> None:
+    def test_exclude_small_and_rarely_sampled_devices(self) -> None:
         small = with_samples(measured(influence=[0.2475] * 4 + [0.01]), 99, 99, 99, 99, 4)
         absent = measured([1, 1, 1, 1, None], influence=[0.25] * 4 + [None])
 
         assert concerns([small] * 9) == {}
         assert concerns([measured(influence=EVEN)] * 6 + [absent] * 90) == {}
 
-    def test_exclude_sites_whose_larger_updates_are_only_scaled_down(self) -> None:
+    def test_exclude_devices_whose_larger_updates_are_only_scaled_down(self) -> None:
         line = measured([1, 1, 1, 1, 3.5], influence=[0.23] * 4 + [0.08])
 
         assert concerns([line] * 9) == {}
 
-    def test_exclude_sites_that_a_huge_update_drowns_out(self) -> None:
+    def test_exclude_devices_that_a_huge_update_drowns_out(self) -> None:
         line = measured([1, 1, 1, 1, 996], influence=[0.001] * 4 + [0.996])
 
         assert concerns([line] * 9) == {4: "large"}
 
-    def test_exclude_sites_that_may_have_been_unlucky(self) -> None:
+    def test_exclude_devices_that_may_have_been_unlucky(self) -> None:
         picks = [measured(influence=[float(i == pick) for i in range(5)]) for pick in range(4)]
 
         assert concerns(picks * 2) == {}

@@ -5,7 +5,7 @@ import pytest
 from support.run_events import round_event
 
 from comlad.errors import ConfigError
-from comlad.rounds import Devices, SiteReport
+from comlad.rounds import Devices, MetricReport
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_server.records import (
     Coverage,
@@ -124,14 +124,14 @@ class TestRows:
 
 
 class TestWarnings:
-    def test_are_empty_if_all_sites_take_part(self) -> None:
+    def test_are_empty_if_all_devices_take_part(self) -> None:
         versions = {"script_versions": dict.fromkeys("012", "a")}
 
         assert table_of(totals_of(versions | reported(0, 0, 1, 2))).warnings() == []
 
-    def test_name_a_site_that_leaves_and_the_metrics_that_lack_it(self) -> None:
+    def test_name_a_device_that_leaves_and_the_metrics_that_lack_it(self) -> None:
         totals = totals_of(reported(0, 0, 1, 2), reported(1, 1, 2) | failed(0, "signal", "secret"))
-        final = SiteReport(2, {"accuracy": 0.95})
+        final = MetricReport(2, {"accuracy": 0.95})
         totals.add_reports(2, {1: final, 2: final}, {"accuracy": 0.95})
 
         table = table_of(totals, names=("Lyon", "", ""))
@@ -148,7 +148,7 @@ class TestWarnings:
     @pytest.mark.parametrize("evaluating", [(), (1, 2)])
     def test_name_a_failed_final_evaluation_once(self, evaluating: tuple[int, ...]) -> None:
         totals = totals_of(reported(0, 0, 1, 2))
-        reports = dict.fromkeys(evaluating, SiteReport(1, {"accuracy": 0.95}))
+        reports = dict.fromkeys(evaluating, MetricReport(1, {"accuracy": 0.95}))
         totals.add_reports(1, reports, {"accuracy": 0.95} if reports else {})
         totals.by_device.add_failure(0, Failure(FailureReason.EXCEPTION), round=None)
 
@@ -172,7 +172,7 @@ class TestWarnings:
 
         assert bool(table_of(totals).warnings()) == warns
 
-    def test_treat_a_retired_site_as_gone_but_not_as_missing(self) -> None:
+    def test_treat_a_retired_device_as_gone_but_not_as_missing(self) -> None:
         totals = totals_of(reported(0, 0, 1, 2), reported(1, 1, 2) | {"participants": [1, 2]})
 
         table = table_of(totals, retired=(0,))
@@ -220,7 +220,7 @@ class TestWarnings:
     ],
 )
 def test_never_overstates_the_coverage(samples: dict[int, int | None], text: str) -> None:
-    assert str(Coverage.of_sites([0], samples)) == text
+    assert str(Coverage.of_devices([0], samples)) == text
 
 
 class TestTerminalTable:
@@ -235,8 +235,8 @@ class TestTerminalTable:
         totals = totals_of(self.FIRST, failed(1, "non-finite update", "tensor 'w'"))
         status = status_of(totals, names=self.NAMES)
 
-        wide = device_table(status, ["site", "failure"], width=100)
-        narrow = device_table(status, ["site", "failure"], width=80)
+        wide = device_table(status, ["contribution", "failure"], width=100)
+        narrow = device_table(status, ["contribution", "failure"], width=80)
 
         assert " ".join(wide[3].split()) == "1 Oslo 1 0 300 30% 1a2b3c4d non-finite update 1"
         assert wide[4] == "        └ tensor 'w'"
@@ -250,15 +250,15 @@ class TestTerminalTable:
         text = "\x1b[2J\u202e\r\n     2  fake row" + " x" * 5000
         status = status_of(totals_of(self.FIRST, failed(1, "exception", text)))
 
-        lines = device_table(status, ["site", "failure"], width=80)
+        lines = device_table(status, ["contribution", "failure"], width=80)
 
         assert all(line.isprintable() and len(line) <= 80 for line in lines)
         assert [line[:6].strip() for line in lines[2:]] == ["0", "1", "", "", "", "2"]
 
-    def test_picks_the_rare_version_and_the_failure_among_many_sites(self) -> None:
+    def test_picks_the_rare_version_and_the_failure_among_many_devices(self) -> None:
         versions = {str(device): "new" for device in range(100)} | {"70": "old"}
         totals = totals_of({"script_versions": versions} | failed(90, "signal"), count=100)
 
-        lines = device_table(status_of(totals), ["site", "failure"], limit=2, width=80)
+        lines = device_table(status_of(totals), ["contribution", "failure"], limit=2, width=80)
 
         assert [line[:7].strip() for line in lines[2:]] == ["70", "90", "98 more"]

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from comlad_server.records import SiteEvaluation
+from comlad_server.records import DeviceEvaluation
 
 # What an attacker may do: stay silent, lie in both directions, or report a different metric.
 ATTACKS: list[dict[str, float]] = [{}, {"dice": -1e308}, {"dice": 1e308}, {"invented": 1.0}]
@@ -16,7 +16,7 @@ def test_the_value_stays_within_the_honest_reports(count: int, f: int) -> None:
 
     for attacks in product(ATTACKS, repeat=f):
         reports = {**dict(enumerate(attacks)), **honest}
-        combined = SiteEvaluation(reports, frozenset(range(count)), f).combined()
+        combined = DeviceEvaluation(reports, frozenset(range(count)), f).combined()
 
         assert combined.keys() == {"dice"}
         assert honest[f]["dice"] <= combined["dice"] <= honest[count - 1]["dice"]
@@ -25,20 +25,20 @@ def test_the_value_stays_within_the_honest_reports(count: int, f: int) -> None:
 def test_is_the_mean_without_attackers_even_if_few_devices_report() -> None:
     reports = {0: {"a": 1.0, "b": 5.0}, 3: {"a": 2.0}, 4: {"a": 6.0}}
 
-    assert SiteEvaluation(reports, frozenset(range(9)), 0).combined() == {"a": 3.0, "b": 5.0}
+    assert DeviceEvaluation(reports, frozenset(range(9)), 0).combined() == {"a": 3.0, "b": 5.0}
 
 
 def test_attackers_that_report_before_the_honest_devices_decide_nothing() -> None:
     reports = {0: {"dice": 9.0}, 1: {"dice": 9.0}, 2: {"dice": 0.5}}
 
-    assert SiteEvaluation(reports, frozenset(reports), 2).combined() == {}
+    assert DeviceEvaluation(reports, frozenset(reports), 2).combined() == {}
 
 
 def test_attackers_cannot_report_alone_in_a_round_without_an_evaluation() -> None:
-    assert SiteEvaluation({0: {"dice": 9.0}}, frozenset({0, 1}), 1).combined() == {}
+    assert DeviceEvaluation({0: {"dice": 9.0}}, frozenset({0, 1}), 1).combined() == {}
 
 
 def test_a_mean_that_overflows_is_omitted() -> None:
     reports = {i: {"a": 1.7e308} for i in range(3)}
 
-    assert SiteEvaluation(reports, frozenset(reports), 0).combined() in ({}, {"a": 1.7e308})
+    assert DeviceEvaluation(reports, frozenset(reports), 0).combined() in ({}, {"a": 1.7e308})

@@ -15,7 +15,7 @@ from comlad.errors import ConfigError
 from comlad_deploy.emulation import emulate
 from comlad_deploy.namespaces import check_requirements, run_ip
 from comlad_deploy.processes import module_command
-from comlad_lab.study._sites import WaitingSites
+from comlad_lab.study._federation import WaitingDevices
 from comlad_server.dashboard import Dashboard
 from comlad_server.security.listener import choose_transport
 
@@ -44,7 +44,7 @@ def test_does_not_claim_that_other_hosts_can_connect(monkeypatch: pytest.MonkeyP
     with raises("missing", "--keys") as by_server:
         choose_transport("lab:5757", None, insecure=False)
     with raises("missing", "--keys") as by_study:
-        WaitingSites("lab:5757")
+        WaitingDevices("lab:5757")
 
     for caught in (by_server, by_study):
         assert "pass --listen 0.0.0.0:5757 and --keys DIR" in str(caught.value)

@@ -12,7 +12,7 @@ from support.samples import small
 
 from comlad.errors import ConfigError, Notice
 from comlad.rounds import Evaluation, ServerState
-from comlad_server.records import SiteEvaluation
+from comlad_server.records import DeviceEvaluation
 from comlad_server.session._selection import Selection
 from comlad_server.session._selection_warnings import SelectionWarnings
 
@@ -35,8 +35,8 @@ def test_an_attacker_can_neither_force_nor_block_the_stop(attack: Attack) -> Non
     while not selection.should_stop and t < 20:
         # The sites differ by much more than they improve; all of them peak after 6 rounds.
         reports = {i: {"dice": 0.2 * i - abs(t - 6) / 1000} for i in range(4)}
-        sites = SiteEvaluation({**reports, 4: attack(t)}, frozenset(range(5)), 1)
-        selection = selection.after_site_evaluation(ServerState(t, MODEL), sites)
+        sites = DeviceEvaluation({**reports, 4: attack(t)}, frozenset(range(5)), 1)
+        selection = selection.after_device_evaluation(ServerState(t, MODEL), sites)
         t = t + 1
 
     assert selection.best is not None
@@ -50,8 +50,8 @@ def scored(history: list[dict[int, float]], f: int = 0, **options: Any) -> Selec
     everyone = frozenset(device for values in history for device in values)
     for t, values in enumerate(history):
         reports = {device: {"dice": value} for device, value in values.items()}
-        sites = SiteEvaluation(reports, everyone, f)
-        selection = selection.after_site_evaluation(ServerState(t, MODEL), sites, **options)
+        sites = DeviceEvaluation(reports, everyone, f)
+        selection = selection.after_device_evaluation(ServerState(t, MODEL), sites, **options)
         saved = selection.state()
         values_on_disk = json.loads(json.dumps(saved.values))
         selection = Selection(settings).restored(saved._replace(values=values_on_disk))
@@ -67,7 +67,7 @@ def warnings_about(selection: Selection) -> list[Notice]:
 
 
 @pytest.mark.parametrize("later", [0.99, 0.5], ids=["better", "worse"])
-def test_ignores_evaluations_after_a_site_has_left(later: float) -> None:
+def test_ignores_evaluations_after_a_device_has_left(later: float) -> None:
     selection = scored([{0: 0.9, 1: 0.9, 2: 0.9}, *[{1: later, 2: later}] * 4])
 
     assert best_round(selection) == 0
@@ -77,7 +77,7 @@ def test_ignores_evaluations_after_a_site_has_left(later: float) -> None:
     assert warning.devices == (0,)
 
 
-def test_continues_the_selection_when_the_site_returns_or_is_excluded() -> None:
+def test_continues_the_selection_when_the_device_returns_or_is_excluded() -> None:
     history = [{0: 0.8, 1: 0.8}, {1: 0.99}]
 
     assert best_round(scored([*history, {0: 0.9, 1: 0.9}])) == 2
@@ -85,16 +85,16 @@ def test_continues_the_selection_when_the_site_returns_or_is_excluded() -> None:
     assert best_round(scored(history, departed={0})) == 1
 
 
-def test_stops_warning_once_the_missing_site_is_retired() -> None:
+def test_stops_warning_once_the_missing_device_is_retired() -> None:
     selection = scored([{0: 0.8, 1: 0.8}, {1: 0.9}])
-    sites = SiteEvaluation({1: {"dice": 0.9}}, frozenset({1}), 0)
+    sites = DeviceEvaluation({1: {"dice": 0.9}}, frozenset({1}), 0)
 
-    selection = selection.after_site_evaluation(ServerState(2, MODEL), sites, departed={0})
+    selection = selection.after_device_evaluation(ServerState(2, MODEL), sites, departed={0})
 
     assert warnings_about(selection) == []
 
 
-def test_a_score_without_a_late_site_does_not_block_later_models() -> None:
+def test_a_score_without_a_late_device_does_not_block_later_models() -> None:
     history = [{1: 0.99}, {0: 0.8, 1: 0.8}]
 
     assert best_round(scored(history)) == 1
@@ -128,7 +128,7 @@ def test_tolerated_absences_do_not_add_up() -> None:
     assert "6 of the 7 sites" in warning.text
 
 
-def test_compares_samples_of_the_sites_but_states_the_coverage() -> None:
+def test_compares_samples_of_the_devices_but_states_the_coverage() -> None:
     selection = scored([{0: 0.5, 1: 0.5}, {1: 0.6, 2: 0.6}], expects_all=False)
 
     assert best_round(selection) == 1

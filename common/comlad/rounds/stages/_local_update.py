@@ -47,7 +47,7 @@ LocalResult = tuple[list[LocalGradient], Sequence[StateVectors]]
 _MIN_LAZY_DIMENSION = 2**14
 
 
-class SiteEvaluator(Protocol):
+class DeviceEvaluator(Protocol):
     """Measures global models on the devices' own test data. Measuring may block.
 
     Metrics are named numbers that pass `comlad.wire.check_metrics`, or {} to report nothing.
@@ -86,7 +86,7 @@ class LocalUpdate:
     device_count: int
     minibatches: Minibatches = field(default_factory=Minibatches)
     settings: Local = field(default_factory=Local)
-    evaluator: SiteEvaluator | None = field(default=None, kw_only=True)
+    evaluator: DeviceEvaluator | None = field(default=None, kw_only=True)
 
     @property
     def update_objective(self) -> Objective:
@@ -351,7 +351,7 @@ class Script(Protocol):
 
 
 class Scripts(dict[int, Script]):
-    """Maps device ids to their scripts, and implements `SiteEvaluator` with their metrics."""
+    """Maps device ids to their scripts, and implements `DeviceEvaluator` with their metrics."""
 
     def round_metrics(
         self, device: int, round: int, model: Vector, buffers: Vector

@@ -1,6 +1,6 @@
 """Sites that consist of several `torch.distributed` ranks, such as a torchrun job.
 
-Every rank runs the same `Run`, and rank 0 holds the channel to the device. Read `_site.py` first.
+Every rank runs the same `Run`, and rank 0 holds the channel to the device. Read `_communicator.py` first.
 This package imports PyTorch, so it is loaded only in a script that has done so already.
 """
 

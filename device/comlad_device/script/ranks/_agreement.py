@@ -11,7 +11,7 @@ import numpy as np
 from comlad.arrays.tensors import to_numpy
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX
-from comlad_device.script._site import RANKS_LOGGER
+from comlad_device.script._communicator import RANKS_LOGGER
 from comlad_device.script.model import ModelTensors, local_shard, shard_position
 from comlad_device.script.ranks._group import RankGroup
 

@@ -8,10 +8,10 @@ import torch.distributed as dist
 
 from comlad.errors import ConfigError
 from comlad_device.script._channel import INVITATION
-from comlad_device.script._site import Site
+from comlad_device.script._communicator import Communicator
+from comlad_device.script.ranks._communicator import RankCommunicator
 from comlad_device.script.ranks._group import RankGroup
 from comlad_device.script.ranks._roll_call import default_store, roll_call
-from comlad_device.script.ranks._site import RankSite
 
 
 class _Identity(NamedTuple):
@@ -22,7 +22,7 @@ class _Identity(NamedTuple):
     invitation: str | None
 
 
-def join_ranks(options: Mapping[str, Any]) -> Site:
+def join_ranks(options: Mapping[str, Any]) -> Communicator:
     """Wait for all ranks, and return this rank's site.
 
     Processes that have no process group and ask for different devices are separate sites. They
@@ -42,20 +42,20 @@ def join_ranks(options: Mapping[str, Any]) -> Site:
     )
     identities = group.exchange("join", identity)
     has_process_group = any(group.exchange("join", dist.is_initialized()))
-    if not has_process_group and _are_separate_sites(identities):
-        return Site()
+    if not has_process_group and _are_separate_devices(identities):
+        return Communicator()
 
-    _check_one_site(identities)
-    return RankSite(ranks, group)
+    _check_one_device(identities)
+    return RankCommunicator(ranks, group)
 
 
-def _are_separate_sites(identities: Sequence[_Identity]) -> bool:
+def _are_separate_devices(identities: Sequence[_Identity]) -> bool:
     devices = {(identity.device, identity.keys) for identity in identities} - {(None, None)}
     invitations = [identity.invitation for identity in identities if identity.invitation]
     return len(devices) == len(identities) and len(set(invitations)) == len(invitations)
 
 
-def _check_one_site(identities: Sequence[_Identity]) -> None:
+def _check_one_device(identities: Sequence[_Identity]) -> None:
     leader = identities[0]
     for rank, identity in enumerate(identities):
         if identity.invitation not in (None, leader.invitation):

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from comlad.rounds import RoundPlan, SiteReport, process_groups
+from comlad.rounds import MetricReport, RoundPlan, process_groups
 from comlad.rounds.stages import Scripts, SentModel
 from comlad.wire import (
     ByteCount,
@@ -166,7 +166,7 @@ class Simulation:
         session.add_final_lost_states(self._devices.finish(final))
         sends_model = session.coordinator.devices.final_model
         vectors = (final.model, final.buffers) if sends_model else (np.empty(0), np.empty(0))
-        reports: dict[int, SiteReport] = {}
+        reports: dict[int, MetricReport] = {}
         for process in self._processes:
             metrics = [evaluator.final_metrics(device, *vectors) for device in process]
             # Encoding applies the same checks as in a networked run.

@@ -175,15 +175,15 @@ class Figure {
     const latest = status?.coverage[this.metric];
     if (!counts) return '';
     const [xs] = this.tables[i];
-    const row = counts.findLastIndex((sites, k) => hasValue(sites) && xs[k] <= x);
+    const row = counts.findLastIndex((value, k) => hasValue(value) && xs[k] <= x);
     if (row < 0) return '';
     if (!latest) return ` (${plural(counts[row], 'site')})`;
 
-    const sites = `${count(counts[row])} of ${plural(Math.max(latest.of, counts[row]), 'site')}`;
+    const devices = `${count(counts[row])} of ${plural(Math.max(latest.of, counts[row]), 'site')}`;
     const isLatest = row === counts.length - 1 && counts[row] === latest.sites;
     const hasShare = isLatest && latest.sites < latest.of && hasValue(latest.samples);
     const noun = latest.without_count ? 'known samples' : 'samples';
-    return ` (${sites}${hasShare ? ` with ${percent(latest.samples, 0)} of the ${noun}` : ''})`;
+    return ` (${devices}${hasShare ? ` with ${percent(latest.samples, 0)} of the ${noun}` : ''})`;
   }
 
   /** Write the values under the pointer, or otherwise the latest ones. */
@@ -211,8 +211,8 @@ find('figures').append(...figures.map((figure) => figure.root));
 
 /** Draw the curves of these runs, starting with the selected one. */
 function renderCurves(ids) {
-  const { curve, site_curve: sites } = views.get(ids[0]);
-  const names = Object.keys({ ...curve, ...sites }).filter((name) =>
+  const { curve, site_curve: reported } = views.get(ids[0]);
+  const names = Object.keys({ ...curve, ...reported }).filter((name) =>
     name.startsWith('site_')
     || (!NO_METRICS.includes(name) && !name.endsWith('_bytes') && !name.startsWith(REPORTERS)));
   names.sort((one, other) => (one === 'update_norm') - (other === 'update_norm'));

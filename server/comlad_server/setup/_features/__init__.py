@@ -28,7 +28,7 @@ def features_of(experiment: Experiment) -> list[type[Feature]]:
         DeviceData: is_on_devices(experiment.problem),
         SampleWeights: weights_by_samples(experiment.problem),
         TrainingScripts: experiment.uses_scripts,
-        ChangingMembership: experiment.has_site_data,
+        ChangingMembership: experiment.has_device_data,
         Validation: experiment.has_validation,
         Backdoors: experiment.trigger is not None,
         EvaluationOnly: experiment.rounds == 0,

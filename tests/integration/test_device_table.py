@@ -177,7 +177,7 @@ def test_the_server_learns_of_failures_that_a_restart_repairs(tmp_path: Path) ->
     assert server.log().replace("\n", "").isprintable()
 
 
-def test_a_site_learns_that_its_update_was_late(tmp_path: Path) -> None:
+def test_a_device_learns_that_its_update_was_late(tmp_path: Path) -> None:
     tables = experiment(count=2, quorum=1, deadline_s=0.1, too_few="wait")
     with (
         serving(tables, tmp_path) as server,

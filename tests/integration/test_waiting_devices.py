@@ -18,7 +18,9 @@ TABLES: dict[str, Any] = SMALL | {"rounds": 6, "devices": DEVICES}
 
 
 @pytest.mark.long
-def test_a_resumed_run_pauses_for_an_absent_site_and_gives_the_exact_model(tmp_path: Path) -> None:
+def test_a_resumed_run_pauses_for_an_absent_device_and_gives_the_exact_model(
+    tmp_path: Path,
+) -> None:
     tables = TABLES | {"devices": DEVICES | {"deadline_s": 0.05}}
     comlad.run(tables | {"rounds": 3}, out=tmp_path / "out")
 

@@ -13,8 +13,8 @@ import numpy as np
 from comlad.arrays.tensors import Array, Shapes, views
 from comlad.errors import ComladError, ConfigError
 from comlad_device.script._channel import INVITATION, Message
+from comlad_device.script._communicator import Communicator
 from comlad_device.script._failures import is_clean_exit
-from comlad_device.script._site import Site
 from comlad_device.script.model import ModelTensors, Reader, full_value
 from comlad_device.script.ranks._agreement import Agreement
 from comlad_device.script.ranks._failures import FailureWatch, RankFailure
@@ -26,7 +26,7 @@ logger = logging.getLogger("comlad")
 T = TypeVar("T")
 
 
-class RankSite(Site):
+class RankCommunicator(Communicator):
     """One rank of a site. The other ranks never hold more than one whole tensor at a time."""
 
     def __init__(self, ranks: RankStore, group: RankGroup) -> None:

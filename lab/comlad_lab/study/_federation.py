@@ -14,15 +14,15 @@ from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.system.addresses import loopback_problem
 
-_UNEQUAL_SITES_WARNING = Notice(
-    "variants-may-lack-sites",
+_UNEQUAL_DEVICES_WARNING = Notice(
+    "variants-may-lack-devices",
     "a run continues without absent sites, so variants may be trained on different data; "
     'to prevent that, set devices.quorum to the number of sites, and devices.too_few = "wait"',
 )
 
 
 @dataclass(frozen=True, slots=True)
-class WaitingSites:
+class WaitingDevices:
     """Where the sites of a federation wait for the next run.
 
     Args:
@@ -84,8 +84,8 @@ def check_variants(experiments: Sequence[Experiment]) -> None:
             raise ConfigError(f"{problem}; {fix}", key=key, code="conflict")
 
 
-def site_warnings(experiment: Experiment) -> list[Notice]:
+def federation_warnings(experiment: Experiment) -> list[Notice]:
     """Warn if the runs of a study may be trained by different sets of sites."""
     devices = experiment.devices
-    awaits_every_site = devices.quorum == devices.participants
-    return [] if awaits_every_site else [_UNEQUAL_SITES_WARNING]
+    awaits_every_device = devices.quorum == devices.participants
+    return [] if awaits_every_device else [_UNEQUAL_DEVICES_WARNING]

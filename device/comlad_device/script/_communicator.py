@@ -3,10 +3,10 @@
 A site can also consist of several ranks, which all run the same code in `_run.py`. That code
 therefore follows three rules:
 
-- Every message, and every copy between the model and a flat vector, passes through `Site`.
-- All ranks call the methods of `Site` in the same order.
+- Every message, and every copy between the model and a flat vector, passes through `Communicator`.
+- All ranks call the methods of `Communicator` in the same order.
 - Only rank 0, the leader, holds flat vectors. On the other ranks they are empty, so a decision that
-  depends on their values is made with `Site.decide`.
+  depends on their values is made with `Communicator.decide`.
 """
 
 import atexit
@@ -40,7 +40,7 @@ _UNUSABLE_INVITATION = (
 )
 
 
-class Site:
+class Communicator:
     """The processes that train one device's model together; here, a single process.
 
     Attributes:

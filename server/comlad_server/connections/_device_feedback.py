@@ -13,11 +13,11 @@ from comlad.wire import encode_unused
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import ReplyStatus
 from comlad_server.events import Observer
-from comlad_server.records import DeviceRecords, describe_versions, name_sites
+from comlad_server.records import DeviceRecords, describe_versions, name_devices
 from comlad_server.session import ClosedRound, DeviceNotes
 
 
-class SiteReports:
+class ScriptReports:
     """Passes the sites' versions and failures on to the run's records, and announces them at once.
 
     Attributes:
@@ -41,7 +41,7 @@ class SiteReports:
         self.notes.versions.update(dict.fromkeys(new, version))
         self._current_versions.update(dict.fromkeys(new, version))
 
-        event = {"devices": new, "sites": name_sites(new, self._devices), "version": version}
+        event = {"devices": new, "sites": name_devices(new, self._devices), "version": version}
         if previous == version:
             self._observe({"event": "version", **event})
         else:
@@ -62,7 +62,7 @@ class SiteReports:
             {
                 "event": "site_failed",
                 "devices": list(devices),
-                "sites": name_sites(devices, self._devices),
+                "sites": name_devices(devices, self._devices),
                 "is_final": is_final,
                 "reason": failure.reason.value,
                 "text": failure.text,

@@ -11,12 +11,12 @@ from support.study_samples import AXES, EXPERIMENT, result
 
 from comlad.errors import ConfigError
 from comlad_lab.study import Changes, RunOptions
+from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._report import Report
 from comlad_lab.study._runner import Runner
-from comlad_lab.study._sites import WaitingSites
 
-SITES = WaitingSites("127.0.0.1:5757")
+FEDERATION = WaitingDevices("127.0.0.1:5757")
 
 
 def plan(directory: Path, text: str, changes: Changes) -> Runner:
@@ -35,11 +35,11 @@ def plan(directory: Path, text: str, changes: Changes) -> Runner:
         ('data = "site-{device}.csv"' + EXPERIMENT, "data"),
     ],
 )
-def test_refuses_settings_that_would_not_reach_the_sites(
+def test_refuses_settings_that_would_not_reach_the_devices(
     tmp_path: Path, text: str, key: str
 ) -> None:
     with pytest.raises(ConfigError, match="--listen") as error:
-        plan(tmp_path, text, Changes(sites=SITES))
+        plan(tmp_path, text, Changes(federation=FEDERATION))
 
     assert error.value.key == key
 
@@ -50,12 +50,12 @@ def test_refuses_settings_that_would_not_reach_the_sites(
 )
 def test_refuses_an_address_that_is_unknown_or_unprotected(listen: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
-        WaitingSites(listen)
+        WaitingDevices(listen)
 
 
-def test_never_reuses_a_simulation_as_a_result_of_the_sites(tmp_path: Path) -> None:
+def test_never_reuses_a_simulation_as_a_result_of_the_devices(tmp_path: Path) -> None:
     local = plan(tmp_path, EXPERIMENT + AXES, Changes(engine="processes"))
-    federated = plan(tmp_path, EXPERIMENT + AXES, Changes(sites=SITES))
+    federated = plan(tmp_path, EXPERIMENT + AXES, Changes(federation=FEDERATION))
 
     assert {job.key for job in local.jobs}.isdisjoint(job.key for job in federated.jobs)
     assert all(job.out == tmp_path / "out" / "runs" / job.key for job in federated.jobs)
@@ -74,7 +74,7 @@ def test_lists_runs_that_are_not_comparable(
 ) -> None:
     file = tmp_path / "study.toml"
     file.write_text(EXPERIMENT + "[axis.x]\na = {}\nb = { rounds = 7 }")
-    study = Changes(seed=0, sites=SITES).read(file)
+    study = Changes(seed=0, federation=FEDERATION).read(file)
     usual = replace(result(loss=[2.0, 1.0]), script_versions=["1.0"])
     runs: Any = {("a",): [usual], ("b",): [replace(usual, **difference)]}
 
@@ -84,14 +84,14 @@ def test_lists_runs_that_are_not_comparable(
 
 
 @pytest.mark.parametrize(("quorum", "warns"), [(6, False), (5, True)])
-def test_warns_if_a_run_may_continue_without_a_site(
+def test_warns_if_a_run_may_continue_without_a_device(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, quorum: int, warns: bool
 ) -> None:
-    changes = Changes(assignments=[f"devices.quorum={quorum}"], sites=SITES)
+    changes = Changes(assignments=[f"devices.quorum={quorum}"], federation=FEDERATION)
 
     plan(tmp_path, EXPERIMENT, changes).describe()
 
-    assert ("variants-may-lack-sites" in codes(caplog)) == warns
+    assert ("variants-may-lack-devices" in codes(caplog)) == warns
 
 
 @pytest.mark.long
