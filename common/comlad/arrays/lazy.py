@@ -1,7 +1,7 @@
 """Lazy vectors: long vectors that are computed one block at a time, whenever they are read.
 
-A site describes its start model, its update and its next error-feedback state as lazy vectors. Each
-flows block by block to its destination: shared memory, the compressor or a file. None of them
+A device describes its start model, its update and its next error-feedback state as lazy vectors.
+Each flows block by block to its destination: shared memory, the compressor or a file. None of them
 therefore occupies memory of its own.
 
 Every coordinate is computed independently, so the size of the blocks never changes a result.

@@ -93,7 +93,7 @@ class Experiment:
             require(self.rounds > 0, "rounds", self.rounds, "must be at least 1", hint)
         if self.rounds == 0 and not devices.final_model:
             message = (
-                "rounds = 0 evaluates the final model at the sites; remove devices.final_model"
+                "rounds = 0 evaluates the final model on the devices; remove devices.final_model"
             )
             raise ConfigError(message, key="devices.final_model", code="conflict")
         if devices.byzantine_count and self.attack is None:

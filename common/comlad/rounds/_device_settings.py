@@ -64,7 +64,7 @@ class Devices(Validated):
             first rounds do not count if they add a new device to the cache.
         final_model: Send the exact final model to the scripts and devices that ask for it. With a
             compressed downlink, this download can cost as much as hundreds of rounds. If false,
-            only the server has the final and the best model, and sites do not evaluate the final
+            only the server has the final and the best model, and devices do not evaluate the final
             one.
         final_wait_s: The maximum number of seconds to wait for devices to download and evaluate the
             final model (default: until 600 s after the last progress of a download). As in a round,
@@ -102,7 +102,7 @@ class Devices(Validated):
         cap: With [problem] weights = "samples", a device's maximum share of the total weight. If
             devices report their own counts, `samples` is unset and f is a positive integer, the
             default is 1 / (3f + 1), or 1 / N if that is larger. A value of 1 turns the cap off.
-        names: A name for each device, such as its hospital, for the table of sites and for
+        names: A name for each device, such as its hospital, for the device table and for
             warnings. Use "" for a device without a name. The devices never receive the names.
         command: With [problem] kind = "external", the training script that `comlad run` and `comlad
             study` start once per device, such as ["python", "train.py"].

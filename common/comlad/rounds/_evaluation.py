@@ -16,12 +16,12 @@ from comlad.rounds._plan import RoundPlan, ServerState
 
 # Distinguishes a combined site metric from the server's metric of the same name.
 SITE_PREFIX = "site_"
-# Marks a site metric that was measured on a site's own weights, instead of on the global model.
+# Marks a site metric that was measured on a device's own weights, instead of on the global model.
 LOCAL_PREFIX = "local/"
 
 # The default of `distances`. Measuring ten updates takes about as long as a tiny in-process round.
 _DEFAULT_DISTANCE_INTERVAL = 10
-# A broken site is most conspicuous in the first rounds, so all of them are measured. For a large
+# A broken device is most conspicuous in the first rounds, so all of them are measured. For a large
 # model or many devices, that would take too long.
 EARLY_ROUNDS = 20
 _MAX_DIMENSION_MEASURED_EARLY = 2**24
@@ -154,5 +154,5 @@ class MetricReport(NamedTuple):
 
 
 def is_local_metric(name: str) -> bool:
-    """Return True for a name such as "site_local/loss", which describes sites' own weights."""
+    """Return True for a name such as "site_local/loss", which describes devices' own weights."""
     return name.startswith(SITE_PREFIX + LOCAL_PREFIX)

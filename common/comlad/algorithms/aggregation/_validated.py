@@ -21,7 +21,7 @@ from comlad.config import MomentumFactor, PositiveFloat
 
 # Scores stay within this distance of their median, so a device has at most about twice, and at
 # least about half, the median weight per sample. Without the upper limit, a free rider can capture
-# the mean. Without the lower limit, a few validation samples decide which sites count.
+# the mean. Without the lower limit, a few validation samples decide which devices count.
 _SCORE_RANGE = 0.7
 # The f lowest scores may fall this far below the median, to less than 1% of its weight.
 _LOWEST_SCORE = -5.0

@@ -1,4 +1,4 @@
-"""The reason why a site did not contribute to a round."""
+"""The reason why a device did not contribute to a round."""
 
 from enum import StrEnum
 from typing import NamedTuple
@@ -7,7 +7,7 @@ from typing import NamedTuple
 class FailureReason(StrEnum):
     """A fixed reason. It says nothing about a site's data, so it is always reported."""
 
-    # A site reports these reasons about its script.
+    # A device reports these reasons about its script.
     EXCEPTION = "exception"
     SIGNAL = "signal"
     EXITED = "exited"  # it ended without an error before the run was over
@@ -24,7 +24,7 @@ class FailureReason(StrEnum):
 
     @property
     def ends_script(self) -> bool:
-        """True if the site's script is no longer running."""
+        """True if the device's script is no longer running."""
         return self in (FailureReason.EXCEPTION, FailureReason.SIGNAL, FailureReason.EXITED)
 
 

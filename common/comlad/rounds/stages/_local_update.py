@@ -476,7 +476,7 @@ class ScriptUpdate(LocalUpdate):
 def _digest_of(task: TaskBatch) -> bytes:
     """Identify the model, the buffers and the subsets from which a script trains."""
     # The digest only recognizes a repeated round, so it need not be cryptographic. A SHA-256 of the
-    # model would take almost half of a site's CPU time.
+    # model would take almost half of a device's CPU time.
     digest = xxh3_128(np.ascontiguousarray(task.model).data)
     digest.update(task.buffers.tobytes())
     digest.update(task.subsets.astype(np.int64).tobytes())
