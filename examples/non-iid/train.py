@@ -21,7 +21,7 @@ def evaluate(model):
 
 
 def samples_of(site):
-    """Site 0 has the digits 0 to 3, site 1 has 2 to 5, and so on. No sample is at two sites."""
+    """Device 0 has the digits 0 to 3, device 1 has 2 to 5, and so on. No sample is shared."""
     owners = (labels[training] // 2 - training % 2) % 5
     own = training[owners == site]
     return TensorDataset(images[own], labels[own])

@@ -1,4 +1,4 @@
-"""Sites that consist of several torch.distributed ranks."""
+"""Devices whose scripts run as several torch.distributed ranks."""
 
 import os
 import shutil
@@ -67,7 +67,7 @@ def server_for(count: int = 1, rounds: int = 2, **changes: Any) -> Iterator[Serv
 
 
 def run_one_device(function: Callable[..., Any], *arguments: Any, **options: Any) -> list[Outcome]:
-    """Run the ranks of the only site of a run."""
+    """Run the ranks of the only device of a run."""
     with server_for(rounds=options.pop("rounds", 2), **options.pop("tables", {})) as server:
         variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
         outcomes = run_ranks(function, *arguments, variables=variables, **options)
@@ -89,7 +89,7 @@ def assert_close(tensors: dict[str, Any], expected: dict[str, Any]) -> None:
 def torchrun(
     address: str, device: int, *arguments: str
 ) -> AbstractContextManager[subprocess.Popen[bytes]]:
-    """Site 0 starts torchrun directly, and site 1 starts it through comlad-device."""
+    """Device 0 starts torchrun directly, and device 1 starts it through comlad-device."""
     command = [*TORCHRUN, rank_script.__file__, *arguments]
     if device == 1:
         command = ["-m", "comlad_device", "--", sys.executable, *command]
@@ -458,7 +458,7 @@ def test_a_mistake_on_one_rank_ends_all_ranks_with_its_message(fault: str, messa
     ("fault", "message"),
     [
         ("break", "rank 1 has failed: it left the loop before the run was over"),
-        ("kill", "another rank of this site has exited"),
+        ("kill", "another rank of this device has exited"),
     ],
 )
 def test_does_not_wait_for_a_rank_that_has_left(fault: str, message: str) -> None:

@@ -1,6 +1,6 @@
-"""The script's end of the channel, for a site that consists of one process.
+"""The script's end of the channel, for a script that runs as one process.
 
-A site can also consist of several ranks, which all run the same code in `_run.py`. That code
+A script can also run as several ranks, which all run the same code in `_run.py`. That code
 therefore follows three rules:
 
 - Every message, and every copy between the model and a flat vector, passes through `Communicator`.
@@ -35,17 +35,17 @@ _EXIT_S = 30.0
 _UNUSABLE_INVITATION = (
     "cannot connect to the comlad process that has started this script. It accepts one connection, "
     "from its own host and container, so run comlad-device inside srun, ssh or docker instead of "
-    "around it. Ranks of one site must import torch before comlad.join, and rank 0 must run on "
+    "around it. Ranks of one device must import torch before comlad.join, and rank 0 must run on "
     "that host. To use --max-restarts, run torchrun without comlad-device"
 )
 
 
 class Communicator:
-    """The processes that train one device's model together; here, a single process.
+    """Connects the processes of a script to each other and to the device; here, a single process.
 
     Attributes:
-        rank: The index of this process in the site.
-        size: The number of processes of the site.
+        rank: The index of this process among them.
+        size: The number of processes that train the device's model together.
     """
 
     rank = 0

@@ -35,7 +35,7 @@ class Fingerprint(NamedTuple):
 
 
 class Guards:
-    """Watches the rounds of one script. All ranks of a site must call its methods."""
+    """Watches the rounds of one script. All of its ranks must call its methods."""
 
     def __init__(self, communicator: Communicator, layout: Layout) -> None:
         self._communicator = communicator

@@ -1,7 +1,7 @@
-"""Find out whether this process is a whole site, or one rank of a `torch.distributed` job.
+"""Find out whether this process trains alone, or is one rank of a `torch.distributed` job.
 
 Only PyTorch's own process group and variables count. The variables of Slurm and MPI do not, because
-their tasks are often separate sites. PyTorch is imported only if the script has imported it.
+their tasks are often separate devices. PyTorch is imported only if the script has imported it.
 """
 
 import os
@@ -20,7 +20,7 @@ _LAUNCH_HINT = (
 
 
 def find_communicator(options: Mapping[str, Any]) -> Communicator:
-    """Return the site of this process. With several ranks, this waits for all of them.
+    """Return this process's communicator. With several ranks, this waits for all of them.
 
     Args:
         options: The connection options of `comlad.join`.

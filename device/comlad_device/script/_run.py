@@ -39,7 +39,7 @@ _NO_BEST_MODEL = Notice(
 _NO_FINAL_MODEL = Notice(
     "no-final-model-sent",
     "the server sends no final model, because its devices.final_model is false; the model keeps "
-    "the weights from this site's last round",
+    "the weights from this device's last round",
 )
 
 
@@ -89,8 +89,8 @@ def join(
             the `keep_local` tensors on this site. Each round starts from their values at the end
             of the last round whose update the server has accepted, even after a restart.
         version: The version of the script, such as "1.4" or a commit hash. The server warns if the
-            sites' versions differ. The default is a digest of the script's source and of the local
-            modules that it imports. A notebook has no default.
+            devices' versions differ. The default is a digest of the script's source and of the
+            local modules that it imports. A notebook has no default.
         share_errors: Send the server the text of an error, in addition to its fixed reason. That
             text may reveal private data (default: true if $COMLAD_SHARE_ERRORS is 1).
         server: HOST:PORT (default: $COMLAD_SERVER).
@@ -315,7 +315,7 @@ class Run:
     def load_best(self) -> int | None:
         """Load the run's best model, after the loop and before the `with` block ends.
 
-        This downloads the model, and waits until all sites have scored the final model. Local
+        This downloads the model, and waits until all devices have scored the final model. Local
         tensors keep their latest values.
 
         Returns:
@@ -374,7 +374,7 @@ class Run:
 class Round:
     """One round of a run. The model holds the global weights when the round begins.
 
-    With [devices] overlap, it holds those of the previous round plus this site's last update.
+    With [devices] overlap, it holds those of the previous round plus this device's last update.
 
     Attributes:
         number: The round's index, starting at 0. A slow device may skip numbers, and numbers may
@@ -419,7 +419,7 @@ class Round:
         contains NaN or infinity is dropped with a warning.
 
         Args:
-            samples: The size of the site's training set, which covers all of its ranks. It is
+            samples: The size of the device's training set, which covers all of its ranks. It is
                 required with [problem] weights = "samples", where it sets the device's weight. It
                 may change between rounds.
 

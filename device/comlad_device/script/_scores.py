@@ -4,7 +4,7 @@ Only a score may select the best model or stop a run. A number is a score if `ev
 Without `evaluate=`, a reported number is a score if the model still holds the global weights. The
 names of all other numbers get `LOCAL_PREFIX`.
 
-The ranks of a site need not all report, so nothing here communicates with another rank.
+The ranks of a device need not all report, so nothing here communicates with another rank.
 """
 
 import logging
@@ -129,7 +129,7 @@ class Scores:
     def _warn_of_local(self, name: str) -> None:
         self._has_warned = True
         if self._global_checksums is None:
-            reason = "with error feedback or overlap, the model includes this site's own changes"
+            reason = "with error feedback or overlap, the model includes this device's own changes"
         else:
             reason = "the script has changed the model since it received the global weights"
         notice = Notice(

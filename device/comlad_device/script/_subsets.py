@@ -3,7 +3,7 @@
 comlad cannot see on which data a script trains. A script that ignores its subsets would still
 learn, but without the protection of the gradient code. Each read of `round.subsets` is therefore
 recorded, and an update is sent only if the subsets that the script last saw are the current ones.
-The site checks this itself, so a device cannot use the rule to stop the run.
+The script's own process checks this, so a device cannot use the rule to stop the run.
 """
 
 from collections.abc import Sequence

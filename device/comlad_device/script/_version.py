@@ -1,7 +1,8 @@
 """The version of a training script: by default, a digest of its source code.
 
-The digest must be equal at all sites that run the same code. It therefore ignores the directory and
-the name of the script, its arguments, line endings, and the versions of Python and of libraries.
+The digest must be equal on all devices that run the same code. It therefore ignores the directory
+and the name of the script, its arguments, line endings, and the versions of Python and of
+libraries.
 """
 
 import inspect

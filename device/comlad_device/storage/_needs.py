@@ -11,9 +11,9 @@ from comlad.errors import Notice
 from comlad.rounds.stages import DeviceMethod
 from comlad.system.resources import disk_warnings, memory_warnings
 
-# The measured peak of a site in model sizes, with the shared memory and the final model.
+# The measured peak of a device in model sizes, with the shared memory and the final model.
 _SCRIPT_MODELS = 4
-# With overlap, a site also holds its own start, and saves its weights while it evaluates.
+# With overlap, a device also holds its own start, and saves its weights while it evaluates.
 _OVERLAP_MODELS = 3
 # A reply exists as a payload, and in part as an encoded message.
 _REPLY_COPIES = 2

@@ -1,4 +1,4 @@
-"""Tensors that are sharded across the ranks of a site: PyTorch's DTensor, which FSDP2 uses.
+"""Tensors that are sharded across the ranks of a device: PyTorch's DTensor, which FSDP2 uses.
 
 Every function also accepts a plain tensor or an array. PyTorch is never imported here.
 """

@@ -1,7 +1,7 @@
-"""Sites that consist of several `torch.distributed` ranks, such as a torchrun job.
+"""Scripts that run as several `torch.distributed` ranks, such as a torchrun job.
 
-Every rank runs the same `Run`, and rank 0 holds the channel to the device. Read `_communicator.py` first.
-This package imports PyTorch, so it is loaded only in a script that has done so already.
+Every rank runs the same `Run`, and rank 0 holds the channel to the device. Read `_communicator.py`
+first. This package imports PyTorch, so it is loaded only in a script that has done so already.
 """
 
 from comlad_device.script.ranks._joining import join_ranks

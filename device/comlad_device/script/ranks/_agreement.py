@@ -1,4 +1,4 @@
-"""Notice when the ranks of a site disagree, since only the values of rank 0 reach the server."""
+"""Notice when the ranks of a device disagree, since only the values of rank 0 reach the server."""
 
 import logging
 import math
@@ -112,7 +112,7 @@ def _check_samples(counts: Sequence[int | None]) -> None:
     for rank, count in enumerate(counts):
         if count != counts[0]:
             problem = f"samples is {counts[0]} on rank 0, but {count} on rank {rank}"
-            fix = "pass the size of the site's whole training set on every rank"
+            fix = "pass the size of the device's whole training set on every rank"
             raise ConfigError(f"{problem}; {fix}", key="samples", code="mismatch")
 
 

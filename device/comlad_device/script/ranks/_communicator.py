@@ -1,4 +1,4 @@
-"""A site of several ranks: rank 0 talks to the device, and passes everything on to the others."""
+"""A script of several ranks: rank 0 talks to the device, and passes everything on to the others."""
 
 import logging
 import os
@@ -27,7 +27,7 @@ T = TypeVar("T")
 
 
 class RankCommunicator(Communicator):
-    """One rank of a site. The other ranks never hold more than one whole tensor at a time."""
+    """One rank of a script. The other ranks never hold more than one whole tensor at a time."""
 
     def __init__(self, ranks: RankStore, group: RankGroup) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""Agree on the first failure among the ranks of a site, even while some of them are blocked.
+"""Agree on the first failure among the ranks of a device, even while some of them are blocked.
 
 When one rank fails, the others are usually in a collective of the training loop. They then fail
 with an unrelated error, or their launcher kills them. The failing rank therefore writes its reason
@@ -37,7 +37,7 @@ class RankFailure(NamedTuple):
 
 
 class FailureWatch:
-    """Watches the store for the site's first failure.
+    """Watches the store for the device's first failure.
 
     Args:
         ranks: A store that no other `FailureWatch` has used.

@@ -1,4 +1,4 @@
-"""The gloo group through which comlad's calls communicate between the ranks of a site.
+"""The gloo group through which comlad's calls communicate between the ranks of a device.
 
 It is independent of the script's process groups. Waiting for a round therefore never triggers their
 timeouts, and the script may create and destroy them at any time. Only host memory is used.
@@ -117,4 +117,4 @@ def _to_tensor(blob: bytes) -> Any:
 
 
 def _lost_rank_error() -> ComladError:
-    return ComladError("another rank of this site has exited; see its messages", code="stopped")
+    return ComladError("another rank of this device has exited; see its messages", code="stopped")

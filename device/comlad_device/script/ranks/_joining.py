@@ -1,4 +1,4 @@
-"""Bring the ranks together in `comlad.join`, and check that they form one site."""
+"""Bring the ranks together in `comlad.join`, and check that they form one device."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -23,9 +23,9 @@ class _Identity(NamedTuple):
 
 
 def join_ranks(options: Mapping[str, Any]) -> Communicator:
-    """Wait for all ranks, and return this rank's site.
+    """Wait for all ranks, and return this rank's communicator.
 
-    Processes that have no process group and ask for different devices are separate sites. They
+    Processes that have no process group and ask for different IDs are separate devices. They
     only share a launcher.
 
     Raises:
@@ -64,6 +64,6 @@ def _check_one_device(identities: Sequence[_Identity]) -> None:
             raise ConfigError(f"{problem}; {fix}", code="conflict")
         if identity.device not in (None, leader.device):
             problem = f"rank {rank} joins as device {identity.device}, but rank 0 does not"
-            reason = "all ranks of a job form one site, and `device` is its ID, not a GPU"
-            fix = "pass the same ID on every rank, and start a separate job for each site"
+            reason = "all ranks of a job form one device, and `device` is its ID, not a GPU"
+            fix = "pass the same ID on every rank, and start a separate job for each device"
             raise ConfigError(f"{problem}; {reason}; {fix}", key="device", code="mismatch")
