@@ -68,7 +68,7 @@ _REJECTED_CONNECTION_LOG_INTERVAL_S = 1.0
 # each period.
 _MAX_STRAY_LINES = 3
 _STRAY_PERIOD_S = 60.0
-# Sites can cause these events at will, so each has the same limit per device and period.
+# Devices can cause these events at will, so each has the same limit per device and period.
 _LIMITED_EVENTS = ("site_failed", "version", "version_changed", "versions_differ")
 # The minimum interval between two lines about the same certificate.
 _EXPIRY_INTERVAL_S = 86400.0
@@ -355,7 +355,7 @@ class EventLog:
             log_notice(logger, notice, extra=fields)
 
     def _describe_partial_coverage(self, record: RoundRecord) -> str:
-        """Say how many sites a round's site metrics cover; empty if they cover all sites."""
+        """Say how many devices a round's site metrics cover; empty if they cover all devices."""
         participation = record.participation
         reporters = reporters_of(
             record.sites, participation.reports, record.round, participation.excluded
@@ -365,10 +365,10 @@ class EventLog:
             return ""
         most = max(map(len, reporters.values()))
         count = str(most) if most == fewest else f"{fewest} to {most}"
-        return f" ({count} of {self._device_count} sites)"
+        return f" ({count} of {self._device_count} devices)"
 
     def _log_script_event(self, event: Event) -> None:
-        """Log a site's version or failure, unless the site has caused too many such lines."""
+        """Log a device's version or failure, unless the device has caused too many such lines."""
         now = self._clock()
         if now - self._script_period_start_s >= _STRAY_PERIOD_S:
             self._script_lines_in_period.clear()
@@ -384,7 +384,7 @@ class EventLog:
 
         suffix = ""
         if event.get("text"):
-            suffix += f": {event['text']!r}"  # quoted, because it comes from the site
+            suffix += f": {event['text']!r}"  # quoted, because it comes from the device
         if lines == _MAX_STRAY_LINES:
             suffix += "; suppressing further lines for up to a minute"
         _log_with_template(event, suffix)

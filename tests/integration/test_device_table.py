@@ -1,4 +1,4 @@
-"""The operator learns what each site did, and each site learns what became of its updates."""
+"""The operator learns what each device did, and each device learns the fate of its updates."""
 
 import os
 import subprocess
@@ -110,7 +110,7 @@ def test_both_engines_show_the_same_table_and_count_the_same_bytes() -> None:
     assert [row["counted"] for row in networked["site_table"]] == [2, 3, 4, 4]
     assert [row["weight"] for row in networked["site_table"]] == [0.7, 0.1, 0.1, 0.1]
     assert networked["sites"] == simulated["sites"]
-    assert any("2 of 4 sites with 20% of the samples" in text for text in networked["warnings"])
+    assert any("2 of 4 devices with 20% of the samples" in text for text in networked["warnings"])
     skipped_rounds = [read_rounds(Path(engine))[1] for engine in ("inprocess", "processes")]
     # The empty reply of a failed script may arrive after its failure report has closed the round.
     assert len({line["bytes"]["up"]["payload"] for line in skipped_rounds}) == 1

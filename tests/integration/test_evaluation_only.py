@@ -125,8 +125,8 @@ def test_names_a_device_without_metrics() -> None:
     assert run(scripts("silent-0"), "out") == 0
 
     warnings = summary_in(Path("out"))["warnings"]
-    assert [warning for warning in warnings if "of 2 sites" in warning] == [
-        "the final site metrics cover only 1 of 2 sites, without device 0"
+    assert [warning for warning in warnings if "of 2 devices" in warning] == [
+        "the final site metrics cover only 1 of 2 devices, without device 0"
     ]
 
 

@@ -1,7 +1,7 @@
-"""Talk to the sites about their part in the run.
+"""Talk to the devices about their part in the run.
 
-Sites report their script versions and failures. In return, the server tells a site when it did not
-use an update. None of these messages affects the model or counts as message bytes.
+Devices report their script versions and failures. In return, the server tells a device when it did
+not use an update. None of these messages affects the model or counts as message bytes.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,7 +18,7 @@ from comlad_server.session import ClosedRound, DeviceNotes
 
 
 class ScriptReports:
-    """Passes the sites' versions and failures on to the run's records, and announces them at once.
+    """Passes the scripts' versions and failures on to the records, and announces them at once.
 
     Attributes:
         notes: Receives the reports. A run replaces it with the notes of its session.
@@ -29,7 +29,7 @@ class ScriptReports:
         self._devices = devices
         self._observe = observe
         # Only the versions that were reported to this server. After a restart, the recorded
-        # version of a site that has yet to join may be out of date.
+        # version of a device that has yet to join may be out of date.
         self._current_versions: dict[int, str] = {}
 
     def set_version(self, devices: Sequence[int], version: str) -> None:
@@ -47,7 +47,7 @@ class ScriptReports:
         else:
             self._observe({"event": "version_changed", "previous": previous, **event})
 
-        # Warn about the first site with a further version, and again once all sites have joined.
+        # Warn about the first device with a further version, and again once all have joined.
         versions = list(self._current_versions.values())
         is_further_version = versions.count(version) == len(new)
         if is_further_version or len(versions) == self._devices.member_count:

@@ -170,7 +170,7 @@ class FinalModelSender:
             return None
         return Notice(
             "large-final-model",
-            f"each site downloads {readable_bytes(size)} for the final model, as much as in "
+            f"each device downloads {readable_bytes(size)} for the final model, as much as in "
             f"{size / self._round_bytes:,.0f} rounds; devices.final_model = false turns this off",
         )
 

@@ -11,7 +11,7 @@ from comlad.rounds import Devices
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The keys of [devices] that an operator adjusts when sites come, go or grow."""
+    """The keys of [devices] that an operator adjusts when devices come, go or grow."""
 
     count: int
     retired: tuple[int, ...] = ()

@@ -36,7 +36,7 @@ from comlad_server.storage.run_file import read_start_facts
 _MEAN_ROUNDS = 10
 _SELECTION_KEYS = ("best", "stopped_early")  # the keys of summary.json about model selection
 _AXES = ("rounds", "up_message_bytes", "seconds")  # the horizontal axes that a plot may use
-_REPORTERS = "sites_behind_"  # starts the column with the number of sites behind a site metric
+_REPORTERS = "devices_behind_"  # starts the column that counts the devices behind a site metric
 # Downsampling shrinks a curve to this share of its limit, so that it need not run in every round.
 _DOWNSAMPLED_SHARE = 0.75
 _MAX_WARNING_LENGTH = 1000  # in characters

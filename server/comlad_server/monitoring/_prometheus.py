@@ -81,7 +81,7 @@ def _run_metrics(status: RunStatus) -> Iterator[Metric]:
     )
     yield _metric(
         "metric_sites",
-        "Number of sites that a combined site metric covers.",
+        "Number of devices that a combined site metric covers.",
         {name: coverage.sites for name, coverage in status.coverage.items()},
         labels=["name"],
     )
@@ -146,7 +146,7 @@ def _device_metrics(status: RunStatus) -> Iterator[Metric]:
         {device.device: {device.caught: 1} for device in status.devices if device.caught},
         labels=["device", "reason"],
     )
-    # Only the fixed reason is a label, because a site's text could add time series without limit.
+    # Only the fixed reason is a label, because a device's text could add time series without limit.
     failures = by_device(lambda device: device.failure)
     yield _metric(
         "latest_failure",

@@ -194,7 +194,7 @@ class StatusTracker:
             device.late = device.device in ids and device.connected is True
 
     def _update_script_reports(self, event: Event) -> None:
-        """Show the sites' reports at once. The record of their round will repeat them."""
+        """Show the devices' reports at once. The record of their round will repeat them."""
         totals = self._totals
         match event["event"]:
             case "version" | "version_changed":

@@ -1,7 +1,7 @@
-"""The coverage of a site metric: the sites, and the share of the samples, that it describes.
+"""The coverage of a site metric: the devices, and the share of the samples, that it describes.
 
-A combined site metric is the mean over the sites that have reported it. If a site with hard data
-leaves, the mean improves although the model gets worse. A value is therefore shown with its
+A combined site metric is the mean over the devices that have reported it. If a device with hard
+data leaves, the mean improves although the model gets worse. A value is therefore shown with its
 coverage.
 """
 
@@ -16,16 +16,16 @@ from comlad_server.records._metrics import Metrics, describe_metrics
 
 
 class Coverage(Struct, frozen=True):
-    """The sites that a result covers."""
+    """The devices that a result covers."""
 
     sites: int
-    of: int  # the number of sites in the run, without retired ones
+    of: int  # the number of devices in the run, without retired ones
     samples: float | None = None  # their share of the claimed samples; None if that is unknown
-    without_count: int = 0  # the number of sites that this share, if it is known, leaves out
+    without_count: int = 0  # the number of devices that this share, if it is known, leaves out
 
     @classmethod
     def of_devices(cls, covered: Collection[int], samples: Mapping[int, int | None]) -> "Coverage":
-        """The coverage of some devices; `samples` has the count, or None, of every active site."""
+        """The coverage of some devices; `samples` has the count, or None, of each active one."""
         known = {device: count for device, count in samples.items() if count}
         active = samples.keys() & covered
         without_count = len(samples) - len(known)
@@ -40,7 +40,7 @@ class Coverage(Struct, frozen=True):
         return cls(len(active), of=len(samples), samples=share, without_count=without_count)
 
     def __str__(self) -> str:
-        text = f"{self.sites} of {self.of} sites"
+        text = f"{self.sites} of {self.of} devices"
         if self.samples is None or self.sites == self.of:
             return text
         noun = "known samples" if self.without_count else "samples"
@@ -78,7 +78,7 @@ def describe_covered(
 ) -> list[str]:
     """Format metrics as `describe_metrics` does, and add the coverage of the site metrics.
 
-    Metrics with the same coverage share one entry: "loss 0.3, accuracy 0.9 (2 of 3 sites)".
+    Metrics with the same coverage share one entry: "loss 0.3, accuracy 0.9 (2 of 3 devices)".
     """
     groups: dict[Coverage, dict[str, float | None]] = defaultdict(dict)
     others = {}

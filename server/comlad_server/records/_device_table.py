@@ -43,14 +43,15 @@ def device_table(
     """Format the table: two header lines, one row per device, and up to three lines of totals.
 
     Args:
-        groups: The column groups. Empty columns are omitted. "contribution" also adds the names after the
-            ids. "failure" comes last, and puts its details on further lines below each row.
+        groups: The column groups. Empty columns are omitted. "contribution" also adds the names
+            after the ids. "failure" comes last, and puts its details on further lines below each
+            row.
         limit: The maximum number of device rows. Excluded, offline and late devices take priority,
             then those that have failed a check, and those with a rare script version. Ties are
             broken by the most faults, the fewest used updates, the highest staleness, and the most
             bytes sent, in that order.
-        width: The maximum line length. "state" and "contribution" are always shown, and "failure" moves
-            below the rows if it does not fit. Other groups are omitted if they do not fit.
+        width: The maximum line length. "state" and "contribution" are always shown, and "failure"
+            moves below the rows if it does not fit. Other groups are omitted if they do not fit.
         marked: The ids of the devices to mark with an asterisk.
     """
     labeled_rows = _select_rows(status, limit, marked, with_totals="replies" in groups)
@@ -141,7 +142,7 @@ def _attention_order(device: DeviceRecord, version_counts: Counter[str]) -> tupl
 
 
 def _failure_details(row: DeviceRecord, width: int | None, *, with_reason: bool) -> list[str]:
-    """The lines below a row. They are indented, so that a site's text cannot pose as a row."""
+    """The lines below a row. They are indented, so that a device's text cannot pose as a row."""
     failure = row.failure
     if failure is None:
         label = failure_reason(row) or ""

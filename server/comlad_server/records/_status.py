@@ -53,7 +53,7 @@ class RunStatus(Struct, frozen=True):
     checkpoint_round: int | None  # the round at which the newest checkpoint resumes
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
-    site_warnings: tuple[str, ...]  # about script versions, and about missing or unusual sites
+    site_warnings: tuple[str, ...]  # about script versions, and about missing or unusual devices
     utilization: float | None = None  # the median of the devices' values
     setup_bytes: int | None = None  # the TCP bytes outside of rounds, in both directions
     server_warnings: tuple[str, ...] = ()  # the latest "warning" events

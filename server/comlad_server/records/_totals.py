@@ -366,7 +366,7 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
             self._add_site_metrics(rounds, reports, combined)
 
     def add_final_results(self, summary: Mapping[str, Any]) -> None:
-        """Add the sites' reports and failures since the last round, which only a summary has."""
+        """Add the devices' reports and failures since the last round, which only a summary has."""
         keys = {key: summary[key] for key in _FinalResults.__struct_fields__ if key in summary}
         results = from_json_values(keys, _FinalResults)
         self.sites = results.sites

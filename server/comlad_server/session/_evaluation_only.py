@@ -37,7 +37,7 @@ def judge_evaluation(
         reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
         return EvaluationVerdict(RoundError(reason, code="too-few-replies"), warnings=[])
 
-    warnings = []  # `DeviceReview` names the sites without metrics, as in any run
+    warnings = []  # `DeviceReview` names the devices without metrics, as in any run
     personalized = evaluation.reports.keys() & set(with_local_tensors)
     if personalized:
         names = name_devices(personalized, devices)

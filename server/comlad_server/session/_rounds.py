@@ -46,9 +46,7 @@ class ClosedRound(NamedTuple):
     samples: Mapping[int, int]  # the counts that are known after the round
     absent: list[int]  # the devices that were not connected when the round closed
     pending: frozenset[int] = frozenset()  # the devices whose replies may count in a later round
-    device_evaluation: DeviceEvaluation | None = (
-        None  # the reports on the model that the round started from
-    )
+    device_evaluation: DeviceEvaluation | None = None  # of the model that the round started from
     notes: RoundNotes = RoundNotes()
 
     def participation(self) -> Participation:

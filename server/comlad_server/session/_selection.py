@@ -1,10 +1,10 @@
 """Model selection: keep the best model of a run, and decide when to stop early.
 
-The monitored metric comes from the server's evaluation, or from a *site evaluation*, in which each
-device evaluates the model on its own data.
+The monitored metric comes from the server's evaluation, or from a *device evaluation*, in which
+each device evaluates the model on its own data.
 
-Site evaluations are comparable only if they cover the same sites. An evaluation is *complete* if it
-lacks at most f of the sites that have scored any model, so f attackers alone cannot make it
+Device evaluations are comparable only if they cover the same devices. An evaluation is *complete*
+if it lacks at most f of the devices that have scored any model, so f attackers alone cannot make it
 incomplete. If every round waits for all devices, an incomplete evaluation is ignored, and a
 complete one replaces a best model whose own evaluation has become incomplete.
 """
@@ -108,7 +108,7 @@ class Selection(NamedTuple):
             departed: The devices that no longer take part in the run.
             expects_all: False if rounds leave out devices by design, so that few are complete.
             is_final: True for the final model. It is saved anyway, so it has to be better to
-                replace the best model, even if more sites have scored it.
+                replace the best model, even if more devices have scored it.
         """
         candidate = self._reported_candidate(state, evaluation)
         if candidate is None:
@@ -116,7 +116,7 @@ class Selection(NamedTuple):
 
         scorers = self.scorers.union(candidate.by_device).difference(departed)
         selection = self._replace(scorers=scorers)
-        if scorers.isdisjoint(self.last_absent):  # the missing sites are no longer expected
+        if scorers.isdisjoint(self.last_absent):  # the missing devices are no longer expected
             selection = selection._replace(ignored=0, last_absent=frozenset())
         best = self.best
         if best is None:

@@ -1,4 +1,4 @@
-"""Warnings about a selection by a site metric that is missing, or that covers only some sites."""
+"""Warnings about a selection by a site metric that is missing, or that covers only some devices."""
 
 import logging
 from collections.abc import Collection
@@ -56,7 +56,7 @@ class SelectionWarnings:
             selection: The selection after the reports on the final model.
             names: The names of the latest combined site metrics.
             has_unscored_rounds: True if the run has rounds, but none of them had a score.
-            already_named: The sites that another warning names as missing from the best model's
+            already_named: The devices that another warning names as missing from the best model's
                 metrics.
         """
         best = selection.best
@@ -95,9 +95,9 @@ class SelectionWarnings:
                 Notice(
                     "best-score-lacks-devices",
                     f"the score of best/ covers {len(best.by_device)} of the "
-                    f"{len(selection.scorers)} sites that scored models, and lacks "
-                    f"{_name(absent)}; to score it at all sites, start a run with rounds = 0 from "
-                    "best/",
+                    f"{len(selection.scorers)} devices that scored models, and lacks "
+                    f"{_name(absent)}; to score it on all devices, start a run with rounds = 0 "
+                    "from best/",
                     devices=tuple(sorted(absent)),
                 )
             )
@@ -122,9 +122,9 @@ def _describe_ignored(selection: Selection) -> Notice:
     count = "1 evaluation" if selection.ignored == 1 else f"{selection.ignored} evaluations"
     return Notice(
         "evaluations-ignored",
-        f"{count} could neither replace the best model nor count toward patience, because sites "
-        f"that scored other models were missing (last: {_name(selection.last_absent)}); if a site "
-        "has left for good, resume with it in [devices] retired",
+        f"{count} could neither replace the best model nor count toward patience, because devices "
+        f"that scored other models were missing (last: {_name(selection.last_absent)}); if a "
+        "device has left for good, resume with it in [devices] retired",
         devices=tuple(sorted(selection.last_absent)),
     )
 

@@ -115,7 +115,7 @@ def _check_ids(devices: Devices, earlier_count: int, earlier_retired: set[int]) 
     if returning:
         message = (
             f"has retired the ids {format_ids(returning)}, which must stay in [devices] retired; "
-            "to bring a site back, raise [devices] count and give it the new id"
+            "to bring a device back, raise [devices] count and give it the new id"
         )
         raise ConfigError(message, key="devices.retired", code="mismatch")
 

@@ -138,10 +138,10 @@ class TestWarnings:
 
         assert table.coverage() == {"accuracy": Coverage(sites=2, of=3, samples=0.4)}
         assert table.warnings() == [
-            "the last rounds lack the updates of 1 of 3 sites with 60% of the samples, so the "
+            "the last rounds lack the updates of 1 of 3 devices with 60% of the samples, so the "
             "model may be worse on their data: device 0 (Lyon) last counted in round 0 "
             "(signal in round 1)",
-            "the final site metrics cover only 2 of 3 sites with 40% of the samples, without "
+            "the final site metrics cover only 2 of 3 devices with 40% of the samples, without "
             "device 0 (Lyon); an improvement may only reflect the change of sites",
         ]
 
@@ -181,7 +181,7 @@ class TestWarnings:
             (True, None),
             (False, 0.5),
         ]
-        assert str(table.coverage()["accuracy"]) == "2 of 2 sites"
+        assert str(table.coverage()["accuracy"]) == "2 of 2 devices"
         (warning,) = table.warnings()
         assert "before and after the retirement of device 0" in warning
 
@@ -211,12 +211,12 @@ class TestWarnings:
 @pytest.mark.parametrize(
     ("samples", "text"),
     [
-        ({0: 1, 1: 999}, "1 of 2 sites with <1% of the samples"),
-        ({0: 999, 1: 1}, "1 of 2 sites with >99% of the samples"),
-        ({0: 1, 1: 3, 2: None}, "1 of 3 sites with 25% of the known samples"),
-        ({0: 1, 1: None}, "1 of 2 sites"),
-        ({0: None, 1: None}, "1 of 2 sites"),
-        ({0: 5}, "1 of 1 sites"),
+        ({0: 1, 1: 999}, "1 of 2 devices with <1% of the samples"),
+        ({0: 999, 1: 1}, "1 of 2 devices with >99% of the samples"),
+        ({0: 1, 1: 3, 2: None}, "1 of 3 devices with 25% of the known samples"),
+        ({0: 1, 1: None}, "1 of 2 devices"),
+        ({0: None, 1: None}, "1 of 2 devices"),
+        ({0: 5}, "1 of 1 devices"),
     ],
 )
 def test_never_overstates_the_coverage(samples: dict[int, int | None], text: str) -> None:

@@ -104,7 +104,7 @@ def test_a_score_without_a_late_device_does_not_block_later_models() -> None:
     warning = only_notice(
         warnings_about(scored(history, is_final=True)), "best-score-lacks-devices"
     )
-    assert "1 of the 2 sites" in warning.text
+    assert "1 of the 2 devices" in warning.text
 
 
 @pytest.mark.parametrize("attack_rounds", [{0}, {5}, {0, 2, 4}, {1, 3, 5}])
@@ -125,7 +125,7 @@ def test_tolerated_absences_do_not_add_up() -> None:
 
     assert best_round(selection) == 1
     warning = only_notice(warnings_about(selection), "best-score-lacks-devices")
-    assert "6 of the 7 sites" in warning.text
+    assert "6 of the 7 devices" in warning.text
 
 
 def test_compares_samples_of_the_devices_but_states_the_coverage() -> None:
@@ -133,7 +133,7 @@ def test_compares_samples_of_the_devices_but_states_the_coverage() -> None:
 
     assert best_round(selection) == 1
     warning = only_notice(warnings_about(selection), "best-score-lacks-devices")
-    assert "2 of the 3 sites" in warning.text
+    assert "2 of the 3 devices" in warning.text
 
 
 def test_does_not_repeat_the_coverage_of_the_final_model() -> None:

@@ -17,8 +17,8 @@ const increments = (smallest) => Array.from({ length: 308 - smallest }, (_, i) =
   [1, 2, 5].map((digit) => Number(`${digit}e${smallest + i}`))).flat();
 const INCREMENTS = increments(-16);
 const NO_METRICS = ['rounds', 'seconds', 'accepted', 'missing', 'rejected', 'stray'];
-// Starts the name of the column with the number of sites behind a site metric.
-const REPORTERS = 'sites_behind_';
+// Starts the name of the column with the number of devices behind a site metric.
+const REPORTERS = 'devices_behind_';
 
 const SHARES = { min: { pad: 0.1, hard: 0 }, max: { pad: 0.1, hard: 1 } }; // no accuracy of 120 %
 
@@ -168,7 +168,7 @@ class Figure {
     context.restore();
   }
 
-  /** The sites that the value of run i at x covers; empty unless it is a site metric. */
+  /** The devices that the value of run i at x covers; empty unless it is a site metric. */
   coverage(i, x) {
     const { site_curve: curve = {}, status } = this.views[i] ?? {};
     const counts = curve[`${REPORTERS}${this.metric}`];
@@ -177,9 +177,10 @@ class Figure {
     const [xs] = this.tables[i];
     const row = counts.findLastIndex((value, k) => hasValue(value) && xs[k] <= x);
     if (row < 0) return '';
-    if (!latest) return ` (${plural(counts[row], 'site')})`;
+    if (!latest) return ` (${plural(counts[row], 'device')})`;
 
-    const devices = `${count(counts[row])} of ${plural(Math.max(latest.of, counts[row]), 'site')}`;
+    const total = Math.max(latest.of, counts[row]);
+    const devices = `${count(counts[row])} of ${plural(total, 'device')}`;
     const isLatest = row === counts.length - 1 && counts[row] === latest.sites;
     const hasShare = isLatest && latest.sites < latest.of && hasValue(latest.samples);
     const noun = latest.without_count ? 'known samples' : 'samples';
