@@ -14,7 +14,7 @@ _Z = 1.96  # for 95% confidence
 
 
 class Result(NamedTuple):
-    """The `concern` of each site in a run's table of sites, and its loss on the final model."""
+    """The `concern` of each site in a run's device table, and its loss on the final model."""
 
     scenario: Scenario
     concerns: list[str]

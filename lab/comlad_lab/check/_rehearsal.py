@@ -1,6 +1,6 @@
 """Run a script for a few rounds, restart it halfway, and record what happens.
 
-The script is the run's only site, so each round starts from the result of the previous round.
+The script is the run's only device, so each round starts from the result of the previous round.
 """
 
 import secrets
@@ -52,7 +52,7 @@ class Observations:
 
     Attributes:
         tensors: The tensors of the script's model.
-        ranks: The number of processes of the site.
+        ranks: The number of processes that run the script.
         seconds: The duration of each round of the uninterrupted script.
         update: An update from unperturbed weights, a nonzero one if possible; None if it sent none.
         survivals: One measurement for each round that had a tracer and an update.

@@ -14,7 +14,7 @@ _METHOD_TABLES = ("preset", "estimator", "compressor", "downlink", "step")
 
 
 class Traffic(NamedTuple):
-    """The message bytes of one site with a preset, or with the user's settings."""
+    """The message bytes of one device with a preset, or with the user's settings."""
 
     settings: str
     sizes: MessageSizes

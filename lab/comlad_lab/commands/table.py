@@ -210,11 +210,11 @@ COMMANDS = (
         option(
             "--listen",
             "HOST:PORT",
-            "serve the runs one after another to sites that wait at this address with "
+            "serve the runs one after another to devices that wait at this address with "
             "comlad-device --keep-running",
         ),
         option("--keys", "DIR", "with --listen, the server's certificate directory", type=Path),
-        flag("--insecure", "with --listen, accept remote sites without TLS"),
+        flag("--insecure", "with --listen, accept remote devices without TLS"),
         flag("--dry-run", "list the runs without running them"),
         partial(add_change_options, note="The axes of the study take precedence"),
         option("--seeds", "K", "number of seeds (default: from the file)", type=int),

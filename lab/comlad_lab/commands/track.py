@@ -174,13 +174,9 @@ def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, floa
             seconds = run.totals.seconds
             yield run.totals.row(record)
 
-    final_site_metrics = run.totals.sites
-    if final_site_metrics and final_site_metrics["rounds"] == logged_rounds:
-        yield {
-            "rounds": logged_rounds,
-            "seconds": seconds,
-            **site_metrics(final_site_metrics["metrics"]),
-        }
+    final = run.totals.sites
+    if final and final["rounds"] == logged_rounds:
+        yield {"rounds": logged_rounds, "seconds": seconds, **site_metrics(final["metrics"])}
 
 
 def _wait_for(directory: Path) -> WaitForEnd:

@@ -63,7 +63,7 @@ _HEADING_LINES = 2
 _TOTAL_LINES = 3
 _MAX_CAUGHT_LINES = 4
 _MAX_WARNING_LENGTH = 1000
-_WARNINGS_HEIGHT_DIVISOR = 4  # the warnings about sites take at most a quarter of the screen
+_WARNINGS_HEIGHT_DIVISOR = 4  # the warnings about devices take at most a quarter of the screen
 _SCRIPT_FAILURES = ("exception", "signal", "exited", "non-finite update", "skipped")
 
 # Called with each status, and with None when the connection is lost.
@@ -309,7 +309,7 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
 
 
 def _device_warning_lines(status: RunStatus, max_lines: int, width: int) -> list["Text"]:
-    """The warnings about the sites. They are cut short if they would crowd out the table."""
+    """The warnings about the devices. They are cut short if they would crowd out the table."""
     from rich.text import Text
 
     warnings = _device_warnings(status)

@@ -99,8 +99,8 @@ def run_studies(
         out: The output directory (default: out/NAME). Several studies each get a subdirectory.
         dry_run: Whether to list the runs instead of computing them.
         as_json: Whether to print the results as JSON instead of tables.
-        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of `WaitingDevices`,
-            and any other fields of `Changes`.
+        settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of
+            `WaitingDevices`, and any other fields of `Changes`.
     """
     if all(path.is_dir() for path in paths):
         inapplicable_values = [
@@ -155,7 +155,7 @@ def _take_federation(settings: dict[str, Any]) -> WaitingDevices | None:
     for name in ("engine", "jobs", "on", "shard"):
         if settings.get(name) is not None:
             problem = f"--{name} cannot be combined with --listen"
-            reason = "the sites compute one run after another"
+            reason = "the devices compute one run after another"
             raise ConfigError(f"{problem}, because {reason}", key=f"--{name}", code="conflict")
     return WaitingDevices(listen, keys=keys, insecure=insecure)
 

@@ -1,6 +1,6 @@
 """Run the variants of a study on a real federation: `comlad study --listen`.
 
-The sites run `comlad-device --keep-running`, and join each run that appears at the address. The
+Each site runs `comlad-device --keep-running`, which joins each run that appears at the address. The
 study starts one `comlad-server` after another. Each run keeps its output directory, so a study that
 was killed resumes its unfinished run.
 """
@@ -16,19 +16,19 @@ from comlad.system.addresses import loopback_problem
 
 _UNEQUAL_DEVICES_WARNING = Notice(
     "variants-may-lack-devices",
-    "a run continues without absent sites, so variants may be trained on different data; "
-    'to prevent that, set devices.quorum to the number of sites, and devices.too_few = "wait"',
+    "a run continues without absent devices, so variants may be trained on different data; "
+    'to prevent that, set devices.quorum to the number of devices, and devices.too_few = "wait"',
 )
 
 
 @dataclass(frozen=True, slots=True)
 class WaitingDevices:
-    """Where the sites of a federation wait for the next run.
+    """Where the devices of a federation wait for the next run.
 
     Args:
         listen: The server's address, as HOST:PORT.
         keys: The server's certificate directory; it enables mutual TLS.
-        insecure: Whether to accept remote sites without TLS.
+        insecure: Whether to accept remote devices without TLS.
 
     Raises:
         ConfigError: The address has no fixed port, or the security options conflict.
@@ -42,7 +42,7 @@ class WaitingDevices:
         check_address("--listen", self.listen)
         _, port = split_address(self.listen)
         if port == 0:
-            message = "--listen needs the port at which the sites wait, such as 0.0.0.0:5757"
+            message = "--listen needs the port at which the devices wait, such as 0.0.0.0:5757"
             raise ConfigError(message, key="--listen")
 
         if self.keys is not None and self.insecure:
@@ -50,7 +50,7 @@ class WaitingDevices:
             raise ConfigError(message, key="--insecure", code="conflict")
         if self.keys is None and not self.insecure and not is_loopback(self.listen):
             if problem := loopback_problem("--listen", self.listen):
-                message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local sites only"
+                message = f"{problem} and --keys DIR, or listen on 127.0.0.1 for local devices only"
                 raise ConfigError(message, key="--keys", code="missing")
             problem = f"other hosts can reach {self.listen}"
             fix = "pass --keys DIR to enable TLS, or --insecure if every host is trusted"
@@ -85,7 +85,7 @@ def check_variants(experiments: Sequence[Experiment]) -> None:
 
 
 def federation_warnings(experiment: Experiment) -> list[Notice]:
-    """Warn if the runs of a study may be trained by different sets of sites."""
+    """Warn if the runs of a study may be trained by different sets of devices."""
     devices = experiment.devices
     awaits_every_device = devices.quorum == devices.participants
     return [] if awaits_every_device else [_UNEQUAL_DEVICES_WARNING]

@@ -103,7 +103,8 @@ class Study(_Settings):
         search: The `[search]` table, if any.
         chosen: The outcome of tuning and searching. Maps the labels of a variant to the name of the
             choice and the overrides that apply it.
-        federation: The real federation that computes the runs; None if the study starts its own devices.
+        federation: The real federation that computes the runs; None if the study starts its own
+            devices.
 
     Raises:
         ConfigError: The seeds, axes and tables are inconsistent.

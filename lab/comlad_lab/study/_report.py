@@ -232,7 +232,7 @@ class Report:
             yield "Failed runs:", failures
         partial_runs = list(self._lines_by_message(lambda run: run.partial_coverage))
         if partial_runs:
-            yield "Runs whose last site metrics do not cover all sites:", partial_runs
+            yield "Runs whose last site metrics do not cover all devices:", partial_runs
 
         finished = self.results.finished
         unscored_runs = list(self._lines_by_message(_describe_last_score))
@@ -242,7 +242,7 @@ class Report:
         versions = {tuple(run.script_versions) for run in finished}
         if self.results.study.federation is not None and len(versions) > 1:
             lines = self._lines_by_message(lambda run: ", ".join(run.script_versions))
-            yield "The sites ran different versions of the script in these runs:", list(lines)
+            yield "The devices ran different versions of the script in these runs:", list(lines)
 
     def _lines_by_message(self, message_of: Callable[[RunResult], str | None]) -> Iterator[str]:
         # The affected seeds, indexed as `affected[message][variant]`.

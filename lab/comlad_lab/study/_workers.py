@@ -66,7 +66,8 @@ class RunJob:
         data: The devices' local data, if any.
         out: The directory in which a networked run keeps its files; None discards them.
         report: Whether honest devices report metrics on held-out local data.
-        federation: The real federation that computes the run; None if the job starts its own devices.
+        federation: The real federation that computes the run; None if the job starts its own
+            devices.
     """
 
     key: str
