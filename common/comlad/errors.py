@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import Any, Literal
+from typing import Literal
 
 ErrorCode = Literal[
     # Settings, options and files.
@@ -124,13 +124,6 @@ class Notice:
     def with_prefix(self, prefix: str) -> "Notice":
         """Return a copy whose text starts with `prefix`, such as "round 3: "."""
         return replace(self, text=prefix + self.text)
-
-    def to_json(self) -> dict[str, Any]:
-        return {"code": self.code, "text": self.text, "devices": list(self.devices)}
-
-    @classmethod
-    def from_json(cls, table: Mapping[str, Any]) -> "Notice":
-        return cls(table["code"], table["text"], tuple(table["devices"]))
 
 
 def log_notice(

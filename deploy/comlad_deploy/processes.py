@@ -24,19 +24,19 @@ from comlad.config import format_ids, require
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
 from comlad.rounds import Devices, process_groups
-from comlad.system.files import write_file
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy._subprocesses import RUN_MODULE, Process
-from comlad_deploy.emulation import Emulator, emulate, summarize
+from comlad_deploy.emulation import Emulator, emulate
+from comlad_deploy.emulation.summary import summarize
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import SCRIPT_FAILED, SHARES_GROUP
-from comlad_server.records import RunReader, read_summary, skipped_too_many
+from comlad_server.records import RunReader, Summary, parse_summary, read_summary, skipped_too_many
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import read_findings
-from comlad_server.storage.result_files import write_experiment_file
+from comlad_server.storage.result_files import write_experiment_file, write_summary
 
 logger = logging.getLogger(__name__)
 
@@ -69,7 +69,7 @@ async def run_processes(
     keys: Path | None = None,
     strict: bool = False,
     fork_server: ForkServer | None = None,
-) -> dict[str, Any]:
+) -> Summary:
     """Run an experiment, and return the contents of summary.json.
 
     All processes are stopped when this coroutine returns or is cancelled; see `_Cluster.end`.
@@ -126,8 +126,8 @@ async def run_processes(
         summary = _read_summary(directory)
         if network is not None:
             records = islice(RunReader(directory).read(), cluster.first_round, None)
-            summary |= summarize(network.measure(), ids, summary, records)
-            write_file(directory / "summary.json", json.dumps(summary, indent=2) + "\n")
+            summary = summarize(network.measure(), ids, summary, records)
+            write_summary(directory, summary)
     return summary
 
 
@@ -314,14 +314,16 @@ class _Cluster:
         Raises:
             ProcessError: The server has cut off a script that was receiving the final model.
         """
-        final = _read_summary(self._directory).get("final_model", {})
+        final = _read_summary(self._directory).final_model
+        if final is None:
+            return
         cut_off: list[int] = []
         for device, process_exit in self._exits.items():
             if not device.script or process_exit.done():
                 continue
-            if device.ids[0] in final.get("received", ()):
+            if device.ids[0] in final.received:
                 await asyncio.wait([process_exit])
-            elif device.ids[0] in final.get("cut_off", ()):
+            elif device.ids[0] in final.cut_off:
                 cut_off += device.ids
             else:
                 fix = "if its script needs more time, see devices.always_await and final_wait_s"
@@ -416,7 +418,7 @@ class _Cluster:
 
         summary = read_summary(self._directory)
         is_running = self._has_started and summary is None
-        is_delivering = summary is not None and "provisional" in summary
+        is_delivering = summary is not None and summary.provisional
         if is_delivering and self._failures.is_awaited(device.ids[0]):
             with suppress(ProcessLookupError):
                 self._processes[0].terminate()  # only ends the server's wait for the final model
@@ -462,8 +464,11 @@ def _describe_devices(ids: Sequence[int]) -> str:
     return f"{noun} {format_ids(ids)}"
 
 
-def _read_summary(directory: Path) -> dict[str, Any]:
-    return dict(json.loads((directory / "summary.json").read_text("utf-8")))
+def _read_summary(directory: Path) -> Summary:
+    summary = parse_summary(directory)
+    if summary is None:
+        raise ComladError(f"the server has not written {directory / 'summary.json'}")
+    return summary
 
 
 def _device_commands(

@@ -19,10 +19,10 @@ from comlad.system.watchdog import watchdog
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script import RunFacts
 from comlad_server.events import event_notice
-from comlad_server.records import describe_versions
+from comlad_server.records import ScriptPeriod, describe_versions
 from comlad_server.setup import PreparedRun
 from comlad_server.side_process import process_environment
-from comlad_server.storage.run_file import RunInfo, ScriptPeriod
+from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +133,7 @@ def running_scripts(
                 script.welcome(stage, device, key, facts)
         stage.scripts.update(scripts)
         if warning := describe_versions(stage.script_versions(), experiment.devices):
-            log_notice(logger, event_notice({"event": "versions_differ", "reason": warning}))
+            log_notice(logger, event_notice({"event": "versions_differ", "reason": warning.text}))
 
         yield
 

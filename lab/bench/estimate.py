@@ -149,7 +149,7 @@ def _run(tables: dict[str, Any], out: Path) -> tuple[dict[str, Any], float]:
 
     out.mkdir()
     summary = asyncio.run(run_processes(prepare(read_experiment(tables)), out, watch=watch))
-    return summary, closing_times[-1]
+    return summary.to_json(), closing_times[-1]
 
 
 def _write_experiment(trial: Trial, directory: Path) -> dict[str, Any]:

@@ -85,7 +85,7 @@ def run(
             lines = (directory / "rounds.jsonl").read_text().splitlines()
             server.round_seconds = [json.loads(line)["seconds"] for line in lines]
             server.result_bytes = _directory_bytes(directory)
-    return summary
+    return summary.to_json()
 
 
 def _directory_bytes(directory: Path) -> int:

@@ -45,7 +45,6 @@ from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
 from comlad_lab.results import data_frame
 from comlad_server.records import RunReader, check_skipped_rounds, metrics_from_json
-from comlad_server.records.notices import notices_from_json
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.run_file import read_start_facts
 
@@ -150,12 +149,12 @@ def run(
                     on_round(event["round"] + 1, metrics)
 
         directory = Path(scratch if out is None else out)
-        run_prepared(prepared, directory, settings, watch)
+        summary = run_prepared(prepared, directory, settings, watch)
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
 
-    check_skipped_rounds(finished.summary)
-    for warning in notices_from_json(finished.summary):
+    check_skipped_rounds(summary)
+    for warning in summary.notices:
         log_notice(logger, warning)
     return finished
 
@@ -260,11 +259,11 @@ class FinishedRun:
         self.model: NDArray[np.float64] = np.load(directory / "model.npy")
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
-        self.summary: dict[str, Any] = reader.final_summary()
+        self._summary = reader.final_summary()
+        self.summary: dict[str, Any] = self._summary.to_json()
         self.notices: list[Notice] = [
             *read_start_facts(directory).notices,
-            *notices_from_json(self.summary.get("weights", {})),
-            *notices_from_json(self.summary),
+            *self._summary.all_notices,
         ]
 
         self.site_metrics: dict[int, dict[str, Any]] = {}
@@ -273,7 +272,7 @@ class FinishedRun:
                 self.site_metrics[record.device] = dict(record.claimed["metrics"])
 
         self.best_model: NDArray[np.float64] | None = None
-        if "best" in self.summary:
+        if self._summary.best is not None:
             self.best_model = np.load(directory / BEST / "model.npy")
 
     @cached_property
@@ -305,7 +304,7 @@ class FinishedRun:
         return draw_histograms({"": self._classes})
 
     def __repr__(self) -> str:
-        summary = describe_summary(self.summary)
+        summary = describe_summary(self._summary)
         return f"data: {self._data}\n{summary}" if self._data else summary
 
     def _repr_html_(self) -> str:

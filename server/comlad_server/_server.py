@@ -5,7 +5,7 @@ import logging
 import signal
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -28,7 +28,7 @@ from comlad_server.dashboard import Dashboard
 from comlad_server.driver.round_loop import TrainingRun
 from comlad_server.events import EventLog, Observer
 from comlad_server.monitoring import Operations, StatusTracker
-from comlad_server.records import RunReader, Totals, check_skipped_rounds
+from comlad_server.records import RunReader, Summary, Totals, check_skipped_rounds
 from comlad_server.security.listener import (
     choose_transport,
     connection_limit,
@@ -63,7 +63,7 @@ class _EarlierRun(NamedTuple):
 
     prepared: PreparedRun  # the experiment, with the feature scales of that run
     checkpoint: Checkpoint | None = None  # set if the run is unfinished
-    summary: dict[str, Any] | None = None  # set if the run is finished
+    summary: Summary | None = None  # set if the run is finished
 
 
 async def run_program(prepared: PreparedRun, options: ServerOptions, observer: Observer) -> None:
@@ -84,7 +84,7 @@ async def run_program(prepared: PreparedRun, options: ServerOptions, observer: O
 
 async def serve(
     prepared: PreparedRun, options: ServerOptions, observer: Observer, stop: asyncio.Future[str]
-) -> dict[str, Any]:
+) -> Summary:
     """Train with the devices that connect, and return the contents of summary.json.
 
     Args:
@@ -133,7 +133,7 @@ async def serve(
             connections = _connections_for_finished_run(
                 prepared, options.out, earlier_summary, operations.observe
             )
-            finished_run = RunInfo.from_table(earlier_summary) or RunInfo.new()
+            finished_run = RunInfo.of_summary(earlier_summary)
             TrainingService(prepared, connections, peers, finished_run.id).add_to(server)
             stop.add_done_callback(lambda _: connections.stop(stop.result()))
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
@@ -178,7 +178,7 @@ def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _Earlier
     if options.resume_from is None:
         summary = finished_summary(options.out, prepared)
         if summary is not None:
-            prepared = with_earlier_scales(prepared, summary["experiment"]["problem"])
+            prepared = with_earlier_scales(prepared, summary.experiment["problem"])
             return _EarlierRun(prepared, summary=summary)
 
     prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
@@ -187,7 +187,7 @@ def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _Earlier
 
 
 def _connections_for_finished_run(
-    prepared: PreparedRun, out: Path, summary: dict[str, Any], observe: Observer
+    prepared: PreparedRun, out: Path, summary: Summary, observe: Observer
 ) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     devices = prepared.experiment.devices
@@ -197,8 +197,8 @@ def _connections_for_finished_run(
             connections.coordinator.handle(
                 events.Banned(finding.device, finding.description, finding.round)
             )
-    rounds = summary["rounds"]
-    best_rounds = summary.get("best", {}).get("rounds")
+    rounds = summary.rounds
+    best_rounds = None if summary.best is None else summary.best.rounds
     connections.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
     connections.run_is_over = True
     connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final

@@ -28,8 +28,10 @@ from comlad_server.records import (
     describe_covered,
     describe_metrics,
     device_table,
+    from_json_values,
     reporters_of,
     site_metrics,
+    versions_notice,
 )
 from comlad_server.records.restarts import Restart
 
@@ -106,7 +108,7 @@ _WARNING_TEMPLATES = {
         "script-version-changed",
         "{sites} has changed its script version from {previous} to {version}",
     ),
-    "versions_differ": Notice("script-versions-differ", "{reason}"),
+    "versions_differ": versions_notice("{reason}"),
     "gone": Notice("device-disconnected", "{devices} disconnected"),
     "replaced": Notice("connection-replaced", "{devices} reconnected; closed the old connection"),
     "lost_state": Notice(
@@ -178,7 +180,7 @@ def event_notice(event: Event) -> Notice:
     """
     devices = (event["device"],) if "device" in event else tuple(event.get("devices", ()))
     if event["event"] == "warning":
-        return Notice.from_json({**event, "text": event["reason"], "devices": devices})
+        return from_json_values({**event, "text": event["reason"], "devices": devices}, Notice)
 
     template = _WARNING_TEMPLATES[event["event"]]
     # Only a "late" event of a run without a deadline says how long the round waited.

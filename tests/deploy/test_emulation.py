@@ -5,12 +5,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support.summaries import summary_with
 
 from comlad.experiment.network import Channel, Link, Outage
 from comlad.experiment.network._link import Rate
-from comlad_deploy.emulation import summarize
 from comlad_deploy.emulation._measurements import Counters, ExchangeTimer, Measurements
 from comlad_deploy.emulation._relay import _Queue
+from comlad_deploy.emulation.summary import summarize
 
 UP = True
 DOWN = False
@@ -73,9 +74,9 @@ def summary_of(
 ) -> dict[str, Any]:
     seconds = [{"download": each, "stalls": 0.0} for each in (1, download)]
     measured = Measurements([Counters()] * 2, [Counters()] * 2, seconds, late_s, overruns)
-    summary = {"bytes": {"up": {"message": message}}, "accepted": 2, "warnings": ["earlier"]}
+    summary = summary_with(bytes={"up": {"message": message}}, accepted=2, warnings=["earlier"])
     record: Any = SimpleNamespace(seconds=10.0, phases={"close": 1.0})
-    return summary | summarize(measured, [[0], [1]], summary, [record])
+    return summarize(measured, [[0], [1]], summary, [record]).to_json()
 
 
 def test_describes_the_round_of_the_slowest_device() -> None:

@@ -37,11 +37,11 @@ def assert_resumes_exactly(prepared: PreparedRun, round: int, directory: Path) -
         out = directory / engine
         options: dict[str, Any] = {"per_process": 7, "checkpoint_every": round}
 
-        whole = run_prepared(prepared, out, RunSettings(engine, **options))
+        whole = run_prepared(prepared, out, RunSettings(engine, **options)).to_json()
         checkpoint_path(out, whole["rounds"]).unlink()  # as if the run had been killed
         for name in ("summary.json", "model.npy"):
             (out / name).unlink()
-        resumed = run_prepared(prepared, out, RunSettings(engine, resume=True, **options))
+        resumed = run_prepared(prepared, out, RunSettings(engine, resume=True, **options)).to_json()
 
         assert [restart["round"] for restart in resumed["resumed"]] == [round]
         assert "lost_states" not in resumed
@@ -51,7 +51,7 @@ def assert_resumes_exactly(prepared: PreparedRun, round: int, directory: Path) -
 
 @pytest.mark.long
 def test_digits_needs_at_most_90_bytes_per_device_and_round(tmp_path: Path) -> None:
-    summary = run_prepared(prepare(read_experiment_file(DIGITS)), tmp_path, RunSettings())
+    summary = run_prepared(prepare(read_experiment_file(DIGITS)), tmp_path, RunSettings()).to_json()
 
     assert payload_per_device(summary) / summary["rounds"] <= 90
 
@@ -68,7 +68,7 @@ def test_digits_resumes_to_the_same_model_in_both_engines(tmp_path: Path) -> Non
 def test_the_network_needs_250_times_fewer_bytes_than_float32(tmp_path: Path) -> None:
     # The mask visits every coordinate once in 17 rounds, and only the first round differs.
     first, later = (
-        run_prepared(shortened(NETWORK, rounds), tmp_path / str(rounds), RunSettings())
+        run_prepared(shortened(NETWORK, rounds), tmp_path / str(rounds), RunSettings()).to_json()
         for rounds in (1, 18)
     )
 

@@ -22,7 +22,7 @@ from comlad.rounds import Arithmetic, ArithmeticProbe
 from comlad.wire import Welcome
 from comlad_lab.cli import main
 from comlad_lab.output.text import describe_outcome
-from comlad_server.records import RunReader
+from comlad_server.records import RunReader, Summary
 from comlad_server.setup import prepare, with_device_data
 
 NINE: dict[str, Any] = {
@@ -134,7 +134,7 @@ def test_names_a_device_with_different_arithmetic_once(
     assert summary["mismatched_builds"] == {"3": "MKL�"}
     assert [device.mismatched_build for device in reader.status().devices] == ["", "", "", "MKL�"]
     assert "device 3: floating-point results differ from the server's (MKL" in describe_outcome(
-        summary
+        Summary.from_json(summary)
     )
     assert only_notice(caplog, "arithmetic-mismatch").devices == (3,)
     assert "3e-14" in caplog.text

@@ -146,6 +146,7 @@ def test_refuses_to_list_a_device_that_does_not_exist() -> None:
 def test_a_different_host_does_not_confirm_a_tiny_difference(tmp_path: Path) -> None:
     summary = run_simulated(experiment(**ADAM), tmp_path)
     file = tmp_path / "summary.json"
-    file.write_text(json.dumps(summary | {"versions": {"build": "numpy 1.26.0"}}))
+    summary["versions"]["build"] = "numpy 1.26.0"
+    file.write_text(json.dumps(summary))
 
     assert list(verify(tmp_path))[1].startswith("cannot be checked without the server's CPU")

@@ -45,7 +45,9 @@ def prepared(tables: dict[str, Any], rounds: int) -> PreparedRun:
 
 
 def uninterrupted(tables: dict[str, Any], rounds: int, directory: Path) -> str:
-    summary = run_prepared(prepared(tables, rounds), directory / "uninterrupted", RunSettings())
+    summary = run_prepared(
+        prepared(tables, rounds), directory / "uninterrupted", RunSettings()
+    ).to_json()
     return str(summary["model_sha256"])
 
 
@@ -132,7 +134,7 @@ def test_resumes_from_the_newest_checkpoint_that_all_devices_have_saved(
         (tmp_path / "out" / name).unlink()
     settings = RunSettings("processes", per_process=3, checkpoint_every=4, resume=True)
 
-    summary = run_prepared(longer, tmp_path / "out", settings)
+    summary = run_prepared(longer, tmp_path / "out", settings).to_json()
 
     assert summary["resumed"] == [{"round": 4, "again": 3}]
     assert summary["model_sha256"] == uninterrupted(MOMENTUM, 10, tmp_path)

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from support.cluster import PATIENCE_S, read_rounds, summary_in
 from support.loopback import run_on_loopback
 from support.samples import small
+from support.summaries import session_summary
 
 from comlad.errors import RoundError
 from comlad_lab.engines.inprocess import Simulation
@@ -89,7 +90,7 @@ def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     lines = []
     while not simulation.session.is_over:
         lines.append(simulation.record(simulation.run_round()).to_json())
-    expected = simulation.session.summary("inprocess", 0.0, {})
+    expected = session_summary(simulation.session)
     summary = summary_in(tmp_path)
     for key in ("rounds", "loss", "model_sha256", "stopped"):
         assert summary.get(key) == expected.get(key)

@@ -19,7 +19,7 @@ from comlad.wire import ReadyClaims, encode_join, encode_ready
 from comlad_device.connection import pending_reply
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server.coordinator import Coordinator, events
-from comlad_server.records import read_summary
+from comlad_server.records import Summary, read_summary
 
 pytestmark = pytest.mark.integration
 
@@ -74,7 +74,8 @@ def test_the_results_survive_a_kill_while_an_attacker_ignores_the_model(tmp_path
     assert written["provisional"]
     assert written["final_model"]["missing"] == [4]
     assert while_running is None
-    assert resumed == written == read_summary(server.out)
+    assert resumed == written
+    assert read_summary(server.out) == Summary.from_json(written)
     assert (tmp_path / "saved/model.npy").read_bytes() == (server.out / "model.npy").read_bytes()
 
 

@@ -21,7 +21,7 @@ from comlad.errors import ComladError
 from comlad_lab.engines.replay import replay_run
 from comlad_lab.output.text import describe_summary
 from comlad_lab.study._run_result import read_run
-from comlad_server.records import RunReader
+from comlad_server.records import RunReader, Summary
 
 pytestmark = pytest.mark.integration
 
@@ -163,7 +163,9 @@ class TestChangedSettings:
         reader.rows()
 
         assert resumed.model.item() == 2 * 1 + 10
-        assert "script    step: 1 -> 10 from round 2" in describe_summary(resumed.summary)
+        assert "script    step: 1 -> 10 from round 2" in describe_summary(
+            Summary.from_json(resumed.summary)
+        )
         assert started_scripts() == [f"{first.summary['run_id']} first"] * 2
         if mode == "loop":
             assert replay_run(reader, None).equal

@@ -62,7 +62,7 @@ def prepared(rounds: int, members: dict[str, Any], **changes: Any) -> PreparedRu
 
 def resume(run: PreparedRun, out: str = "simulated") -> dict[str, Any]:
     """Start or continue a run in this process."""
-    return run_prepared(run, Path(out), RunSettings(checkpoint_every=100, resume=True))
+    return run_prepared(run, Path(out), RunSettings(checkpoint_every=100, resume=True)).to_json()
 
 
 def replays_exactly(out: str) -> bool:

@@ -77,7 +77,7 @@ def in_namespaces(prepared: PreparedRun, out: Path, per_process: int = 1, **rate
     honest, byzantine = device_processes(prepared.experiment, per_process)
     with emulate(rates, honest + byzantine) as network:
         work = run_processes(prepared, out, per_process, network=network)
-        summary = asyncio.run(work)
+        summary = asyncio.run(work).to_json()
         return Run(prepared, summary, read_rounds(out), counters(network.server_pid))
 
 
@@ -149,7 +149,7 @@ class TestBytesByLayer:
 @pytest.mark.long
 def test_gives_the_results_of_the_simulation(run: Run, tmp_path: Path) -> None:
     with Results(tmp_path, run.prepared.experiment) as results:
-        alone = run_inprocess(run.prepared, results, RunSettings())
+        alone = run_inprocess(run.prepared, results, RunSettings()).to_json()
 
     assert run.summary["model_sha256"] == alone["model_sha256"]
     for direction in ("up", "down"):

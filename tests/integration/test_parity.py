@@ -26,7 +26,7 @@ def prepared(tables: dict[str, Any]) -> PreparedRun:
 
 
 def run_as_processes(experiment: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
-    return run_prepared(experiment, out, RunSettings("processes", per_process))
+    return run_prepared(experiment, out, RunSettings("processes", per_process)).to_json()
 
 
 FIGURE_6: dict[str, Any] = {

@@ -177,7 +177,7 @@ def test_counts_sent_rounds_over_restarts_without_a_checkpoint(tmp_path: Path) -
 
     for resumes in (False, True, True, False):
         with Results(tmp_path, experiment, None, resumes) as results:
-            hook = SentRounds(experiment.privacy, experiment.rounds, results)
+            hook = SentRounds(results)
             for ids in ([0], [1], [1]):  # device 1 joins again during the round
                 hook.sending_round(ids)
             hook.stop()
@@ -191,11 +191,11 @@ def test_a_killed_server_forgets_no_sent_round(tmp_path: Path) -> None:
     assert experiment.privacy is not None
 
     with Results(tmp_path, experiment) as results:
-        killed = SentRounds(experiment.privacy, experiment.rounds, results)
+        killed = SentRounds(results)
         for _ in range(17):
             killed.sending_round([0])
 
-        assert SentRounds(experiment.privacy, experiment.rounds, results).most == 17 + 15
+        assert SentRounds(results).most == 17 + 15
 
 
 def test_kubernetes_only_simulates(tmp_path: Path) -> None:

@@ -58,7 +58,9 @@ def run(
     experiment: PreparedRun, out: Path, engine: Engine = "inprocess", resume: bool = False
 ) -> dict[str, Any]:
     """Run an experiment with a checkpoint every 5 rounds; its summary."""
-    return run_prepared(experiment, out, RunSettings(engine, 9, checkpoint_every=5, resume=resume))
+    return run_prepared(
+        experiment, out, RunSettings(engine, 9, checkpoint_every=5, resume=resume)
+    ).to_json()
 
 
 def run_with_restarts(

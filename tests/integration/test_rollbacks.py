@@ -17,7 +17,7 @@ from comlad_lab.commands.watch import status_line
 from comlad_lab.engines.replay import replay_run
 from comlad_server.audit import Rollback
 from comlad_server.audit._rollback import RecomputedReply
-from comlad_server.records import RunReader, describe_audits
+from comlad_server.records import RunReader, Summary, describe_audits
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
@@ -92,7 +92,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")
             server.stop()
-    assert "may contain wrong updates" in describe_audits(server.summary())[-1]
+    assert "may contain wrong updates" in describe_audits(Summary.from_json(server.summary()))[-1]
 
     with loopback_server(tables, tmp_path, resume=True) as server, server.devices([0, 2, 3, 4]):
         server.finish()

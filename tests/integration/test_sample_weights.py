@@ -58,7 +58,7 @@ def replayed(experiment: PreparedRun, out: Path, rounds: int) -> str:
         participation = read_participation(lines, 4, rounds)
     with Results(out.parent / "replayed", experiment.experiment) as results:
         settings = RunSettings(participation=participation)
-        model: str = run_inprocess(experiment, results, settings)["model_sha256"]
+        model: str = run_inprocess(experiment, results, settings).to_json()["model_sha256"]
     return model
 
 

@@ -72,7 +72,7 @@ def test_both_engines_and_a_replay_stop_early_alike(
     file = write_experiment_file(tmp_path, tables(data, evaluation=evaluation))
 
     networked = run_on_loopback(prepared, out, per_process=2)
-    local = run_prepared(prepared, tmp_path / "local", RunSettings("inprocess", 2))
+    local = run_prepared(prepared, tmp_path / "local", RunSettings("inprocess", 2)).to_json()
     replay = "--replay", str(out / "rounds.jsonl"), "--out", str(tmp_path / "replay"), "--json"
     main(["run", str(file), "--engine", "inprocess", "--data", data, *replay])
     replayed = json.loads(capsys.readouterr().out)

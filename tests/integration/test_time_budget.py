@@ -74,7 +74,7 @@ def test_both_engines_agree_if_one_step_exceeds_the_budget(
 def test_a_slow_process_takes_fewer_steps_and_the_run_can_be_replayed(tmp_path: Path) -> None:
     prepared = experiment("local.budget_s=0.25", "network.compute_s=[0, 0, 0, 0, 0.1]")
 
-    summary = run_prepared(prepared, tmp_path, RunSettings("processes"))
+    summary = run_prepared(prepared, tmp_path, RunSettings("processes")).to_json()
 
     assert summary["accepted"] == 20
     assert all(line["claimed"]["steps"]["4"] <= 2 for line in read_rounds(tmp_path))

@@ -11,6 +11,7 @@ from support.loopback import loopback_server
 from comlad.experiment import read_experiment
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared
 from comlad_lab.output.text import describe_outcome
+from comlad_server.records import Summary
 from comlad_server.setup import prepare
 from comlad_server.storage import checkpoint_schedule
 from comlad_server.storage.checkpoint_files import checkpoint_path, list_checkpoints
@@ -27,7 +28,7 @@ ENDLESS = TABLES | {"rounds": 10**6}
 
 def run(out: Path, engine: Engine = "inprocess", resume: bool = False) -> dict[str, Any]:
     settings = RunSettings(engine, per_process=5, checkpoint_every=None, resume=resume)
-    return run_prepared(prepare(read_experiment(TABLES)), out, settings)
+    return run_prepared(prepare(read_experiment(TABLES)), out, settings).to_json()
 
 
 @pytest.mark.long
@@ -74,7 +75,7 @@ def test_reports_the_interval_of_slow_checkpoints(
 
     interval = f"only every {summary['checkpoint_interval_s']:,} s"
     assert caplog.text.count(interval) == 1
-    assert interval in describe_outcome(summary)
+    assert interval in describe_outcome(Summary.from_json(summary))
     assert [path.stem[-1] for path in list_checkpoints(tmp_path / "checkpoints")] == ["8", "1"]
 
 
@@ -93,5 +94,5 @@ def test_names_the_repeated_rounds_of_a_crash_before_the_first_checkpoint(
 
     assert "starts again at round 0; repeating rounds 0 to 7" in caplog.text
     assert second["resumed"] == [{"round": 0, "again": 8}]
-    assert "repeated rounds 0 to 7" in describe_outcome(second)
+    assert "repeated rounds 0 to 7" in describe_outcome(Summary.from_json(second))
     assert second["model_sha256"] == first["model_sha256"]

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from support.cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
+from support.summaries import summary_with
 
 import comlad
 from comlad.errors import RoundError
@@ -87,11 +88,11 @@ def test_a_study_has_the_numbers(tmp_path: Path, engine: str) -> None:
     ],
 )
 def test_the_share_of_skipped_rounds_decides(skipped: int, max_skipped: float, fails: bool) -> None:
-    summary = {
+    keys = {
         "experiment": {"devices": {"max_skipped": max_skipped}},
         "rounds": 10,
-        "skipped": {"rounds": skipped},
+        "skipped": {"rounds": skipped, "last": "too few replies"} if skipped else None,
     }
 
-    assert skipped_too_many(summary) is fails
-    assert not skipped_too_many(summary | {"stopped": "by SIGTERM"})  # it keeps its reason
+    assert skipped_too_many(summary_with(**keys)) is fails
+    assert not skipped_too_many(summary_with(**keys, stopped="by SIGTERM"))  # it keeps its reason

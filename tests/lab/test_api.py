@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
+from support.cluster import summary_in
 from support.document_text import code_blocks
 from support.expected_errors import raises
 from support.notices import codes, only_notice
@@ -26,7 +27,6 @@ from comlad.errors import ErrorCode, RoundError
 from comlad_lab.cli import main
 from comlad_lab.output.histogram import count_classes
 from comlad_lab.study import Report, _runner
-from comlad_server.records import read_summary
 
 ROOT = Path(__file__).parents[2]
 MOMENTUM = tables("devices.count=3", estimator={"kind": "momentum"}, aggregator=None)
@@ -59,7 +59,7 @@ def command(*options: str) -> dict[str, Any]:
     """The summary of `comlad run` with the small experiment."""
     Path("small.toml").write_text(tomli_w.dumps(tables()))
     main(["run", "small.toml", "--engine", "inprocess", "--out", "command", *options])
-    return read_summary(Path("command")) or {}
+    return summary_in(Path("command"))
 
 
 def test_has_one_version(capsys: pytest.CaptureFixture[str]) -> None:

@@ -159,7 +159,9 @@ def assert_can_be_repeated(case: Table, home: Path, out: str) -> None:
         try:
             list(verify(home / out, 3))
         except VerificationError as error:  # it may rightly name an attacker that audits missed
-            attackers = reader.final_summary().get("configured_byzantine", range(MAX_DEVICES))
+            attackers = (
+                reader.final_summary().to_json().get("configured_byzantine", range(MAX_DEVICES))
+            )
             if error.key not in {f"device {device}" for device in attackers}:
                 raise
 

@@ -183,7 +183,7 @@ class Server(Program):
             return True
         if is_alive():
             self.log("exits with 0")
-            self._oracles.server_succeeded(summary)
+            self._oracles.server_succeeded(summary.to_json())
         return False
 
     def _observe(self, event: dict[str, Any]) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from comlad.errors import Notice
-from comlad_server.records.notices import notices_from_json
+from comlad_server.records import from_json_values
 
 Source = pytest.LogCaptureFixture | Mapping[str, Any] | Iterable[Notice]
 
@@ -15,9 +15,9 @@ def notices_in(source: Source) -> list[Notice]:
     """The warnings in a captured log, in a summary, or in a collection of notices."""
     if isinstance(source, pytest.LogCaptureFixture):
         logged = [vars(record) | {"text": record.getMessage()} for record in source.records]
-        return [Notice.from_json({"devices": (), **line}) for line in logged if "code" in line]
+        return [from_json_values(line, Notice) for line in logged if "code" in line]
     if isinstance(source, Mapping):
-        return notices_from_json(source)
+        return from_json_values(source.get("notices", []), list[Notice])
     return list(source)
 
 

@@ -32,7 +32,7 @@ def compare_engines(prepared: PreparedRun, directory: Path, per_process: int) ->
 def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment in this process, and return its summary."""
     with Results(out, prepared.experiment, overwrite=True) as results:
-        return run_inprocess(prepared, results, RunSettings(per_process=per_process))
+        return run_inprocess(prepared, results, RunSettings(per_process=per_process)).to_json()
 
 
 def assert_same_run(networked: Path, simulated: Path) -> None:
@@ -49,7 +49,7 @@ def replay(tables: dict[str, Any], out: Path, rounds: int) -> str:
         participation = read_participation(lines, prepared.experiment.devices.count, rounds)
     with Results(out.parent / "replayed", prepared.experiment, overwrite=True) as results:
         settings = RunSettings(participation=participation)
-        model: str = run_inprocess(prepared, results, settings)["model_sha256"]
+        model: str = run_inprocess(prepared, results, settings).to_json()["model_sha256"]
     return model
 
 

@@ -10,6 +10,7 @@ import tomli_w
 from comlad.experiment import write_experiment
 from comlad_server.records import RunReader
 from support.run_events import experiment_of, round_event
+from support.summaries import summary_with
 
 __all__ = ["RunFiles"]
 
@@ -61,5 +62,5 @@ class RunFiles:
         list(run.read())
         sums = run.totals.device_bytes
         summary = {"experiment": self._tables, "rounds": len(self.lines), "devices": sums} | summary
-        text = json.dumps(summary)
+        text = json.dumps(summary_with().to_json() | summary)
         (self.directory / "summary.json").write_text(text, "utf-8")

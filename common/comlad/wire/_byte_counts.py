@@ -276,12 +276,12 @@ def overhead(counts: Bytes, framing: Mapping[str, Mapping[str, int]]) -> dict[st
     return result
 
 
-def total_setup_bytes(summary: Mapping[str, Any]) -> int | None:
-    """Sum the TCP bytes under a summary's key `setup`; None if they were not measured."""
-    counts = [layers.get("tcp") for layers in summary.get("setup", {}).values()]
+def total_setup_bytes(setup: Mapping[str, Mapping[str, int | None]]) -> int | None:
+    """Sum the TCP bytes outside of rounds in both directions; None if they were not measured."""
+    counts = [layers.get("tcp") for layers in setup.values()]
     if not counts or None in counts:
         return None
-    return int(sum(counts))
+    return sum(count or 0 for count in counts)
 
 
 def group_by_message_size(

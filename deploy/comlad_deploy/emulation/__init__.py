@@ -13,6 +13,5 @@ Read `_emulator.py` first, then `_relay.py`.
 """
 
 from comlad_deploy.emulation._emulator import Emulator, emulate
-from comlad_deploy.emulation._measurements import summarize
 
-__all__ = ["Emulator", "emulate", "summarize"]
+__all__ = ["Emulator", "emulate"]

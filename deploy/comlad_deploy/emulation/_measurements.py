@@ -2,17 +2,10 @@
 
 import struct
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
-from comlad.config import format_ids
-from comlad.errors import Notice
 from comlad.experiment.network import Link
-from comlad_server.records.notices import notices_from_json, notices_to_json
-
-if TYPE_CHECKING:  # the relay starts faster without numpy
-    from comlad_server.records import RoundRecord
 
 # The length and protocol of an IPv4 packet, and the sequence number and flags of its TCP segment.
 _HEADERS = struct.Struct("!2xH5xB14xI5xB")
@@ -21,11 +14,6 @@ _SYN = 0x02
 _SEQUENCE_NUMBERS = 2**32  # TCP sequence numbers wrap around
 # Smaller packets are acknowledgements, or HTTP/2 pings and window updates.
 _MIN_DATA_PACKET_BYTES = 180
-# The parts of a round are reported only if the mean message has at least this size.
-_MIN_MESSAGE_BYTES = 256
-# A run is marked as distorted if the relay's lag may have caused more than this fraction of its
-# time.
-_MAX_ADDED_TIME_FRACTION = 0.05
 
 
 @dataclass(slots=True)
@@ -159,75 +147,3 @@ class ExchangeTimer:
             "latency": latency,
             "stalls": max(0.0, idle - latency),
         }
-
-
-def summarize(
-    measured: Measurements,
-    processes: Sequence[Sequence[int]],
-    summary: Mapping[str, Any],
-    records: Iterable["RoundRecord"],
-) -> dict[str, Any]:
-    """Return the entries that an emulated run adds to its summary.json.
-
-    Args:
-        measured: The result of `Emulator.measure` at the end of the run.
-        processes: The device IDs of each process, in the order of the links.
-        summary: The summary that the server wrote.
-        records: The rounds that ran on these links. Rounds before a resume must be left out.
-
-    Returns:
-        The entry "network" and, if the relay could not keep up, the extended entries "warnings"
-        and "notices".
-    """
-    round_seconds = []
-    close_seconds = []
-    for record in records:
-        round_seconds.append(record.seconds)
-        close_seconds.append(record.phases.get("close", 0.0))
-    rounds = len(round_seconds)
-    total_s = sum(round_seconds)
-
-    # Small messages cannot be told apart from acknowledgements.
-    message_bytes = min(layers["message"] for layers in summary["bytes"].values())
-    has_reliable_timings = message_bytes >= _MIN_MESSAGE_BYTES * summary["accepted"]
-    links = _link_entries(measured, processes, is_timed=has_reliable_timings)
-    late_s = measured.late_s
-    overruns = measured.overruns
-    network: dict[str, Any] = {"links": links, "late_seconds": late_s, "overruns": overruns}
-
-    added_s = late_s  # an upper bound on the time that the relay added to the rounds
-    if rounds and has_reliable_timings and any(measured.seconds):
-        slowest = dict(max(measured.seconds, key=lambda parts: sum(parts.values())))
-        slowest["server"] = sum(close_seconds) / rounds
-        other_s = max(0.0, total_s / rounds - sum(slowest.values()))
-        network["round_seconds"] = slowest | {"other": other_s}
-        # A late packet costs nothing while its link stays busy.
-        added_s = min(added_s, rounds * (slowest["stalls"] + other_s))
-
-    problems = []
-    if rounds and added_s > _MAX_ADDED_TIME_FRACTION * total_s:
-        problems.append(f"delivered packets late for {late_s:.2g} s")
-    if overruns:
-        problems.append(f"lost {overruns:,} packets")
-    network["is_distorted"] = bool(problems)
-    if not problems:
-        return {"network": network}
-    warning = Notice(
-        "emulator-overloaded",
-        f"the link emulator could not keep up and {' and '.join(problems)}, so the measured times "
-        "may be too long; use an idle machine, lower rates or fewer devices",
-    )
-    return {"network": network, **notices_to_json([*notices_from_json(summary), warning])}
-
-
-def _link_entries(
-    measured: Measurements, processes: Sequence[Sequence[int]], *, is_timed: bool
-) -> list[dict[str, Any]]:
-    entries = []
-    by_link = zip(processes, measured.up, measured.down, measured.seconds, strict=True)
-    for ids, up, down, seconds in by_link:
-        entry: dict[str, Any] = {"devices": format_ids(ids), "up": asdict(up), "down": asdict(down)}
-        if seconds and is_timed:
-            entry["seconds"] = seconds
-        entries.append(entry)
-    return entries

@@ -41,7 +41,7 @@ def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status
         print(f"device {device} was stopped; {effect}")
         return
 
-    if "stopped" in (summary or {}):
+    if summary is not None and summary.stopped is not None:
         print(f"device {device} has exited, because the run ended early")
         return
 

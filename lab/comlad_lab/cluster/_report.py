@@ -104,7 +104,7 @@ def replay_if_possible(experiment: Experiment, results: Path, data: str | None) 
     if replayed.equal:
         return replayed
 
-    was_interrupted = replayed.absences > 0 or "resumed" in run.final_summary()
+    was_interrupted = replayed.absences > 0 or bool(run.final_summary().resumed)
     if was_interrupted and replayed.limitation:
         return f"inconclusive: {replayed.limitation}"
     is_filter = runs_program(experiment.attack)

@@ -100,7 +100,8 @@ def _follow(events: Iterable[dict[str, Any]], volumes: Volumes) -> None:
                 print(", ".join(texts))
             case {"event": "finished"}:  # the server may still wait for absent devices
                 print("training has finished")
-                has_failed = skipped_too_many(read_summary(volumes.results) or {})
+                summary = read_summary(volumes.results)
+                has_failed = summary is not None and skipped_too_many(summary)
                 reason = "the run has failed, because too many rounds were skipped"
                 write_file(volumes.outcome, reason if has_failed else "")
 

@@ -22,6 +22,7 @@ from comlad_lab.cluster._plan import Plan, load_data, read_plan
 from comlad_lab.cluster._programs import check_attack, check_script
 from comlad_lab.cluster._server import SERVER_ADDRESS
 from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
+from comlad_server.records import parse_summary
 from comlad_server.storage.result_files import write_experiment_file
 
 _USER = 10001  # the programs run as this user; only the owner can read a key
@@ -117,12 +118,11 @@ def _set_aside_finished_run(volumes: Volumes) -> None:
     """Move a run that cannot be resumed to earlier-N. The server resumes any other run."""
     results = volumes.results
     volumes.outcome.unlink(missing_ok=True)
-    summary_file = results / "summary.json"
-    if not summary_file.exists():
+    summary = parse_summary(results)
+    if summary is None:
         return
-    summary = json.loads(summary_file.read_text("utf-8"))
-    has_diverged = summary.get("loss", {}).get("final", 0.0) is None
-    if "stopped" in summary and not has_diverged:
+    has_diverged = summary.loss is not None and summary.loss.final is None
+    if summary.stopped is not None and not has_diverged:
         return
 
     files = [path for path in results.iterdir() if not path.name.startswith(("earlier-", "lost+"))]

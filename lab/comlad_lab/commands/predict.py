@@ -37,8 +37,9 @@ def predict_file(run: Path, data: str, out: Path | None, *, as_json: bool) -> No
         _check_not_an_input(out, run, Path(data))
 
     model = load_model(run)
-    summary = read_summary(run) or {}
-    for warning in (summary.get("stopped"), *summary.get("warnings", ())):
+    summary = read_summary(run)
+    warnings = () if summary is None else (summary.stopped, *summary.warnings)
+    for warning in warnings:
         if warning:
             notice = Notice("model-from-run-with-warning", f"the run in {run} reported: {warning}")
             log_notice(logger, notice)

@@ -3,7 +3,7 @@
 import json
 import shutil
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from functools import partial
 from io import StringIO
@@ -22,6 +22,7 @@ from comlad_server.dashboard import RunContents, write_contents
 from comlad_server.records import (
     RoundRecord,
     RunStatus,
+    Summary,
     device_table,
     translate_read_errors,
 )
@@ -80,7 +81,7 @@ def write_report(
     write_file(out / "report.txt", text)
     dashboard = write_contents([run_contents], out)
 
-    contents = {"name": status.name, "directory": str(directory), **summary}
+    contents = {"name": status.name, "directory": str(directory), **summary.to_json()}
     contents["by_device"] = status.to_json()["devices"]
     contents["reasons"] = reasons
     if replayed is not None:
@@ -142,13 +143,13 @@ def _count_reasons(records: Iterable[RoundRecord]) -> list[Reason]:
 
 
 def _format_report(
-    summary: Mapping[str, Any], status: RunStatus, reasons: Sequence[Reason], replay: str | None
+    summary: Summary, status: RunStatus, reasons: Sequence[Reason], replay: str | None
 ) -> str:
     stream = StringIO()
     console = Console(file=stream, width=_MAX_WIDTH, highlight=False, no_color=True, markup=False)
 
     print(describe_outcome(summary), file=stream)
-    print(f"  model     sha256 {summary['model_sha256']}", file=stream)
+    print(f"  model     sha256 {summary.model_sha256}", file=stream)
     if replay is not None:
         print(f"  replay    {replay}", file=stream)
     print(file=stream)
@@ -162,13 +163,13 @@ def _format_report(
     for line in _device_tables(summary, status):
         print(line, file=stream)
 
-    print(f"\nfaults: {describe_faults(summary['faults'])}", file=stream)
+    print(f"\nfaults: {describe_faults(summary.faults)}", file=stream)
     if reasons:
         _reasons_table(reasons[:_MAX_PRINTED_REASONS]).print(console)
     return "\n".join(line.rstrip() for line in stream.getvalue().splitlines()) + "\n"
 
 
-def _device_table_lines(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+def _device_table_lines(summary: Summary, status: RunStatus) -> list[str]:
     """Return the lines of the table of sites, for the width of the terminal."""
     width = min(shutil.get_terminal_size((_MAX_WIDTH, 0)).columns, _MAX_WIDTH)
     table = partial(
@@ -176,7 +177,7 @@ def _device_table_lines(summary: Mapping[str, Any], status: RunStatus) -> list[s
         status,
         limit=_MAX_DEVICE_ROWS,
         width=max(width, _MIN_WIDTH),
-        marked=summary.get("configured_byzantine", ()),
+        marked=summary.configured_byzantine or (),
     )
     lines = table(["state", "contribution", "staleness", "mean_staleness", "updates", "failure"])
     without_updates = table(["state", "contribution", "staleness", "mean_staleness", "failure"])
@@ -186,9 +187,9 @@ def _device_table_lines(summary: Mapping[str, Any], status: RunStatus) -> list[s
     return lines
 
 
-def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
+def _device_tables(summary: Summary, status: RunStatus) -> list[str]:
     """Return the lines of the tables of traffic and of claims. An empty line precedes each."""
-    byzantine = summary.get("configured_byzantine", ())
+    byzantine = summary.configured_byzantine or ()
     table = partial(device_table, status, limit=_MAX_DEVICE_ROWS, marked=byzantine)
 
     lines = ["", *table(["replies", "layers"])] if status.rounds > 0 else []
@@ -207,17 +208,17 @@ def _device_tables(summary: Mapping[str, Any], status: RunStatus) -> list[str]:
     return lines
 
 
-def _bytes_table(summary: Mapping[str, Any]) -> Table:
+def _bytes_table(summary: Summary) -> Table:
     """The traffic of all devices by layer and direction: in total, and per round and device."""
-    device_rounds = summary["rounds"] * devices_in_a_round(summary)
-    setup = summary.get("setup", {})
-    unfinished = summary.get("unfinished", {}).get("bytes", {})
+    device_rounds = summary.rounds * devices_in_a_round(summary)
+    setup = summary.setup
+    unfinished = {} if summary.unfinished is None else summary.unfinished.bytes
 
     rows = []
-    for layer in summary["bytes"]["up"]:
+    for layer in summary.bytes["up"]:
         row = [layer]
         for direction in ("up", "down"):
-            total = summary["bytes"][direction][layer]
+            total = summary.bytes[direction][layer]
             in_finished_rounds = total - unfinished.get(direction, {}).get(layer, 0)
             row.append(f"{total:,}")
             row.append(f"{in_finished_rounds / device_rounds:,.0f}" if device_rounds else "–")

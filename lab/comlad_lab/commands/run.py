@@ -1,6 +1,5 @@
 """`comlad run`: run an experiment file, show its progress and print its summary."""
 
-import json
 import logging
 import sys
 from collections.abc import Sequence
@@ -101,7 +100,7 @@ def run_file(
             difference = describe_decoding(undecoded, replayed)
             if difference:
                 log_notice(logger, Notice("replay-decodes-differently", difference))
-        print(json.dumps(summary, indent=2) if as_json else describe_summary(summary, out))
+        print(summary.to_text().rstrip() if as_json else describe_summary(summary, out))
     check_skipped_rounds(summary)
 
 

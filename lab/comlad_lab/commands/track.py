@@ -194,12 +194,12 @@ def _wait_for(directory: Path) -> WaitForEnd:
         nonlocal is_stopped
         summary = read_summary(directory)
         if summary is not None:
-            rounds = summary["rounds"]
-            can_resume = "stopped" in summary and checkpoint_path(directory, rounds).exists()
+            rounds = summary.rounds
+            can_resume = summary.stopped is not None and checkpoint_path(directory, rounds).exists()
             if not can_resume:
                 return True
             if not is_stopped:
-                reason = f"{summary['stopped']}, after {rounds} rounds"
+                reason = f"{summary.stopped}, after {rounds} rounds"
                 print(f"{directory}: {reason}; waiting until it is resumed", flush=True)
         is_stopped = summary is not None
         time.sleep(seconds)

@@ -9,6 +9,7 @@ from pathlib import Path
 from random import SystemRandom
 
 import numpy as np
+from msgspec import UNSET
 from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import runs_program
@@ -32,11 +33,10 @@ from comlad_server.audit import (
 )
 from comlad_server.coordinator import events
 from comlad_server.records import (
+    ModelMetrics,
     Participation,
     RunReader,
-    metrics_to_json,
     model_sha256,
-    to_json_values,
     translate_read_errors,
 )
 from comlad_server.rounds import plan_round
@@ -82,8 +82,8 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     with translate_read_errors(directory / "summary.json"):
         agreement = {
             "rounds.jsonl": _has_totals(run),
-            "experiment.toml": summary["experiment"] == json.loads(json.dumps(run.experiment)),
-            "model.npy": summary["model_sha256"] == model_sha256(read_start(str(directory))),
+            "experiment.toml": summary.experiment == json.loads(json.dumps(run.experiment)),
+            "model.npy": summary.model_sha256 == model_sha256(read_start(str(directory))),
         }
     for name, agrees in agreement.items():
         _require(agrees, f"{directory / name} does not agree with summary.json")
@@ -92,7 +92,7 @@ def verify(directory: Path, rounds: int = 0) -> Iterator[str]:
     with error_context(f"{directory / 'experiment.toml'}:"):
         prepared = prepare(read_experiment(run.experiment, directory.absolute()))
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
-        server = Arithmetic(build=summary["versions"]["build"])
+        server = Arithmetic(build=summary.versions.build)
         # True if this host's floating-point results should equal the server's.
         is_alike = has_same_arithmetic(prepared.method, server, describe_build())
         yield from _check_findings(directory, prepared, participation, is_alike=is_alike)
@@ -132,18 +132,21 @@ def _has_totals(run: RunReader) -> bool:
     """Return True if the summary's findings, metrics and counts match the recorded rounds."""
     summary = run.final_summary()
     totals = run.totals
-    if summary["rounds"] > totals.rounds:  # the run stopped before it could write its last line
-        return bool(summary["audit"]["caught"] == to_json_values(totals.findings))
+    audit = summary.audit
+    if audit is None:
+        return False
+    if summary.rounds > totals.rounds:  # the run stopped before it could write its last line
+        return audit.caught == totals.findings
 
-    subset_gradients = summary["audit"]["subset_gradients"]["devices"]
-    gradients_per_update = subset_gradients // max(totals.updates, 1)
-    expected = metrics_to_json(totals.metrics) | {
-        "rounds": totals.rounds,
-        "accepted": totals.accepted,
-        "audit": totals.audit_summary(gradients_per_update),
-    }
-    stated = summary | {"loss": summary["loss"]["final"]}
-    return all(stated[key] == value for key, value in expected.items())
+    gradients_per_update = audit.subset_gradients.devices // max(totals.updates, 1)
+    loss = UNSET if summary.loss is None else summary.loss.final
+    stated_metrics = ModelMetrics(loss, summary.accuracy, summary.metrics).by_name()
+    return (
+        (not totals.metrics or stated_metrics == totals.metrics)
+        and summary.rounds == totals.rounds
+        and summary.accepted == totals.accepted
+        and audit == totals.audit_summary(gradients_per_update)
+    )
 
 
 def _digest(directory: Path, chain: str) -> str:
@@ -300,7 +303,7 @@ def _check_rounds(
         session = simulation.session
         text = "replaying the experiment reproduces all models and accepted updates bit for bit"
 
-    is_same = model_sha256(session.state.model) == run.final_summary()["model_sha256"]
+    is_same = model_sha256(session.state.model) == run.final_summary().model_sha256
     _require(is_same, "the replay ends with a different model")
     return f"rounds: {text}"
 

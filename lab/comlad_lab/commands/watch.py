@@ -231,7 +231,7 @@ def _failures_text(status: RunStatus) -> str:
 
 
 def _device_warnings(status: RunStatus) -> list[str]:
-    return [printable(warning, _MAX_WARNING_LENGTH) for warning in status.site_warnings]
+    return [printable(warning.text, _MAX_WARNING_LENGTH) for warning in status.site_warnings]
 
 
 @contextmanager

@@ -66,7 +66,7 @@ def networked_resume(
     if is_saved(found.snapshot.round):
         return Resume(chosen, has_states=True)
     summary = summary_in(out)
-    is_finished = summary and "stopped" not in summary  # its rounds must not be replaced
+    is_finished = summary and summary.stopped is None  # its rounds must not be replaced
     if chosen is None and not is_finished:
         for path in list_checkpoints(parent.parent):
             round = int(path.stem.removeprefix("round-"))

@@ -104,7 +104,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     if data is not None:
         prepared = with_recorded_data(prepared, data, participation)
 
-    recorded_run = RunInfo.from_table(run.final_summary()) or RunInfo.new()
+    recorded_run = RunInfo.of_summary(run.final_summary())
     try:
         simulation, undecoded = _replay_rounds(prepared, participation, recorded_run)
     except OutdatedScriptError as error:
@@ -114,7 +114,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     recorded_undecoded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
     state = simulation.session.state
     digest = model_sha256(state.model, state.buffers)
-    equal = digest == run.final_summary()["model_sha256"]
+    equal = digest == run.final_summary().model_sha256
     return ReplayResult(
         equal=equal,
         model_sha256=digest,

@@ -24,11 +24,10 @@ from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
 from comlad_server.dashboard import Dashboard
 from comlad_server.events import event_notice
-from comlad_server.records import Participation, RoundRecord, to_json_values
+from comlad_server.records import EngineFacts, Participation, RoundRecord, Summary, to_json_values
 from comlad_server.records.notices import RunNotices
 from comlad_server.records.restarts import Restart
 from comlad_server.setup import PreparedRun, with_device_data
-from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoint_files import drop_sent_model, remove_device_states
 from comlad_server.storage.checkpoints import (
     Checkpoint,
@@ -37,7 +36,8 @@ from comlad_server.storage.checkpoints import (
     with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import check_no_results, finished_summary
-from comlad_server.storage.result_files import Results, identify_run, versions
+from comlad_server.storage.recorder import RunRecorder
+from comlad_server.storage.result_files import Results, identify_run
 
 logger = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> Prepar
 
 def run_prepared(
     prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
-) -> dict[str, Any]:
+) -> Summary:
     """Run an experiment, write its results to `directory`, and return its summary.
 
     Call `ready_to_run` first. `watch` receives the run's events, such as one for each round.
@@ -165,7 +165,7 @@ def run_prepared(
 
 def _run_networked(
     prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch, *, has_states: bool
-) -> dict[str, Any]:
+) -> Summary:
     options = []
     if settings.checkpoint_every is not None:
         options.append(f"--checkpoint-every={settings.checkpoint_every}")
@@ -217,7 +217,7 @@ def _run_simulated(
     settings: RunSettings,
     watch: Watch,
     resumed: Checkpoint | None,
-) -> dict[str, Any]:
+) -> Summary:
     experiment = prepared.experiment
     # This call raises ConfigError for an external `attack.command`, which cannot be simulated. It
     # must happen before anything is written.
@@ -263,7 +263,7 @@ def run_inprocess(
     *,
     before_round: Callable[[], None] = lambda: None,
     engine_warnings: Sequence[Notice] = (),
-) -> dict[str, Any]:
+) -> Summary:
     """Simulate the remaining rounds, and return the summary.
 
     The results are written even if the run fails.
@@ -280,11 +280,11 @@ def run_inprocess(
         RoundError: A round failed, for example because the model diverged.
     """
     notices = RunNotices(partial(log_notice, logger))
-    results.write_start_facts(prepared, engine_warnings)
-
     every = settings.checkpoint_every
     checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
+    recorder = RunRecorder(prepared, results, checkpoints)
     earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
+    snapshot = recorder.start(engine_warnings)
     if results.restart is not None:
         results.restart.log()
         watch(results.restart.event())
@@ -294,21 +294,20 @@ def run_inprocess(
             prepared,
             per_process=settings.per_process,
             participation=settings.participation,
-            snapshot=results.take_snapshot(),
+            snapshot=snapshot,
         )
+        del snapshot  # it would keep its models in memory
         session = simulation.session
         notices.report(session.membership_notices())
         started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
-            # The run may have ended in the middle of a round, or before the round was written.
-            is_between_rounds = (
-                session.is_resumable and simulation.recorded_round_count == results.rounds
-            )
-            if is_between_rounds and checkpoints.due(results.rounds, at_the_end):
+            # The run may have ended in the middle of a round.
+            is_between_rounds = simulation.recorded_round_count == recorder.rounds
+            if is_between_rounds and recorder.is_checkpoint_due(session, at_the_end=at_the_end):
                 seconds = time.perf_counter() - started
-                _save_checkpoint(prepared, simulation, results, checkpoints, seconds=seconds)
-            notices.report(checkpoints.take_warnings())
+                _save_checkpoint(prepared, simulation, recorder, seconds=seconds)
+            notices.report(recorder.take_warnings())
 
         try:
             while not session.is_over:
@@ -316,7 +315,7 @@ def run_inprocess(
                 round_started = time.perf_counter()
                 closed = simulation.run_round()
                 record = simulation.record(closed, time.perf_counter() - round_started)
-                _publish_round(record, simulation, results, notices, watch)
+                _publish_round(record, simulation, recorder, notices, watch)
                 save_checkpoint()
             # Save before `finish` collects the devices' final reports, because a resumed run
             # collects them again.
@@ -330,12 +329,8 @@ def run_inprocess(
             raise
         finally:
             save_checkpoint(at_the_end=True)
-            summary = session.summary("inprocess", time.perf_counter() - started, versions())
-            summary |= checkpoints.summary()
-            if results.totals.restarts:
-                summary["resumed"] = results.totals.restarts
-            summary |= results.run.to_table()
-            results.finish_run(prepared, session, summary)
+            facts = EngineFacts(engine="inprocess", wall_seconds=time.perf_counter() - started)
+            summary = recorder.finish(session, facts)
 
     if session.failure is not None:
         raise session.failure
@@ -343,33 +338,31 @@ def run_inprocess(
 
 
 def _save_checkpoint(
-    prepared: PreparedRun,
-    simulation: Simulation,
-    results: Results,
-    checkpoints: Checkpoints,
-    *,
-    seconds: float,
+    prepared: PreparedRun, simulation: Simulation, recorder: RunRecorder, *, seconds: float
 ) -> None:
     """Write a checkpoint of a run that has lasted `seconds` so far, or log why that failed."""
     session = simulation.session
-    omits_devices = results.rounds == session.rounds and _has_large_states(prepared)
+    omits_devices = recorder.rounds == session.rounds and _has_large_states(prepared)
     snapshot = session.snapshot() if omits_devices else simulation.snapshot()
-    totals = {"seconds": seconds, "resumed": results.totals.restarts}
-    checkpoint = Checkpoint(snapshot, results.rounds_bytes(), totals, run=results.run)
+    checkpoint = recorder.checkpoint(snapshot, totals={"seconds": seconds})
     try:
-        checkpoints.save(checkpoint, results.sync)
+        recorder.save(checkpoint)
     except OSError as error:
-        logger.error("cannot write a checkpoint at round %d: %s", results.rounds, error)
+        logger.error("cannot write a checkpoint at round %d: %s", recorder.rounds, error)
 
 
 def _publish_round(
-    record: RoundRecord, simulation: Simulation, results: Results, notices: RunNotices, watch: Watch
+    record: RoundRecord,
+    simulation: Simulation,
+    recorder: RunRecorder,
+    notices: RunNotices,
+    watch: Watch,
 ) -> None:
     """Write a round and its audit findings to the run's directory, and send its events."""
-    for finding in write_audits(results.directory, simulation.session.hooks):
+    for finding in recorder.add_findings(simulation.session):
         caught = {"event": "caught", "device": finding.device, "reason": finding.sentence}
         notices.report([event_notice(caught)])
-    results.add_round(record)
+    recorder.add_round(record)
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
             notice = Notice(
@@ -402,8 +395,8 @@ def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
     watch({"event": "dashboard", "url": dashboard.url})
 
 
-def _drop_large_states(prepared: PreparedRun, directory: Path, summary: dict[str, Any]) -> None:
+def _drop_large_states(prepared: PreparedRun, directory: Path, summary: Summary) -> None:
     """Delete large device states once a run has finished. A stopped run keeps them."""
-    if "stopped" not in summary and _has_large_states(prepared):
+    if summary.stopped is None and _has_large_states(prepared):
         remove_device_states(directory)
-        drop_sent_model(directory, summary["rounds"])
+        drop_sent_model(directory, summary.rounds)

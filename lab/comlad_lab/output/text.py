@@ -4,66 +4,74 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
+from textwrap import wrap
 from typing import Any
 
+from msgspec import UNSET
+
 from comlad.config import format_ids
-from comlad.rounds.privacy import describe_guarantee
+from comlad.rounds.privacy import SIMULATED
 from comlad.system.printable import printable
 from comlad.wire import readable_bytes
 from comlad_server.records import (
-    Coverage,
+    Faults,
+    Losses,
+    Overhead,
+    PrivacyGuarantee,
+    ScriptPeriod,
+    Summary,
+    UpdateUsage,
     describe_audits,
     describe_covered,
     describe_membership_change,
 )
-from comlad_server.records.restarts import Restart
 
 _MAX_RECALLS = 10
 _MAX_STRAGGLERS = 4
+_SUMMARY_WIDTH = 88  # in characters
 
 
-def devices_in_a_round(summary: Mapping[str, Any]) -> int:
+def devices_in_a_round(summary: Summary) -> int:
     """The number of devices that take part in each round of a run."""
-    return int(summary["experiment"]["devices"].get("per_round") or member_count(summary))
+    return int(summary.experiment["devices"].get("per_round") or member_count(summary))
 
 
-def setup_per_device(summary: Mapping[str, Any]) -> dict[str, float]:
+def setup_per_device(summary: Summary) -> dict[str, float]:
     """The mean TCP bytes per device outside of rounds, by direction; empty if not measured."""
-    counts = {
-        direction: layers.get("tcp") for direction, layers in summary.get("setup", {}).items()
-    }
-    if None in counts.values():
-        return {}
-    return {direction: count / member_count(summary) for direction, count in counts.items()}
+    means = {}
+    for direction, layers in summary.setup.items():
+        count = layers.get("tcp")
+        if count is None:
+            return {}
+        means[direction] = count / member_count(summary)
+    return means
 
 
-def member_count(summary: Mapping[str, Any]) -> int:
+def member_count(summary: Summary) -> int:
     """The number of devices in a run, without the retired ones."""
-    devices = summary["experiment"]["devices"]
+    devices = summary.experiment["devices"]
     return int(devices["count"] - len(devices.get("retired", ())))
 
 
-def describe_summary(summary: Mapping[str, Any], directory: Path | None = None) -> str:
+def describe_summary(summary: Summary, directory: Path | None = None) -> str:
     """Format the contents of summary.json in about ten lines."""
     lines = [describe_outcome(summary)]
-    if "memory" in summary:
-        sizes = [
-            f"{side} {readable_bytes(memory['bytes'])}"
-            for side, memory in summary["memory"].items()
-        ]
-        lines.append(f"  state     estimator: {', '.join(sizes)}")
+    if summary.memory is not None:
+        server = readable_bytes(summary.memory.server.bytes)
+        device = readable_bytes(summary.memory.device.bytes)
+        lines.append(f"  state     estimator: server {server}, device {device}")
 
-    for direction, layers in summary["bytes"].items():
+    for direction, layers in summary.bytes.items():
         lines.append(f"  {direction:<8}  {describe_layers(layers)}")
-        if direction in summary.get("overhead", {}):
-            lines.append(f"            {_describe_overhead(summary['overhead'][direction])}")
-    unfinished = summary.get("unfinished", {}).get("bytes", {})
+        if direction in summary.overhead:
+            lines.append(f"            {_describe_overhead(summary.overhead[direction])}")
+    unfinished = {} if summary.unfinished is None else summary.unfinished.bytes
     for direction, layers in unfinished.items():
         lines.append(f"  of which  {direction} in unfinished rounds: {describe_layers(layers)}")
-    lines += _describe_setup(summary.get("setup", {}))
+    lines += _describe_setup(summary.setup)
 
-    lines.append(f"  faults    {describe_faults(summary['faults'])}")
-    lines.append(f"  model     sha256 {summary['model_sha256']}")
+    lines.append(f"  faults    {describe_faults(summary.faults)}")
+    lines.append(f"  model     sha256 {summary.model_sha256}")
     if directory is not None:
         lines.append(f"  results   {directory}")
         dashboard = directory / "dashboard.html"
@@ -83,28 +91,28 @@ def _describe_setup(setup: Mapping[str, Mapping[str, int | None]]) -> Iterator[s
         yield f"  setup     {'; '.join(texts)} (once, in addition to the rounds)"
 
 
-def describe_outcome(summary: Mapping[str, Any]) -> str:
+def describe_outcome(summary: Summary) -> str:
     """Format the rounds, metrics, incidents and warnings of summary.json."""
-    name = summary["experiment"]["name"]
-    rounds = summary["rounds"]
-    engine = summary["engine"]
-    if "transport" in summary:
-        engine += f", {summary['transport']}"
-    work = f"{rounds} rounds" if summary["experiment"]["rounds"] else "evaluation only,"
-    lines = [f"{name}: {work} in {summary['wall_seconds']:.1f} s, engine {engine}"]
-    if "simulated_seconds" in summary:
-        lines.append(f"  time      {summary['simulated_seconds']:,.2f} s, simulated from [network]")
+    name = summary.experiment["name"]
+    rounds = summary.rounds
+    engine = summary.engine
+    if summary.transport is not None:
+        engine += f", {summary.transport}"
+    work = f"{rounds} rounds" if summary.experiment["rounds"] else "evaluation only,"
+    lines = [f"{name}: {work} in {summary.wall_seconds:.1f} s, engine {engine}"]
+    if summary.simulated_seconds is not None:
+        lines.append(f"  time      {summary.simulated_seconds:,.2f} s, simulated from [network]")
 
-    if "loss" in summary:
-        lines.append(f"  loss      {_describe_loss(summary)}")
-    elif not summary.get("initial"):
+    if summary.loss is not None:
+        lines.append(f"  loss      {_describe_loss(summary, summary.loss)}")
+    elif not summary.initial.by_name():
         lines.append("  loss      not measured: the server has no test samples")
 
-    metrics = dict(summary.get("metrics", {}))
-    metrics["accuracy"] = summary.get("accuracy")
+    metrics = dict(summary.metrics)
+    metrics["accuracy"] = None if summary.accuracy is UNSET else summary.accuracy
     metrics.pop("held_out_loss", None)  # shown with the loss
-    lines += describe_scores(metrics, summary.get("recall", {}))
-    limit = summary["experiment"]["evaluation"]["samples"]
+    lines += describe_scores(metrics, summary.recall)
+    limit = summary.experiment["evaluation"]["samples"]
     if isinstance(limit, int):
         lines.append(f"  evaluated on at most {limit:,} training and {limit:,} held-out samples")
 
@@ -115,124 +123,142 @@ def describe_outcome(summary: Mapping[str, Any]) -> str:
     return "\n".join(lines)
 
 
-def _describe_loss(summary: Mapping[str, Any]) -> str:
-    losses = [summary["loss"]["initial"], summary["loss"]["final"]]
-    if summary["experiment"]["rounds"] == 0:
+def _describe_loss(summary: Summary, ends: Losses) -> str:
+    losses = [ends.initial, ends.final]
+    if summary.experiment["rounds"] == 0:
         losses = losses[:1]
     text = " -> ".join("not finite" if loss is None else f"{loss:.6g}" for loss in losses)
-    if "evaluated" in summary:
-        text += f" after {summary['evaluated']} rounds"
-    held_out = summary.get("metrics", {}).get("held_out_loss")
+    if summary.evaluated is not None:
+        text += f" after {summary.evaluated} rounds"
+    held_out = summary.metrics.get("held_out_loss")
     if held_out is not None:
         text += f"; held-out {held_out:.6g}"
     return text
 
 
-def _result_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
+def _result_sections(summary: Summary) -> Iterator[tuple[str, Iterable[str]]]:
     """Yield the label and the lines of each optional entry about the trained model."""
-    if sites := summary.get("sites"):
-        coverage = {name: Coverage(**each) for name, each in sites.get("coverage", {}).items()}
-        text = ", ".join(describe_covered(sites["metrics"], coverage))
-        if sites["rounds"] != summary["rounds"]:
-            text += f" after {sites['rounds']} rounds"
+    if sites := summary.sites:
+        text = ", ".join(describe_covered(sites.metrics, sites.coverage))
+        if sites.rounds != summary.rounds:
+            text += f" after {sites.rounds} rounds"
         yield "sites", [text]
 
-    if best := summary.get("best"):
-        text = f"{best['metric']} {best['value']:.6g} after {best['rounds']} rounds; saved in best/"
+    if best := summary.best:
+        text = f"{best.metric} {best.value:.6g} after {best.rounds} rounds; saved in best/"
         yield "best", [text]
 
-    if summary.get("stopped_early"):
-        patience = summary["experiment"]["evaluation"]["patience"]
+    if summary.stopped_early:
+        patience = summary.experiment["evaluation"]["patience"]
         yield "stopped", [f"early: no better model in {patience} evaluations"]
 
-    if final := summary.get("final_model"):
-        cost = readable_bytes(final["bytes"])
-        if final.get("cost_in_rounds", 0) >= 2:
-            cost += f", as much as {final['cost_in_rounds']:,.0f} rounds"
-        text = f"final model ({cost}) to {len(final['received'])} devices"
-        if not final["bytes"]:
+    if final := summary.final_model:
+        cost = readable_bytes(final.bytes)
+        if final.cost_in_rounds is not None and final.cost_in_rounds >= 2:
+            cost += f", as much as {final.cost_in_rounds:,.0f} rounds"
+        text = f"final model ({cost}) to {len(final.received)} devices"
+        if not final.bytes:
             text = "no final model, because devices.final_model is false"
-        if final["missing"]:
-            text += f"; not confirmed: {format_ids(final['missing'])}"
+        if final.missing:
+            text += f"; not confirmed: {format_ids(final.missing)}"
         yield "sent", [text]
 
 
-def _incident_sections(summary: Mapping[str, Any]) -> Iterator[tuple[str, Iterable[str]]]:
+def _incident_sections(summary: Summary) -> Iterator[tuple[str, Iterable[str]]]:
     """Yield the label and the lines of each optional entry about the course of the run."""
-    for warning in summary.get("weights", {}).get("warnings", ()):
+    for warning in summary.weights.warnings if summary.weights else ():
         yield "weights", [warning]
-    for change in summary.get("membership_changes", ()):
+    for change in summary.membership_changes:
         yield "members", [describe_membership_change(change)]
-    if skipped := summary.get("skipped"):
-        text = f"{skipped['rounds']} rounds without a step; last reason: {skipped['last']}"
+    if skipped := summary.skipped:
+        text = f"{skipped.rounds} rounds without a step; last reason: {skipped.last}"
         yield "skipped", [text]
-    if failed := summary.get("decode_failed"):
+    if failed := summary.decode_failed:
         yield "decoding", [f"failed in {failed} rounds"]
-    yield "staleness", _describe_staleness(summary.get("staleness", {}))
+    yield "staleness", _describe_staleness(summary.staleness)
     yield "budget", _describe_time_budget(summary)
 
-    if summary.get("audit"):
+    if summary.audit:
         yield "audits", [printable(line) for line in describe_audits(summary)]
-    if summary.get("privacy"):
-        yield "privacy", describe_guarantee(summary["privacy"])
+    if summary.privacy:
+        yield "privacy", describe_guarantee(summary.privacy)
 
-    for text in _describe_mismatched_builds(summary.get("mismatched_builds", {})):
+    for text in _describe_mismatched_builds(summary.mismatched_builds):
         yield "hosts", [text]
-    if parts := summary.get("network", {}).get("round_seconds"):
+    if summary.network and (parts := summary.network.round_seconds):
         yield "round", [", ".join(f"{part} {seconds:.3f} s" for part, seconds in parts.items())]
-    yield "busy", _describe_utilization(summary.get("utilization"))
-    restarts = [Restart.from_event(entry) for entry in summary.get("resumed", ())]
-    yield "resumed", [f"repeated {each.repeated_rounds()}" for each in restarts if each.again]
-    yield "script", _describe_script_history(summary.get("script_history", ()))
-    if interval_s := summary.get("checkpoint_interval_s"):
+    yield "busy", _describe_utilization(summary.utilization)
+    yield (
+        "resumed",
+        [f"repeated {each.repeated_rounds()}" for each in summary.resumed if each.again],
+    )
+    yield "script", _describe_script_history(summary.script_history)
+    if interval_s := summary.checkpoint_interval_s:
         yield "saved", [f"only every {interval_s:,} s, because checkpoints are slow"]
-    if lost := summary.get("lost_states"):
-        ids = format_ids(int(device) for device in lost)
+    if lost := summary.lost_states:
+        ids = format_ids(lost)
         yield "restart", [f"{len(lost)} of the devices lost their state: {ids}"]
 
-    if summary.get("stopped"):
-        yield "stopped", [summary["stopped"]]
-    for warning in summary.get("warnings", ()):
+    if summary.stopped:
+        yield "stopped", [summary.stopped]
+    for warning in summary.warnings:
         yield "warning", [warning]
 
 
-def _describe_script_history(history: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def describe_guarantee(guarantee: PrivacyGuarantee) -> list[str]:
+    """Format the privacy guarantee as lines of a run's summary."""
+    budget = f"epsilon = {guarantee.epsilon:g}, delta = {guarantee.delta:g}"
+    lines = [f"{budget} per record over {guarantee.rounds} rounds"]
+    if guarantee.planned is not None:
+        plan = f"{guarantee.planned.epsilon:g} over {guarantee.planned.rounds} rounds"
+        lines.append(f"an upper bound, because rounds were resent; the plan was {plan}")
+
+    if guarantee.mode == "protected":
+        lines.append(f"against {guarantee.against}")
+        not_covered = "; ".join(guarantee.not_covered)
+        lines.extend(wrap(f"not covered: {not_covered}", _SUMMARY_WIDTH))
+    else:
+        lines.append(SIMULATED)
+    return lines
+
+
+def _describe_script_history(history: Sequence[ScriptPeriod]) -> Iterator[str]:
     """Yield one line for each [script] setting that has changed in a resume."""
     for earlier, period in pairwise(history):
-        for key in sorted({*earlier["config"], *period["config"]}):
-            old = _format_setting(earlier["config"], key)
-            new = _format_setting(period["config"], key)
+        for key in sorted({*earlier.config, *period.config}):
+            old = _format_setting(earlier.config, key)
+            new = _format_setting(period.config, key)
             if old != new:
-                yield printable(f"{key}: {old} -> {new} from round {period['from_round']}")
+                yield printable(f"{key}: {old} -> {new} from round {period.from_round}")
 
 
 def _format_setting(config: Mapping[str, Any], key: str) -> str:
     return json.dumps(config[key]) if key in config else "unset"
 
 
-def _describe_mismatched_builds(builds: Mapping[str, str]) -> Iterator[str]:
+def _describe_mismatched_builds(builds: Mapping[int, str]) -> Iterator[str]:
     """Yield one line for each build whose floating-point results differ from the server's.
 
     Args:
-        builds: Maps a device ID, as a string, to a description of the device's numerical libraries.
+        builds: Maps a device ID to a description of the device's numerical libraries.
     """
     for build in dict.fromkeys(builds.values()):
-        ids = sorted(int(device) for device in builds if builds[device] == build)
+        ids = sorted(device for device in builds if builds[device] == build)
         noun = "devices" if len(ids) > 1 else "device"
         problem = f"floating-point results differ from the server's ({printable(build)})"
         yield f"{noun} {format_ids(ids)}: {problem}"
 
 
-def _describe_staleness(devices: Mapping[str, Any]) -> Iterator[str]:
+def _describe_staleness(devices: Mapping[int, UpdateUsage]) -> Iterator[str]:
     """Describe the worst stragglers one by one, and the remaining devices together."""
-    counted_fraction = {device: entry["counted"] for device, entry in devices.items()}
-    staleness = {device: entry["mean"] or 0 for device, entry in devices.items()}
+    counted_fraction = {device: entry.counted or 0 for device, entry in devices.items()}
+    staleness = {device: entry.mean or 0 for device, entry in devices.items()}
     stragglers = [device for device in devices if counted_fraction[device] < 1 or staleness[device]]
     stragglers.sort(key=lambda device: (counted_fraction[device], -staleness[device]))
 
     for device in stragglers[:_MAX_STRAGGLERS]:
         text = f"device {device} counted in {counted_fraction[device]:.0%} of the rounds"
-        if devices[device]["mean"] is not None:
+        if devices[device].mean is not None:
             text += f", with a mean staleness of {staleness[device]:.1f}"
         yield text
 
@@ -255,21 +281,21 @@ def _describe_utilization(share: float | None) -> list[str]:
     return [f"the median device reports that it computed {share:.0%} of the time"]
 
 
-def _describe_time_budget(summary: Mapping[str, Any]) -> Iterator[str]:
+def _describe_time_budget(summary: Summary) -> Iterator[str]:
     """Describe the devices that ran out of time for their local steps, slowest first."""
-    claims = summary.get("claimed", {})
-    slow = [device for device, claim in claims.items() if "cut_short" in claim]
-    slow.sort(key=lambda device: claims[device]["mean_steps"])
+    claims = summary.claimed
+    slow = [device for device, claim in claims.items() if claim.cut_short is not None]
+    slow.sort(key=lambda device: claims[device].mean_steps or 0)
 
     for device in slow[:_MAX_STRAGGLERS]:
         claim = claims[device]
-        planned = summary["experiment"]["local"]["steps"]
+        planned = summary.experiment["local"]["steps"]
         yield (
-            f"device {device} stopped early in {claim['cut_short']} replies, "
-            f"after {claim['mean_steps']:.1f} of {planned} steps on average"
+            f"device {device} stopped early in {claim.cut_short} replies, "
+            f"after {claim.mean_steps:.1f} of {planned} steps on average"
         )
 
-    others = sorted(int(device) for device in slow[_MAX_STRAGGLERS:])
+    others = sorted(slow[_MAX_STRAGGLERS:])
     if others:
         yield f"devices that also stopped early: {format_ids(others)}"
 
@@ -305,23 +331,23 @@ def describe_layers(layers: Mapping[str, int]) -> str:
     return ", ".join(f"{layer} {readable_bytes(count)}" for layer, count in layers.items())
 
 
-def describe_faults(faults: Mapping[str, Any]) -> str:
+def describe_faults(faults: Faults) -> str:
     """Format the entry "faults" of summary.json, which counts faulty replies and connections."""
     return (
-        f"{faults['missing']} replies missing, {faults['rejected']} rejected, "
-        f"{faults['stray']} stray; {faults['strangers']} connections rejected"
+        f"{faults.missing} replies missing, {faults.rejected} rejected, "
+        f"{faults.stray} stray; {faults.strangers} connections rejected"
     )
 
 
-def _describe_overhead(overhead: Mapping[str, Any]) -> str:
+def _describe_overhead(overhead: Overhead) -> str:
     text = (
-        f"{overhead['messages']} messages: gRPC {readable_bytes(overhead['grpc_prefix'])}, "
-        f"HTTP/2 frames about {readable_bytes(overhead['http2_frames'])}, "
-        f"other {readable_bytes(overhead['rest'])}"
+        f"{overhead.messages} messages: gRPC {readable_bytes(overhead.grpc_prefix)}, "
+        f"HTTP/2 frames about {readable_bytes(overhead.http2_frames)}, "
+        f"other {readable_bytes(overhead.rest)}"
     )
-    if lost := overhead.get("retransmitted"):
+    if lost := overhead.retransmitted:
         text += f", retransmitted {readable_bytes(lost)} (reported by devices)"
-    if "packets" in overhead:
-        headers = readable_bytes(overhead["packet_headers"])
-        text += f"; at least {overhead['packets']} packets: headers {headers}"
+    if overhead.packet_headers is not None:
+        headers = readable_bytes(overhead.packet_headers)
+        text += f"; at least {overhead.packets} packets: headers {headers}"
     return text

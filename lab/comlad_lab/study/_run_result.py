@@ -33,16 +33,17 @@ from comlad.system.files import write_file
 from comlad.wire import Bytes
 from comlad_lab.output.text import devices_in_a_round, member_count, setup_per_device
 from comlad_server.records import (
-    Coverage,
     Metrics,
+    ReportedMetrics,
     RoundRecord,
     RunReader,
+    Summary,
     Totals,
     finite,
     float32_round_bytes,
-    metrics_from_json,
     model_sha256,
     site_metrics,
+    to_json_values,
     translate_read_errors,
     two_way_saving,
 )
@@ -479,40 +480,39 @@ class Evaluations:
         if record.metrics:
             self._server_points.append(self._latest)
 
-    def result(self, summary: Mapping[str, Any]) -> RunResult:
+    def result(self, summary: Summary) -> RunResult:
         """The result of the run, given the contents of its summary.json."""
-        sites = summary.get("sites")
-        if sites and sites["rounds"] == self._latest.rounds:
-            self._add_site_metrics(sites["metrics"])
+        sites = summary.sites
+        if sites and sites.rounds == self._latest.rounds:
+            self._add_site_metrics(sites.metrics)
 
-        network = summary.get("network", {})
-        audit = summary.get("audit", {})
-        weight_warnings = summary.get("weights", {}).get("warnings", ())
-        exclusions = [finding for finding in audit.get("caught", ()) if finding["out"]]
-        script_versions = {row["version"] for row in summary.get("site_table", ())}
-        curve = self._curve(metrics_from_json(summary["initial"]))
+        network = summary.network
+        audit = summary.audit
+        exclusions = [finding for finding in audit.caught if finding.is_ban] if audit else []
+        script_versions = {row.version for row in summary.site_table}
+        curve = self._curve(summary.initial.by_name())
         return RunResult.of_curve(
             curve,
-            bytes=summary["bytes"],
-            overhead=summary.get("overhead", {}),
+            bytes=summary.bytes,
+            overhead=to_json_values(summary.overhead),
             devices=devices_in_a_round(summary),
-            model_sha256=summary["model_sha256"],
-            skipped=summary.get("skipped", {"rounds": 0})["rounds"],
-            failure=summary.get("stopped") or self._interruption_of(curve),
+            model_sha256=summary.model_sha256,
+            skipped=summary.skipped.rounds if summary.skipped else 0,
+            failure=summary.stopped or self._interruption_of(curve),
             script_versions=sorted(script_versions - {""}),
-            partial_coverage=_partial_coverage(sites or {}),
-            warnings=[*weight_warnings, *summary.get("warnings", ())],
-            caught=[[finding["device"], finding["round"]] for finding in exclusions],
-            added_rounds=max(summary["rounds"] - summary["experiment"]["rounds"], 0),
-            subset_gradients=sum(audit.get("subset_gradients", {}).values()),
-            round_seconds=network.get("round_seconds", {}),
-            utilization=summary.get("utilization"),
-            is_distorted=network.get("is_distorted", False),
-            is_simulated="simulated_seconds" in summary,
-            closed=summary["rounds"],
+            partial_coverage=_partial_coverage(sites) if sites else "",
+            warnings=[notice.text for notice in summary.all_notices],
+            caught=[[finding.device, finding.round] for finding in exclusions],
+            added_rounds=max(summary.rounds - summary.experiment["rounds"], 0),
+            subset_gradients=audit.subset_gradients.total if audit else 0,
+            round_seconds=network.round_seconds if network else {},
+            utilization=summary.utilization,
+            is_distorted=network is not None and network.is_distorted,
+            is_simulated=summary.simulated_seconds is not None,
+            closed=summary.rounds,
             setup=setup_per_device(summary),
             members=member_count(summary),
-            versions=summary["versions"],
+            versions=to_json_values(summary.versions),
         )
 
     def _interruption_of(self, curve: Sequence[CurvePoint]) -> str | None:
@@ -558,9 +558,9 @@ class Evaluations:
         return curve
 
 
-def _partial_coverage(sites: Mapping[str, Any]) -> str:
+def _partial_coverage(sites: ReportedMetrics) -> str:
     """Describe the coverage of the site metrics in a summary, unless all of them are complete."""
-    coverages = [Coverage(**fields) for fields in sites.get("coverage", {}).values()]
+    coverages = sites.coverage.values()
     narrowest = min(coverages, key=lambda coverage: coverage.sites, default=None)
     if narrowest is None or narrowest.sites == narrowest.of:
         return ""
@@ -583,7 +583,7 @@ def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
         evaluations.add(record, run.totals)
     with translate_read_errors(directory / "summary.json"):
         summary = run.final_summary()
-        return summary["experiment"], evaluations.result(summary)
+        return summary.experiment, evaluations.result(summary)
 
 
 def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:

@@ -20,7 +20,6 @@ from threading import Event, Lock, Thread, local
 from types import ModuleType
 from typing import Any
 
-import numpy as np
 from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import closing_attack
@@ -47,6 +46,7 @@ from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._simulator import Simulator, read_variant
+from comlad_server.records import EngineFacts, RecorderFacts, to_json_values
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 from comlad_server.storage.result_files import versions
 
@@ -189,7 +189,7 @@ def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunRe
         if simulator is None:
             return _simulate(prepared)
         result = simulator(prepared)
-        library_versions = {**versions(), "numpy": np.__version__}
+        library_versions = to_json_values(versions())
         return replace(result, versions=library_versions)
 
 
@@ -206,7 +206,8 @@ def _simulate(prepared: PreparedRun) -> RunResult:
         simulation.finish()
     except RoundError as error:
         session.failure = error
-    return evaluations.result(session.summary("inprocess", 0.0, versions()))
+    engine = EngineFacts(engine="inprocess", wall_seconds=0.0)
+    return evaluations.result(session.summary(engine, RecorderFacts(versions())))
 
 
 def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer | None) -> RunResult:

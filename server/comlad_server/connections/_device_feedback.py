@@ -53,7 +53,7 @@ class ScriptReports:
         if is_further_version or len(versions) == self._devices.member_count:
             warning = describe_versions(self._current_versions, self._devices)
             if warning:
-                self._observe({"event": "versions_differ", "devices": new, "reason": warning})
+                self._observe({"event": "versions_differ", "devices": new, "reason": warning.text})
 
     def add_failure(self, devices: Sequence[int], failure: Failure, *, is_final: bool) -> None:
         """Note the failure of a script; `is_final` if the last round has closed."""

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from functools import cache, partial
-from typing import Any
 
 from comlad.errors import Notice
 from comlad.rounds import LastAccepted, MetricReport
@@ -27,6 +26,7 @@ from comlad.wire import (
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.events import Observer, format_devices
+from comlad_server.records import FinalModelDelivery
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.model_description import describe_model
 
@@ -145,20 +145,24 @@ class FinalModelSender:
         self.reports = {**reports, **self.reports}  # a device's first report counts
         return True
 
-    def summary(self) -> dict[str, Any]:
-        """The key `final_model` of summary.json; empty if no device asked for the model."""
+    def summary(self) -> FinalModelDelivery | None:
+        """The key `final_model` of summary.json; None if no device asked for the model."""
         received = self._coordinator.final_received
         missing = self._coordinator.final_missing
         if self._encode is None or not (received or missing):
-            return {}
+            return None
         downloads = self._encode()
         size = downloads[0].digest.size if downloads else 0
-        entry = {"bytes": size, "received": sorted(received), "missing": sorted(missing)}
+        cost_in_rounds = None
         if size and self._round_bytes:
-            entry["cost_in_rounds"] = round(size / self._round_bytes, 1)
-        if cut_off := self._cut_off():
-            entry["cut_off"] = cut_off
-        return {"final_model": entry}
+            cost_in_rounds = round(size / self._round_bytes, 1)
+        return FinalModelDelivery(
+            bytes=size,
+            received=sorted(received),
+            missing=sorted(missing),
+            cost_in_rounds=cost_in_rounds,
+            cut_off=self._cut_off(),
+        )
 
     def cost_notice(self) -> Notice | None:
         """Describe the download if it is much larger than that of a round."""

@@ -1,9 +1,9 @@
 """Round hooks that also see the connections, and therefore exist only in a networked run."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from comlad.wire import ReadyClaims
+from comlad_server.records import EngineFacts
 from comlad_server.rounds import RoundHook
 from comlad_server.security.peers import Call
 
@@ -26,6 +26,6 @@ class ServerHook(RoundHook):
     def stop(self) -> None:
         """Called when the run is ending, possibly more than once."""
 
-    def summary(self) -> dict[str, Any]:
-        """The keys that the hook adds to summary.json, or replaces."""
-        return {}
+    def summary(self, facts: EngineFacts) -> EngineFacts:
+        """Return a copy of the server's inputs to the summary, with the hook's own field set."""
+        return facts

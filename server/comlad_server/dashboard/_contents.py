@@ -26,15 +26,16 @@ from comlad_server.records import (
     RoundRecord,
     RunReader,
     RunStatus,
+    Summary,
     describe_skipped,
     site_metrics,
+    to_json_values,
     translate_read_errors,
 )
 from comlad_server.storage.run_file import read_start_facts
 
 # The distance and the duration of a device's replies are averaged over this many rounds.
 _MEAN_ROUNDS = 10
-_SELECTION_KEYS = ("best", "stopped_early")  # the keys of summary.json about model selection
 _AXES = ("rounds", "up_message_bytes", "seconds")  # the horizontal axes that a plot may use
 _REPORTERS = "devices_behind_"  # starts the column that counts the devices behind a site metric
 # Downsampling shrinks a curve to this share of its limit, so that it need not run in every round.
@@ -153,7 +154,6 @@ class RunContents:
             else:
                 byzantine = sorted(byzantine_devices(devices, seed))
 
-            summary = run.summary or {}
             typed_status = RunStatus.from_json(status) if status else run.status()
             status = status or typed_status.to_json()
             means = _means(replies)
@@ -165,29 +165,30 @@ class RunContents:
                 "seed_digest": hmac.digest(_SEED_KEY, str(seed).encode(), "sha256").hex(),
                 "byzantine": byzantine,
                 "status": status,
-                "warnings": self._warnings(facts.notices, status),
+                "warnings": self._warnings(facts.notices, typed_status),
                 "traffic": self._traffic.view(facts.parameters, run, status),
                 "coding": self._coding(),
                 "curve": self._evaluated.columns(),
                 "site_curve": self._site_metric_curve.columns(),
-                "selection": {key: summary.get(key) for key in _SELECTION_KEYS},
+                "selection": _selection(run.summary),
                 "replies": means,
                 "device_table": describe_devices(typed_status, means),
             }
 
-    def _warnings(self, at_start: Sequence[Notice], status: Mapping[str, Any]) -> list[str]:
+    def _warnings(self, at_start: Sequence[Notice], status: RunStatus) -> list[str]:
         """The distinct warnings about the settings, the course of the run, and its result."""
         run = self.reader
-        summary = run.summary or {}
-        warnings = [notice.text for notice in at_start]
-        warnings += summary.get("weights", {}).get("warnings", ())
-        warnings += summary.get("warnings", ())
-        warnings += status.get("server_warnings", ())
-        warnings += status.get("site_warnings", ())
+        warnings = list(at_start)
+        if run.summary is not None:
+            warnings += run.summary.all_notices
+        warnings += status.server_warnings
+        warnings += status.site_warnings
         if run.totals.skipped:
             warnings.append(describe_skipped(run.totals))
 
-        texts = [printable(warning, _MAX_WARNING_LENGTH) for warning in warnings if warning]
+        texts = [
+            printable(warning.text, _MAX_WARNING_LENGTH) for warning in warnings if warning.text
+        ]
         return list(dict.fromkeys(texts))
 
     def _coding(self) -> dict[str, Any] | None:
@@ -199,7 +200,7 @@ class RunContents:
 
         # In an asynchronous run, devices may still work on the tasks of a closed round.
         hides_tasks = run.experiment["downlink"].get("permutation") == "own"
-        is_finished = run.summary is not None and "stopped" not in run.summary
+        is_finished = run.summary is not None and run.summary.stopped is None
         if hides_tasks and record.participation.max_staleness and not is_finished:
             return None
 
@@ -317,6 +318,13 @@ def _notable_indices(indices: list[int], values: list[float]) -> list[int]:
         notable.append(indices[values.index(min(values))])
         notable.append(indices[::-1][values[::-1].index(max(values))])
     return notable
+
+
+def _selection(summary: Summary | None) -> dict[str, Any]:
+    """The best model, and whether the run stopped early; None for whatever does not apply."""
+    if summary is None:
+        return {"best": None, "stopped_early": None}
+    return {"best": to_json_values(summary.best), "stopped_early": summary.stopped_early or None}
 
 
 def _means(rounds: Sequence[ReplyMeasures]) -> ReplyMeasures:

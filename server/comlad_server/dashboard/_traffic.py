@@ -56,7 +56,9 @@ class TrafficComparison:
         layer = "tcp" if "tcp" in up else "message"
         float32 = self._participants * float32_round_bytes(parameters)
 
-        setup = status["setup_bytes"] if run.summary is None else total_setup_bytes(run.summary)
+        setup = (
+            status["setup_bytes"] if run.summary is None else total_setup_bytes(run.summary.setup)
+        )
         saving_with_setup = None
         if setup is not None:
             saving_with_setup = finite(two_way_saving(float32, payload, setup))

@@ -228,8 +228,8 @@ def _summary_entry(directory: Path) -> _Entry | None:
     if summary is None:
         return None
     return {
-        "name": summary["experiment"]["name"],
-        "state": "stopped" if "stopped" in summary else "finished",
-        "closed": summary["rounds"],
-        "rounds": summary["experiment"]["rounds"],
+        "name": summary.experiment["name"],
+        "state": "finished" if summary.stopped is None else "stopped",
+        "closed": summary.rounds,
+        "rounds": summary.experiment["rounds"],
     }

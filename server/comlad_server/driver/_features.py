@@ -29,4 +29,4 @@ def server_hooks(
     if privacy is not None:
         yield RequireNoise()
         if privacy.is_protected:
-            yield SentRounds(privacy, experiment.rounds, results)
+            yield SentRounds(results)

@@ -13,8 +13,8 @@ from comlad_server.connections.connections import Connections
 from comlad_server.driver._work import HookWorker
 from comlad_server.records import Metrics, RoundRecord
 from comlad_server.session import ClosedRound, Session
-from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.checkpoints import Checkpoint
+from comlad_server.storage.recorder import RunRecorder
 
 # Evaluations that take longer than this run in a thread.
 _LONG_EVALUATION_S = 0.005
@@ -29,7 +29,7 @@ class TimedRound(NamedTuple):
 
 
 class Recorder:
-    """Records the closed rounds of a run, and writes its checkpoints one at a time in a thread.
+    """Passes closed rounds to a `RunRecorder`, and saves one checkpoint at a time in a thread.
 
     While a large model is evaluated in a thread, later rounds can close. Their records are held
     back, so that the results do not depend on how long the evaluation takes.
@@ -38,22 +38,20 @@ class Recorder:
     def __init__(
         self,
         session: Session,
-        results: Results,
-        checkpoints: Checkpoints,
+        files: RunRecorder,
         connections: Connections,
         worker: HookWorker,
     ) -> None:
         self._worker = worker
         self._session = session
-        self._results = results
-        self._checkpoints = checkpoints
+        self._files = files
         self._connections = connections
         self.unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
         self._evaluation_task: asyncio.Task[RoundRecord] | None = None  # in a thread
         self._held_back_records: list[RoundRecord] = []  # until the evaluation has finished
         self._evaluation_seconds = math.inf  # duration of the last evaluation
         self._save_task: asyncio.Task[None] | None = None
-        connections.send_checkpoints(checkpoints.rounds())
+        connections.send_checkpoints(files.saved_rounds())
 
     async def finish_hook_work(self) -> None:
         """Let the hooks finish their work on the last closed round, such as its audit."""
@@ -120,7 +118,7 @@ class Recorder:
         They keep the states of only the last two rounds, unless a checkpoint is announced. During a
         long evaluation, the recorded rounds can lag further behind.
         """
-        unrecorded_count = self._session.state.round - self._results.rounds
+        unrecorded_count = self._session.state.round - self._files.rounds
         return unrecorded_count > 1
 
     def save_while_waiting(self) -> None:
@@ -172,10 +170,10 @@ class Recorder:
         for new_record in records:
             record = self._session.add(new_record)
             self._connections.traffic.forget_round(record.round)
-            self._results.add_round(record)
+            self._files.add_round(record)
             event: dict[str, Any] = {"event": "round", "record": record}
             if record.replies:  # the setup bytes rarely change, so measured rounds suffice
-                event["setup_bytes"] = total_setup_bytes(self._connections.totals.summary())
+                event["setup_bytes"] = total_setup_bytes(self._connections.totals.setup_bytes())
             self._connections.observe(event)
             if not self._session.is_resumable:
                 return
@@ -184,32 +182,23 @@ class Recorder:
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
         if self._save_task is not None and not self._save_task.done():
             return
-        results = self._results
         connections = self._connections
         if not self._session.is_resumable:
             return
-        if not self._checkpoints.due(results.rounds, at_the_end):
-            connections.notices.report(self._checkpoints.take_warnings())
+        if not self._files.is_checkpoint_due(self._session, at_the_end=at_the_end):
+            connections.notices.report(self._files.take_warnings())
             return
 
         snapshot = self._session.snapshot()
-        if snapshot.round != results.rounds:  # the last round could not be written to rounds.jsonl
-            return
-
-        connections.send_checkpoints({*self._checkpoints.rounds(), snapshot.round})
-        checkpoint = Checkpoint(
-            snapshot,
-            rounds_bytes=results.rounds_bytes(),
-            totals=connections.totals.to_table(),
-            run=results.run,
-        )
+        connections.send_checkpoints({*self._files.saved_rounds(), snapshot.round})
+        checkpoint = self._files.checkpoint(snapshot, connections.totals.to_table())
         self._save_task = asyncio.create_task(self._save(checkpoint))
 
     async def _save(self, checkpoint: Checkpoint) -> None:
         started = time.perf_counter()
         rounds = checkpoint.snapshot.round
         try:
-            path = await asyncio.to_thread(self._checkpoints.save, checkpoint, self._results.sync)
+            path = await asyncio.to_thread(self._files.save, checkpoint)
         except OSError as error:  # the run continues; the previous checkpoint is still there
             event = {"event": "no_checkpoint", "round": rounds, "reason": str(error)}
         else:

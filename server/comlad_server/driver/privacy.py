@@ -9,14 +9,16 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
+
+from msgspec import structs
 
 from comlad.errors import MessageError, Status
 from comlad.experiment import Experiment
 from comlad.problems.datasets import is_on_devices
-from comlad.rounds.privacy import Privacy
 from comlad.wire import ReadyClaims
 from comlad_server.connections.hooks import ServerHook
+from comlad_server.records import EngineFacts
 from comlad_server.storage.output_directory import SENT_ROUNDS
 from comlad_server.storage.result_files import Results
 
@@ -49,9 +51,7 @@ class RequireNoise(ServerHook):
 class SentRounds(ServerHook):
     """Maintains `most`, an upper bound on the rounds that any device was sent, across restarts."""
 
-    def __init__(self, privacy: Privacy, rounds: int, results: Results) -> None:
-        self._privacy = privacy
-        self._rounds = rounds
+    def __init__(self, results: Results) -> None:
         self._path = results.directory / SENT_ROUNDS
         self._by_device: Counter[int] = Counter()  # rounds sent since the last restart
 
@@ -76,8 +76,8 @@ class SentRounds(ServerHook):
         with suppress(OSError):  # the bound merely stays higher
             self._write(self.most)
 
-    def summary(self) -> dict[str, Any]:
-        return {"privacy": self._privacy.guarantee(self._rounds, self.most)}
+    def summary(self, facts: EngineFacts) -> EngineFacts:
+        return structs.replace(facts, sent_rounds=self.most)
 
     def _write(self, count: int) -> None:
         with self._path.open("r+b", buffering=0) as file:  # in place, so that it is never empty

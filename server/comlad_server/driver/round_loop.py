@@ -6,8 +6,6 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 
 import asyncio
 import time
-from collections.abc import Sequence
-from typing import Any
 
 from comlad.arrays.memory import is_large
 from comlad.errors import Notice, RoundError
@@ -23,13 +21,14 @@ from comlad_server.driver._waiting import Waiter
 from comlad_server.driver._weight_log import WeightLog
 from comlad_server.driver._work import HookWorker
 from comlad_server.events import Observer
-from comlad_server.records.notices import notices_from_json
+from comlad_server.records import EngineFacts, Summary
 from comlad_server.rounds import Outcome
 from comlad_server.security.peers import Peers
 from comlad_server.session import ClosedRound, OpenRound, RoundStep, Session
 from comlad_server.setup import PreparedRun, with_reported_scales
 from comlad_server.storage.checkpoints import Checkpoints
-from comlad_server.storage.result_files import Results, versions, write_experiment_file
+from comlad_server.storage.recorder import RunRecorder
+from comlad_server.storage.result_files import Results
 
 
 class TrainingRun:
@@ -45,10 +44,9 @@ class TrainingRun:
     ) -> None:
         self._prepared = prepared
         self._results = results
-        self._checkpoints = checkpoints
-        results.write_start_facts(prepared)
+        self._files = RunRecorder(prepared, results, checkpoints)
         experiment = prepared.experiment
-        session = Session(prepared, results.take_snapshot())
+        session = Session(prepared, self._files.start())
         connections = Connections(session.coordinator, results.totals, observe)
         self._session = session
         self.connections = connections
@@ -64,10 +62,10 @@ class TrainingRun:
 
         self.service = TrainingService(prepared, connections, peers, results.run.id)
         self._worker = HookWorker(session, connections)
-        self._recorder = Recorder(session, results, checkpoints, connections, self._worker)
+        self._recorder = Recorder(session, self._files, connections, self._worker)
         self._waiter = Waiter(connections, self._recorder, self._worker)
 
-    async def run(self, transport: str, max_connections: int) -> dict[str, Any]:
+    async def run(self, transport: str, max_connections: int) -> Summary:
         """Run all rounds, write the results, and return the summary.
 
         Args:
@@ -99,7 +97,7 @@ class TrainingRun:
             summary = await self._write_results(transport)
 
         connections.emit("summary", summary=summary)
-        connections.notices.report_once(notices_from_json(summary))
+        connections.notices.report_once(summary.notices)
 
         if session.failure is None or not session.is_resumable:
             best_rounds = None if session.best is None else session.best.rounds
@@ -257,11 +255,10 @@ class TrainingRun:
         self._prepared = with_reported_scales(self._prepared, self.connections.claims.scales)
         self.connections.notices.report(self._prepared.data.warnings)
         self._session.replace_job(self._prepared)
-        write_experiment_file(self._results.directory, self._prepared.experiment)
-        self._checkpoints.set_scales(self._prepared)
+        self._files.set_scales(self._prepared)
         self.service.announce_scales(self._prepared)
 
-    async def _write_results(self, transport: str) -> dict[str, Any]:
+    async def _write_results(self, transport: str) -> Summary:
         session = self._session
         connections = self.connections
         totals = self._results.totals
@@ -269,16 +266,13 @@ class TrainingRun:
         self._stop_hooks()
         connections.run_is_over = True
         connections.close()
-        write_summary = self._results.finish_run
         try:
             await self._recorder.record_all()
             seconds = totals.seconds
             await self._recorder.save_last()
             if not self._prepared.needs_metric_reports and self._publish_final_model():
                 # Devices can prolong the delivery, so the results must not depend on its end.
-                provisional = self._summary(transport, seconds) | {"provisional": True}
-                self._results.finish_run(self._prepared, session, provisional)
-                write_summary = self._results.update_run
+                self._files.finish(session, self._facts(transport, seconds, is_provisional=True))
                 await self._deliver_final_model()
                 ended_at = time.monotonic()
             # Stop the transfers of the last round, so that the summary has all of their bytes.
@@ -291,33 +285,27 @@ class TrainingRun:
         finally:
             connections.traffic.close(connections.ready, totals.unfinished)
 
-        summary = self._summary(transport, seconds, connections.final.warnings())
-        write_summary(self._prepared, session, summary)
-        return summary
+        return self._files.finish(session, self._facts(transport, seconds, is_provisional=False))
 
-    def _summary(
-        self, transport: str, seconds: float, final_warnings: Sequence[Notice] = ()
-    ) -> dict[str, Any]:
-        session = self._session
+    def _facts(self, transport: str, seconds: float, *, is_provisional: bool) -> EngineFacts:
+        """The server's inputs to the summary."""
         connections = self.connections
         totals = self._results.totals
-        unfinished = totals.unfinished.bytes_to_json()
-        summary = session.summary(
-            "processes",
-            seconds,
-            versions(),
-            totals.strangers,
-            unfinished,
-            engine_warnings=[*self._connection_warnings(), *final_warnings],
+        final_warnings = [] if is_provisional else connections.final.warnings()
+        facts = EngineFacts(
+            engine="processes",
+            wall_seconds=seconds,
+            transport=transport,
+            setup=totals.setup_bytes(),
+            unfinished=totals.unfinished.traffic(),
+            final_model=connections.final.summary(),
+            provisional=is_provisional,
+            strangers=totals.strangers,
+            warnings=[*self._connection_warnings(), *final_warnings],
         )
-        summary["transport"] = transport
-        summary |= self._results.run.to_table()
-        summary |= totals.summary()
-        summary |= self._checkpoints.summary()
-        summary |= connections.final.summary()
         for hook in connections.hooks:
-            summary |= hook.summary()
-        return summary
+            facts = hook.summary(facts)
+        return facts
 
     def _connection_warnings(self) -> list[Notice]:
         """The warnings about slow devices and links, for the summary."""

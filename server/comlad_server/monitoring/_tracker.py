@@ -1,27 +1,31 @@
 """Track the status of a run from its events, in memory that does not grow with the rounds."""
 
+import dataclasses
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from comlad.errors import Notice
 from comlad.experiment import Experiment, write_experiment
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.printable import printable
 from comlad.wire import total_setup_bytes
 from comlad_server.coordinator import Membership
-from comlad_server.events import Event, format_devices
+from comlad_server.events import Event, event_notice, format_devices
 from comlad_server.records import (
     DeviceRecord,
     DeviceReview,
     RoundRecord,
     RunState,
     RunStatus,
+    Summary,
     Totals,
+    to_json_values,
 )
 from comlad_server.storage.checkpoints import Checkpoint
 
@@ -72,7 +76,7 @@ class StatusTracker:
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
         self._setup_bytes: int | None = None
-        self._warnings: deque[str] = deque(maxlen=_MAX_WARNINGS)
+        self._warnings: deque[Notice] = deque(maxlen=_MAX_WARNINGS)
 
         # At most one sample is taken per second.
         self._speed_samples: deque[_SpeedSample] = deque(maxlen=_SPEED_WINDOW_S)
@@ -91,17 +95,17 @@ class StatusTracker:
             self._update_setup_and_warnings(event)
             self.changes += 1
 
-    def restore(self, records: Iterable[RoundRecord], summary: Mapping[str, Any]) -> None:
+    def restore(self, records: Iterable[RoundRecord], summary: Summary) -> None:
         """Add the rounds and the summary of a finished run to the status."""
         for record in records:
             self.observe({"event": "round", "record": record})
         self.observe({"event": "summary", "summary": summary})
 
-        unfinished = summary.get("unfinished")  # the bytes of rounds that have no record
-        if unfinished:
-            self.observe({"event": "unfinished", "traffic": unfinished | {"devices": {}}})
+        if summary.unfinished is not None:  # the bytes of rounds that have no record
+            traffic = to_json_values(replace(summary.unfinished, devices={}))
+            self.observe({"event": "unfinished", "traffic": traffic})
         with self._lock:  # the records of a finished run lack the bytes of each device
-            self._totals.set_device_bytes(summary["devices"])
+            self._totals.set_device_bytes(summary.devices)
 
     def status(self) -> RunStatus:
         with self._lock:
@@ -213,11 +217,12 @@ class StatusTracker:
             case "round":
                 self._setup_bytes = event.get("setup_bytes", self._setup_bytes)
             case "summary":
-                self._setup_bytes = total_setup_bytes(event["summary"])
+                self._setup_bytes = total_setup_bytes(event["summary"].setup)
             case "warning":
-                warning = printable(event["reason"], _MAX_WARNING_LENGTH)
-                if warning not in self._warnings:
-                    self._warnings.append(warning)
+                notice = event_notice(event)
+                text = printable(notice.text, _MAX_WARNING_LENGTH)
+                if all(text != earlier.text for earlier in self._warnings):
+                    self._warnings.append(dataclasses.replace(notice, text=text))
 
     def _speed(self) -> float | None:
         """Rounds per second since the oldest sample; None if no time has passed."""

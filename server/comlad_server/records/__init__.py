@@ -3,6 +3,7 @@
 `comlad_server.storage` writes the files in a run directory, and `RunReader` reads them. Read
 _records.py first, which defines the record of one round, and then _totals.py, which sums these
 records. _device_record.py has the facts about each device, and _device_columns.py shows them.
+_summary.py defines the result of a whole run.
 """
 
 from comlad_server.records._assignment import AssignmentRecord
@@ -15,7 +16,12 @@ from comlad_server.records._device_record import (
     DeviceRow,
     LatestFailure,
 )
-from comlad_server.records._device_review import DeviceReview, describe_versions, name_devices
+from comlad_server.records._device_review import (
+    DeviceReview,
+    describe_versions,
+    name_devices,
+    versions_notice,
+)
 from comlad_server.records._device_table import device_table
 from comlad_server.records._findings import Finding, RollbackRecord
 from comlad_server.records._json import from_json_values, to_json_values
@@ -32,6 +38,7 @@ from comlad_server.records._metrics import (
 from comlad_server.records._reader import (
     RunReader,
     check_skipped_rounds,
+    parse_summary,
     read_summary,
     skipped_too_many,
     translate_read_errors,
@@ -45,7 +52,31 @@ from comlad_server.records._records import (
     read_participation,
 )
 from comlad_server.records._saving import float32_round_bytes, two_way_saving
+from comlad_server.records._script_period import ScriptPeriod
 from comlad_server.records._status import RunState, RunStatus
+from comlad_server.records._summary import EngineFacts, JobSummary, RecorderFacts, Summary
+from comlad_server.records._summary_parts import (
+    AuditSummary,
+    BestModel,
+    DeviceClaims,
+    EmulatedLink,
+    EmulatedNetwork,
+    Faults,
+    FinalModelDelivery,
+    Losses,
+    ModelMetrics,
+    Overhead,
+    PrivacyBudget,
+    PrivacyGuarantee,
+    ReportedMetrics,
+    SetupBytes,
+    SkippedRounds,
+    StateMemory,
+    StateSize,
+    UpdateUsage,
+    Versions,
+    WeightSummary,
+)
 from comlad_server.records._totals import (
     Totals,
     describe_audits,
@@ -58,25 +89,50 @@ __all__ = [
     "REPLY_KINDS",
     "AssignmentRecord",
     "AuditRecord",
+    "AuditSummary",
+    "BestModel",
     "Column",
     "Coverage",
+    "DeviceClaims",
     "DeviceEvaluation",
     "DeviceRecord",
     "DeviceRecords",
     "DeviceReview",
     "DeviceRow",
+    "EmulatedLink",
+    "EmulatedNetwork",
+    "EngineFacts",
+    "Faults",
+    "FinalModelDelivery",
     "Finding",
+    "JobSummary",
     "LatestFailure",
+    "Losses",
     "Metrics",
+    "ModelMetrics",
+    "Overhead",
     "Participation",
+    "PrivacyBudget",
+    "PrivacyGuarantee",
+    "RecorderFacts",
     "ReplyMeasures",
+    "ReportedMetrics",
     "RollbackRecord",
     "RoundRecord",
     "RunReader",
     "RunState",
     "RunStatus",
+    "ScriptPeriod",
+    "SetupBytes",
+    "SkippedRounds",
+    "StateMemory",
+    "StateSize",
     "StreamBytes",
+    "Summary",
     "Totals",
+    "UpdateUsage",
+    "Versions",
+    "WeightSummary",
     "check_skipped_rounds",
     "columns_for",
     "describe_audits",
@@ -94,6 +150,7 @@ __all__ = [
     "metrics_to_json",
     "model_sha256",
     "name_devices",
+    "parse_summary",
     "read_participation",
     "read_summary",
     "reporters_of",
@@ -103,4 +160,5 @@ __all__ = [
     "to_json_values",
     "translate_read_errors",
     "two_way_saving",
+    "versions_notice",
 ]

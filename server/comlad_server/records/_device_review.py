@@ -9,13 +9,13 @@ from types import MappingProxyType
 from typing import Any
 
 from comlad.config import format_ids
-from comlad.errors import join_names
+from comlad.errors import Notice, join_names
 from comlad.rounds import Devices, byzantine_devices
 from comlad.system.printable import printable
 from comlad_server.records._coverage import Coverage
 from comlad_server.records._device_checks import find_concerns
 from comlad_server.records._device_record import DeviceRecord, DeviceRow
-from comlad_server.records._json import to_json_values
+from comlad_server.records._summary_parts import ReportedMetrics
 from comlad_server.records._totals import Totals
 
 # A connected site gets a warning if it has missed this many of the last steps, or this share of
@@ -100,14 +100,12 @@ class DeviceReview:
             return frozenset()
         return self._expected.difference(reporters[self._widest_metric()])
 
-    def add_to(self, summary: dict[str, Any]) -> None:
-        """Add the table and the coverage to the contents of summary.json."""
-        summary["site_table"] = to_json_values(self.rows)
-        if "sites" in summary:
-            coverage = to_json_values(self.coverage())
-            summary["sites"] = summary["sites"] | {"coverage": coverage}
+    def reported_metrics(self) -> ReportedMetrics | None:
+        """The devices' latest combined metrics and their coverage; None if there are none."""
+        latest = self._totals.sites
+        return ReportedMetrics(**latest, coverage=self.coverage()) if latest else None
 
-    def warnings(self, *, is_over: bool = True) -> list[str]:
+    def warnings(self, *, is_over: bool = True) -> list[Notice]:
         """The caveats of the run's result. They contain no error text from any site."""
         versions = {device: self.records[device].version for device in self._active}
         warnings = [
@@ -143,31 +141,35 @@ class DeviceReview:
             record.caught = printable(self._bans[device].description)
         return record
 
-    def _broken_device_warnings(self) -> Iterator[str]:
+    def _broken_device_warnings(self) -> Iterator[Notice]:
         """Ask the user to check each site whose updates or loss stand out."""
         devices = [device for device, concern in self._concerns.items() if concern.kind in _CAUSES]
         for device in devices[:_MAX_DESCRIBED]:
             kind, evidence = self._concerns[device]
-            yield f"check {name_devices([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
+            text = f"check {name_devices([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
+            yield Notice("device-may-be-broken", text, devices=(device,))
         if others := devices[_MAX_DESCRIBED:]:
-            yield f"also check {name_devices(others, self._devices)}; see the table of sites"
+            text = f"also check {name_devices(others, self._devices)}; see the table of sites"
+            yield Notice("more-devices-may-be-broken", text, devices=tuple(others))
 
-    def _ignored_device_warning(self) -> str:
+    def _ignored_device_warning(self) -> Notice | None:
         ignored = {
             device: concern.evidence
             for device, concern in self._concerns.items()
             if concern.kind == "ignored"
         }
         if not ignored:
-            return ""
+            return None
         shares = join_names(list(ignored.values()), _MAX_DESCRIBED)
         pronoun = "its" if len(ignored) == 1 else "their"
-        return (
+        return Notice(
+            "devices-ignored",
             f"the aggregator has almost ignored {name_devices(ignored, self._devices)}, so the model "
-            f"may be worse on {pronoun} data: influence {shares}"
+            f"may be worse on {pronoun} data: influence {shares}",
+            devices=tuple(ignored),
         )
 
-    def _version_change_warning(self) -> str:
+    def _version_change_warning(self) -> Notice | None:
         devices_by_change = defaultdict(list)
         for device, record in enumerate(self._totals.by_device):
             change = record.sums.version_change
@@ -176,19 +178,24 @@ class DeviceReview:
             versions = f"from {printable(change.previous)} to {self.records[device].version}"
             devices_by_change[f"{versions} in round {change.round}"].append(device)
         if not devices_by_change:
-            return ""
+            return None
 
         changes = [
             f"{name_devices(devices, self._devices)} {change}"
             for change, devices in devices_by_change.items()
         ]
-        return f"the script's version changed during the run: {join_names(changes, _MAX_DESCRIBED)}"
+        changed = sorted(device for devices in devices_by_change.values() for device in devices)
+        return Notice(
+            "run-mixes-script-versions",
+            f"the script's version changed during the run: {join_names(changes, _MAX_DESCRIBED)}",
+            devices=tuple(changed),
+        )
 
-    def _absence_warning(self, is_over: bool) -> str:
+    def _absence_warning(self, is_over: bool) -> Notice | None:
         """Name the sites whose updates are missing from the last rounds."""
         absent = sorted(self._absent_devices(is_over))
         if not absent:
-            return ""
+            return None
 
         texts = []
         for device in absent:
@@ -202,9 +209,11 @@ class DeviceReview:
 
         samples = {device: self.records[device].samples for device in self._active}
         coverage = Coverage.of_devices(absent, samples)
-        return (
+        return Notice(
+            "last-rounds-lack-devices",
             f"the last rounds lack the updates of {coverage}, so the model may be worse on their "
-            f"data: {join_names(texts, _MAX_DESCRIBED)}"
+            f"data: {join_names(texts, _MAX_DESCRIBED)}",
+            devices=tuple(absent),
         )
 
     def _absent_devices(self, is_over: bool) -> Iterator[int]:
@@ -217,10 +226,11 @@ class DeviceReview:
             if missed and (self.records[device].has_left or missed >= threshold):
                 yield device
 
-    def _final_failure_warning(self) -> str:
+    def _final_failure_warning(self) -> Notice | None:
         """Name the scripts that failed with the final model, unless the coverage names them."""
         already_named = self.uncovered() if self._has_final_metrics else ()
         texts = []
+        failed = []
         for record in self.records:
             failure = record.failure
             has_evaluated = record.claimed.get("round") == self._totals.rounds
@@ -228,15 +238,20 @@ class DeviceReview:
                 continue
             if failure and failure.round is None and failure.reason.ends_script:
                 texts.append(f"{name_devices([record.device], self._devices)}: {failure.reason}")
+                failed.append(record.device)
         if not texts:
-            return ""
-        return f"the final evaluation has failed on {join_names(texts, _MAX_DESCRIBED)}"
+            return None
+        return Notice(
+            "final-evaluation-failed",
+            f"the final evaluation has failed on {join_names(texts, _MAX_DESCRIBED)}",
+            devices=tuple(failed),
+        )
 
-    def _coverage_warning(self) -> str:
+    def _coverage_warning(self) -> Notice | None:
         """Name the sites that the latest site metrics do not cover."""
         missing = self.uncovered()
         if not missing:
-            return ""
+            return None
         evaluation = "final" if self._has_final_metrics else "latest"
         coverage = self.coverage()[self._widest_metric()]
         warning = (
@@ -245,28 +260,30 @@ class DeviceReview:
         )
 
         if any("metrics" in self.records[device].claimed for device in missing):
-            return f"{warning}; an improvement may only reflect the change of sites"
-        return warning
+            warning += "; an improvement may only reflect the change of sites"
+        return Notice("metrics-lack-devices", warning, devices=tuple(sorted(missing)))
 
     def _widest_metric(self) -> str:
         """The site metric with the most reporters. A single site can invent further metrics."""
         reporters: Mapping[str, list[int]] = self._totals.sites["reporters"]
         return max(reporters, key=lambda name: len(reporters[name]))
 
-    def _retirement_warning(self) -> str:
+    def _retirement_warning(self) -> Notice | None:
         """Name the retired sites that earlier site metrics have covered."""
         totals = self._totals
         former = [device for device in self._retired if "metrics" in self.records[device].claimed]
         if not former or not totals.sites:
-            return ""
-        return (
+            return None
+        return Notice(
+            "metrics-span-retirement",
             "site metrics from before and after the retirement of "
-            f"{name_devices(former, self._devices)} cover different data, and are not comparable"
+            f"{name_devices(former, self._devices)} cover different data, and are not comparable",
+            devices=tuple(sorted(former)),
         )
 
 
-def describe_versions(versions: Mapping[int, str], devices: Devices) -> str:
-    """Warn if the script versions, by device id, differ; otherwise return "".
+def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice | None:
+    """Warn if the script versions, by device id, differ; otherwise return None.
 
     The rarest version comes first. It need not be the wrong one, and a site can claim any.
     """
@@ -275,17 +292,24 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> str:
         if version:
             devices_by_version[version].append(device)
     if len(devices_by_version) < 2:
-        return ""
+        return None
 
     rarest_first = sorted(devices_by_version, key=lambda version: len(devices_by_version[version]))
     groups = [
         f"{version} on {name_devices(devices_by_version[version], devices)}"
         for version in rarest_first
     ]
-    return (
+    text = (
         f"the sites report different versions of the script: {join_names(groups, _MAX_DESCRIBED)}; "
         "compare the scripts before you trust the model or the site metrics"
     )
+    named = sorted(device for device, version in versions.items() if version)
+    return versions_notice(text, devices=tuple(named))
+
+
+def versions_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
+    """The notice about different script versions, whose code the log and the summary share."""
+    return Notice("script-versions-differ", text, devices)
 
 
 def name_devices(ids: Collection[int], devices: Devices) -> str:

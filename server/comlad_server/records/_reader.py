@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -12,14 +12,11 @@ from comlad.errors import ConfigError, RoundError
 from comlad.rounds import Devices
 from comlad.system.locks import is_locked
 from comlad_server.records._device_review import DeviceReview
-from comlad_server.records._json import from_json_values
-from comlad_server.records._metrics import metrics_from_json, site_metrics
+from comlad_server.records._metrics import site_metrics
 from comlad_server.records._records import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
+from comlad_server.records._summary import Summary
 from comlad_server.records._totals import Totals
-
-# The type of byte counts in summary.json, by direction and layer.
-_LayerTotals = dict[str, dict[str, int]]
 
 
 class RunReader:
@@ -28,7 +25,7 @@ class RunReader:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
-        self.summary: dict[str, Any] | None = None  # the contents of summary.json, once it is final
+        self.summary: Summary | None = None  # the contents of summary.json, once it is final
         self.totals = Totals(0)
         self._position = 0  # in rounds.jsonl, after the last line that was read
         self._last_line = b""
@@ -91,20 +88,20 @@ class RunReader:
         lines.seek(self._position - len(self._last_line))
         return lines.readline() == self._last_line
 
-    def _add_summary(self, summary: Mapping[str, Any], rounds_file: Path) -> None:
+    def _add_summary(self, summary: Summary, rounds_file: Path) -> None:
         """Complete the totals from summary.json, and check that no round is missing."""
         totals = self.totals
         with translate_read_errors(self.directory / "summary.json"):
-            totals.set_device_bytes(summary["devices"])
-            rounds = from_json_values(summary["rounds"], int)
-            if rounds == 0:  # no line has the server's evaluation
-                totals.metrics = metrics_from_json(summary.get("initial", {}))
+            totals.set_device_bytes(summary.devices)
+            if summary.rounds == 0:  # no line has the server's evaluation
+                totals.metrics = summary.initial.by_name()
             totals.add_final_results(summary)
-            if "unfinished" in summary:  # these rounds have no lines
-                totals.bytes = from_json_values(summary["bytes"], _LayerTotals)
+            if summary.unfinished is not None:  # these rounds have no lines
+                totals.bytes = summary.bytes
 
         # A stopped run may have been unable to write its last line.
-        if totals.rounds < rounds and "stopped" not in summary:
+        rounds = summary.rounds
+        if totals.rounds < rounds and summary.stopped is None:
             message = (
                 f"{rounds_file} has only {totals.rounds} of the {rounds} rounds in summary.json"
             )
@@ -124,7 +121,7 @@ class RunReader:
             rows[latest["rounds"]].update(site_metrics(latest["metrics"]))
         return list(rows.values())
 
-    def final_summary(self) -> dict[str, Any]:
+    def final_summary(self) -> Summary:
         """The contents of summary.json; raises ConfigError if the run has not ended."""
         if self.summary is None:
             message = f"{self.directory} has no final summary.json; wait until the run has ended"
@@ -138,7 +135,7 @@ class RunReader:
             reason = "" if self._has_writer else "the run was killed"
         else:
             state = RunState.FINISHED
-            reason = self.summary.get("stopped", "")
+            reason = self.summary.stopped or ""
         name = str(self.experiment["name"])
         rounds = self.experiment["rounds"]
         if self.summary is None and self._has_writer is None:
@@ -157,7 +154,7 @@ class RunReader:
         )
 
 
-def read_summary(directory: Path) -> dict[str, Any] | None:
+def read_summary(directory: Path) -> Summary | None:
     """The contents of a run's summary.json; None if the run has not ended.
 
     A server writes a provisional summary before it delivers the final model. A running server is
@@ -166,9 +163,8 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
     Raises:
         ConfigError: The file is invalid.
     """
-    file = directory / "summary.json"
-    summary = _parse_summary(file)
-    if summary is None or not summary.get("provisional"):
+    summary = parse_summary(directory)
+    if summary is None or not summary.provisional:
         return summary
 
     rounds_file = directory / "rounds.jsonl"
@@ -176,58 +172,54 @@ def read_summary(directory: Path) -> dict[str, Any] | None:
         may_be_running = rounds_file.exists() and is_locked(rounds_file) is not False
     if may_be_running:
         return None
-    return _parse_summary(file)  # the server may have replaced it just before it unlocked
+    return parse_summary(directory)  # the server may have replaced it just before it unlocked
 
 
-def _parse_summary(file: Path) -> dict[str, Any] | None:
+def parse_summary(directory: Path) -> Summary | None:
+    """Like `read_summary`, but also return the provisional summary of a running server."""
+    file = directory / "summary.json"
     with translate_read_errors(file):
         try:
-            return dict(json.loads(file.read_text("utf-8")))
+            return Summary.from_json(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
 
 
-def skipped_too_many(summary: Mapping[str, Any]) -> bool:
+def skipped_too_many(summary: Summary) -> bool:
     """Return True if a complete run skipped all rounds, or more than [devices] max_skipped."""
-    skipped = summary.get("skipped", {}).get("rounds")
-    if not skipped or "stopped" in summary:
+    skipped = summary.skipped
+    if skipped is None or summary.stopped is not None:
         return False
-    rounds = summary["rounds"]
-    if skipped == rounds:
+    rounds = summary.rounds
+    if skipped.rounds == rounds:
         return True
     allowed_count: float = _max_skipped_fraction(summary) * rounds
-    return _skipped_after_warm_up(summary) > allowed_count
+    return skipped.after_warm_up > allowed_count
 
 
-def check_skipped_rounds(summary: Mapping[str, Any]) -> None:
+def check_skipped_rounds(summary: Summary) -> None:
     """Raise RoundError if a run skipped too many rounds."""
-    if not skipped_too_many(summary):
+    if summary.skipped is None or not skipped_too_many(summary):
         return
-    cause = summary["skipped"]["last"]
-    if summary["skipped"]["rounds"] == summary["rounds"]:
+    cause = summary.skipped.last
+    if summary.skipped.rounds == summary.rounds:
         message = f"every round was skipped, so the model is untrained: {cause}"
         raise RoundError(message, code="too-few-replies")
 
-    skipped = _skipped_after_warm_up(summary)
+    skipped = summary.skipped.after_warm_up
     limit = _max_skipped_fraction(summary)
     fix = "fix the cause and start a new run"
     if limit > 0:
         fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
     message = (
-        f"{skipped} of {summary['rounds']} rounds were skipped, more than [devices] max_skipped = "
+        f"{skipped} of {summary.rounds} rounds were skipped, more than [devices] max_skipped = "
         f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
     )
     raise RoundError(message, code="too-few-replies")
 
 
-def _skipped_after_warm_up(summary: Mapping[str, Any]) -> int:
-    """The number of skipped rounds, without those that first filled the cache."""
-    skipped = summary["skipped"]
-    return int(skipped["rounds"] - skipped.get("warm_up", 0))
-
-
-def _max_skipped_fraction(summary: Mapping[str, Any]) -> float:
-    return float(summary["experiment"]["devices"]["max_skipped"])
+def _max_skipped_fraction(summary: Summary) -> float:
+    return float(summary.experiment["devices"]["max_skipped"])
 
 
 @contextmanager

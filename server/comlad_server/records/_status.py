@@ -7,6 +7,7 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from comlad.errors import Notice
 from comlad.rounds import SITE_PREFIX
 from comlad.system.printable import printable
 from comlad.wire import Bytes
@@ -16,6 +17,7 @@ from comlad_server.records._device_review import DeviceReview
 from comlad_server.records._json import from_json_values, to_json_values
 from comlad_server.records._metrics import Metrics
 from comlad_server.records._totals import Totals
+from comlad_server.records.notices import notice_without_code
 
 
 class RunState(StrEnum):
@@ -25,6 +27,18 @@ class RunState(StrEnum):
     STOPPED = "stopped"  # ended early; can be resumed
     FAILED = "failed"  # ended early; cannot be resumed
     UNKNOWN = "unknown"  # training or killed; the reader cannot test the lock on the run's files
+
+
+class _WarningKeys(Struct):
+    """The warnings in the JSON form of a status: two lists of texts, and their codes."""
+
+    site_warnings: list[str]
+    server_warnings: list[str] = []
+    notices: list[Notice] = []
+
+    def with_codes(self, texts: list[str]) -> list[Notice]:
+        by_text = {notice.text: notice for notice in self.notices}
+        return [by_text.get(text) or notice_without_code(text) for text in texts]
 
 
 class RunStatus(Struct, frozen=True):
@@ -53,10 +67,10 @@ class RunStatus(Struct, frozen=True):
     checkpoint_round: int | None  # the round at which the newest checkpoint resumes
     certificates: Mapping[str, float]  # expiry as Unix time, by certificate holder
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
-    site_warnings: tuple[str, ...]  # about script versions, and about missing or unusual devices
+    site_warnings: tuple[Notice, ...]  # about script versions, and missing or unusual devices
     utilization: float | None = None  # the median of the devices' values
     setup_bytes: int | None = None  # the TCP bytes outside of rounds, in both directions
-    server_warnings: tuple[str, ...] = ()  # the latest "warning" events
+    server_warnings: tuple[Notice, ...] = ()  # the latest "warning" events
 
     @classmethod
     def from_totals(
@@ -105,12 +119,23 @@ class RunStatus(Struct, frozen=True):
     def to_json(self) -> dict[str, Any]:
         """The object that `comlad watch --json` prints."""
         devices = [device.status_keys() for device in self.devices]
-        return dict(to_json_values(asdict(self) | {"devices": devices}))
+        warnings = {
+            "site_warnings": [notice.text for notice in self.site_warnings],
+            "server_warnings": [notice.text for notice in self.server_warnings],
+            "notices": [*self.site_warnings, *self.server_warnings],
+        }
+        return dict(to_json_values(asdict(self) | {"devices": devices} | warnings))
 
     @classmethod
     def from_json(cls, table: object) -> "RunStatus":
         """The inverse of `to_json`; raises ValueError if a key is missing or has a wrong type."""
-        status = from_json_values(table, cls)
+        keys = from_json_values(table, dict[str, Any])
+        warnings = from_json_values(keys, _WarningKeys)
+        notices = {
+            "site_warnings": warnings.with_codes(warnings.site_warnings),
+            "server_warnings": warnings.with_codes(warnings.server_warnings),
+        }
+        status = from_json_values(keys | notices, cls)
         for counts in (status.bytes, *(device.bytes for device in status.devices)):
             if any("message" not in counts.get(direction, ()) for direction in ("up", "down")):
                 raise ValueError("the message bytes of a direction are missing")

@@ -6,21 +6,34 @@ from collections.abc import Collection, Mapping
 from functools import lru_cache
 from itertools import zip_longest
 from operator import add
-from typing import Any, NotRequired, TypedDict
+from typing import Any, TypedDict
 
 from msgspec import Struct, field
 
 from comlad.config import format_ids
+from comlad.errors import Notice
 from comlad.rounds import MetricReport
 from comlad.wire import ByteCount, Bytes, DeviceBytes, median_share, overhead, readable_bytes
 from comlad_server.coordinator import Membership
 from comlad_server.records._coverage import reporters_of
-from comlad_server.records._device_record import Claims, DeviceRecords, DeviceRow
+from comlad_server.records._device_record import DeviceRecords
 from comlad_server.records._findings import Finding, RollbackRecord
 from comlad_server.records._json import from_json_values, parse_json, to_json_values
 from comlad_server.records._line import DeviceId, StreamBytes
 from comlad_server.records._metrics import Metrics, site_metrics
 from comlad_server.records._records import Participation, RoundRecord
+from comlad_server.records._summary import Summary
+from comlad_server.records._summary_parts import (
+    AuditSummary,
+    DeviceClaims,
+    Faults,
+    MembershipChange,
+    Overhead,
+    SkippedRounds,
+    SubsetGradients,
+    Traffic,
+    UpdateUsage,
+)
 
 _DIRECTIONS = ("up", "down")
 
@@ -31,29 +44,6 @@ class SiteMetrics(TypedDict, total=False):
     rounds: int  # the number of rounds that produced their model
     metrics: dict[str, float]
     reporters: dict[str, list[DeviceId]]  # the devices behind each metric
-
-
-class MembershipChange(TypedDict):
-    round: int  # the first round with the new membership
-    added: list[int]
-    retired: list[int]
-
-
-class _Traffic(TypedDict):
-    """The keys about bytes in a line of rounds.jsonl."""
-
-    bytes: Bytes
-    devices: DeviceBytes
-    streams: NotRequired[list[StreamBytes]]
-    framing: NotRequired[Mapping[str, Mapping[str, int]]]
-
-
-class _FinalResults(Struct):
-    """The keys of summary.json that may have changed after the last round."""
-
-    sites: SiteMetrics = field(default_factory=SiteMetrics)
-    claimed: dict[DeviceId, Claims] = {}
-    site_table: list[DeviceRow] = []
 
 
 class Totals(Struct, gc=False, forbid_unknown_fields=True):
@@ -202,14 +192,10 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         """The share of its time that the median device reports to spend computing."""
         return median_share(record.sums.time for record in self.by_device)
 
-    def usage(self, device: int) -> dict[str, Any]:
+    def usage(self, device: int) -> UpdateUsage:
         """A device's replies, its share of the steps, and the mean age of its updates."""
         record = self.by_device[device].shown(self.steps, is_asynchronous=True)
-        return {
-            "replies": record.accepted,
-            "counted": record.counted,
-            "mean": record.mean_staleness,
-        }
+        return UpdateUsage(record.accepted, counted=record.counted, mean=record.mean_staleness)
 
     def rarely_counted(self) -> list[int]:
         """The devices whose updates were usually missing from the rounds that could use them."""
@@ -254,50 +240,71 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         row.update(counts)
         return row
 
-    def summary(self) -> dict[str, Any]:
-        """The keys of summary.json about bytes and replies."""
-        streams: list[dict[str, Any]] = [dict(stream) for stream in self.streams.values()]
-        streams.sort(key=lambda stream: stream["devices"])
-        for stream in streams:  # only the layers that were counted in the whole run
-            for direction, layers in self.bytes.items():
-                counts = stream[direction]
-                stream[direction] = {layer: counts[layer] for layer in counts if layer in layers}
+    def stream_summary(self) -> list[StreamBytes]:
+        """The bytes of each shared stream, at the layers that were counted in the whole run."""
 
-        faults_by_device = {
-            str(record.device): record.faults
+        def complete_layers(counts: Mapping[str, int], direction: str) -> dict[str, int]:
+            return {layer: counts[layer] for layer in counts if layer in self.bytes[direction]}
+
+        return [
+            StreamBytes(
+                devices=stream["devices"],
+                up=complete_layers(stream["up"], "up"),
+                down=complete_layers(stream["down"], "down"),
+            )
+            for stream in sorted(self.streams.values(), key=lambda stream: stream["devices"])
+        ]
+
+    def overhead_summary(self) -> dict[str, Overhead]:
+        """The protocol overhead by direction; empty if TCP bytes were not counted."""
+        return from_json_values(overhead(self.bytes, self.framing), dict[str, Overhead])
+
+    def fault_summary(self, strangers: int) -> Faults:
+        """The faulty replies, together with the number of rejected connections."""
+        by_device = {
+            record.device: dict(record.faults)
             for record in self.by_device
             if any(record.faults.values())
         }
+        return Faults(**self.faults, by_device=by_device, strangers=strangers)
 
-        result: dict[str, Any] = {
-            "bytes": self.bytes,
-            "devices": self.device_bytes,
-            "streams": streams,
+    def skip_summary(self) -> SkippedRounds | None:
+        """The skipped rounds; None if there are none."""
+        if not self.skipped:
+            return None
+        return SkippedRounds(self.skipped, last=self.last_skipped, warm_up=self.warm_up)
+
+    def staleness_summary(self) -> dict[int, UpdateUsage]:
+        """The `usage` of each device; empty unless the run is asynchronous."""
+        if not self.is_asynchronous:
+            return {}
+        return {device: self.usage(device) for device in range(self.devices)}
+
+    def claim_summary(self) -> dict[int, DeviceClaims]:
+        """The statements of each device that has made any."""
+        return {
+            each.device: DeviceClaims(**each.claimed) for each in self.by_device if each.claimed
         }
-        transport_overhead = overhead(self.bytes, self.framing)
-        if transport_overhead:
-            result["overhead"] = transport_overhead
-        share = self.utilization
-        if share is not None:
-            result["utilization"] = share
-        result["accepted"] = self.accepted
-        result["faults"] = {**self.faults, "by_device": faults_by_device}
-        return result
 
-    def audit_summary(self, load: int) -> dict[str, Any]:
+    def mismatched_builds(self) -> dict[int, str]:
+        """The build of each device whose floating-point results differ from the server's."""
+        return {
+            each.device: each.mismatched_build for each in self.by_device if each.mismatched_build
+        }
+
+    def audit_summary(self, load: int) -> AuditSummary:
         """The key `audit` of summary.json; each update takes `load` subset gradients."""
         recomputed = sum(rollback.recomputed for rollback in self.rollbacks)
-        updates = {"devices": self.updates, "audits": self.audited, "rollbacks": recomputed}
-        summary = {
-            "replies": self.audited,
-            "state_bytes": self.state_bytes,
-            "caught": to_json_values(self.findings),
-            "rollbacks": to_json_values(self.rollbacks),
-            "subset_gradients": {name: load * count for name, count in updates.items()},
-        }
-        if self.suspended:
-            summary["suspended"] = self.suspended
-        return summary
+        return AuditSummary(
+            replies=self.audited,
+            state_bytes=self.state_bytes,
+            caught=list(self.findings),
+            rollbacks=list(self.rollbacks),
+            subset_gradients=SubsetGradients(
+                devices=load * self.updates, audits=load * self.audited, rollbacks=load * recomputed
+            ),
+            suspended=list(self.suspended),
+        )
 
     def to_json(self) -> str:
         """All fields as JSON text, for a checkpoint."""
@@ -365,12 +372,16 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         if combined:
             self._add_site_metrics(rounds, reports, combined)
 
-    def add_final_results(self, summary: Mapping[str, Any]) -> None:
+    def add_final_results(self, summary: Summary) -> None:
         """Add the devices' reports and failures since the last round, which only a summary has."""
-        keys = {key: summary[key] for key in _FinalResults.__struct_fields__ if key in summary}
-        results = from_json_values(keys, _FinalResults)
-        self.sites = results.sites
-        self.by_device.add_final_results(results.claimed, results.site_table)
+        reported = summary.sites
+        self.sites = SiteMetrics()
+        if reported is not None:
+            self.sites = SiteMetrics(
+                rounds=reported.rounds, metrics=reported.metrics, reporters=reported.reporters
+            )
+        claims = {device: to_json_values(claimed) for device, claimed in summary.claimed.items()}
+        self.by_device.add_final_results(claims, summary.site_table)
 
     @property
     def all_metrics(self) -> Metrics:
@@ -383,17 +394,14 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
         Raises:
             ValueError: A key is missing, or a value has the wrong type.
         """
-        traffic = from_json_values(table, _Traffic)
-        self._add_traffic(
-            totals=traffic["bytes"],
-            by_device=traffic["devices"],
-            streams=traffic.get("streams", ()),
-            framing=traffic.get("framing", {}),
-        )
+        self.add_traffic(from_json_values(table, Traffic))
 
-    def set_device_bytes(self, table: object) -> None:
-        """Take the key `devices` of summary.json; raises ValueError if it has a wrong type."""
-        counts = from_json_values(table, dict[str, dict[str, list[int]]])
+    def add_traffic(self, traffic: Traffic) -> None:
+        """Add bytes that are in no round record."""
+        self._add_traffic(traffic.bytes, traffic.devices, traffic.streams, traffic.framing)
+
+    def set_device_bytes(self, counts: DeviceBytes) -> None:
+        """Take the field `devices` of a summary."""
         self.device_bytes = _padded(counts, self.devices)
 
     def _add_traffic(
@@ -421,47 +429,50 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
             _accumulate(self.streams[key]["up"], stream["up"])
             _accumulate(self.streams[key]["down"], stream["down"])
 
-    def bytes_to_json(self) -> dict[str, Any] | None:
-        """All byte counts, as in a line of rounds.jsonl; None if there was no traffic."""
+    def traffic(self) -> Traffic | None:
+        """All byte counts; None if there was no traffic."""
         if not _has_traffic(self.bytes):
             return None
-        return {
-            "bytes": self.bytes,
-            "devices": self.device_bytes,
-            "streams": list(self.streams.values()),
-            "framing": self.framing,
-        }
+        return Traffic(self.bytes, self.device_bytes, list(self.streams.values()), self.framing)
+
+    def bytes_to_json(self) -> dict[str, Any] | None:
+        """All byte counts, as in a line of rounds.jsonl; None if there was no traffic."""
+        traffic = self.traffic()
+        return None if traffic is None else dict(to_json_values(traffic))
 
 
-def describe_membership_change(change: Mapping[str, Any]) -> str:
+def describe_membership_change(change: MembershipChange) -> str:
     """Describe an entry of `Totals.membership_changes` in a phrase."""
     parts = []
-    for verb in ("added", "retired"):
-        if ids := change[verb]:
+    for verb, ids in (("added", change.added), ("retired", change.retired)):
+        if ids:
             noun = "devices" if len(ids) > 1 else "device"
             parts.append(f"{verb} {noun} {format_ids(ids)}")
-    return f"{' and '.join(parts)} before round {change['round']}"
+    return f"{' and '.join(parts)} before round {change.round}"
 
 
-def describe_skipped(totals: Totals) -> str:
+def describe_skipped(totals: Totals) -> Notice:
     """The warning about a run with skipped rounds."""
-    return (
+    return Notice(
+        "skipped-rounds",
         f"{totals.skipped} of {totals.rounds} rounds were skipped and left the model unchanged "
-        '(see "skipped" in rounds.jsonl)'
+        '(see "skipped" in rounds.jsonl)',
     )
 
 
-def describe_audits(summary: Mapping[str, Any]) -> list[str]:
+def describe_audits(summary: Summary) -> list[str]:
     """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
-    audit = summary["audit"]
-    rollbacks = from_json_values(audit["rollbacks"], list[RollbackRecord])
-    findings = from_json_values(audit["caught"], list[Finding])
+    audit = summary.audit
+    if audit is None:
+        return []
+    rollbacks = audit.rollbacks
+    findings = audit.caught
     discarded = sum(rollback.discarded for rollback in rollbacks)
-    extra_rounds = summary["rounds"] - summary["experiment"]["rounds"] - discarded
+    extra_rounds = summary.rounds - summary.experiment["rounds"] - discarded
 
-    overview = f"{audit['replies']:,} updates recomputed"
-    if audit["state_bytes"]:
-        overview += f", using {readable_bytes(audit['state_bytes'])} of state sent by devices"
+    overview = f"{audit.replies:,} updates recomputed"
+    if audit.state_bytes:
+        overview += f", using {readable_bytes(audit.state_bytes)} of state sent by devices"
     if discarded:
         overview += f"; {discarded:,} rounds discarded"
     if extra_rounds > 0:
@@ -469,14 +480,13 @@ def describe_audits(summary: Mapping[str, Any]) -> list[str]:
     if not findings:
         overview += "; all were correct"
 
-    gradients = audit["subset_gradients"]
+    gradients = audit.subset_gradients
     cost = (
-        f"{sum(gradients.values()):,} subset gradients in total: {gradients['devices']:,} on "
-        f"devices, {gradients['audits']:,} for audits, {gradients['rollbacks']:,} for rollbacks"
+        f"{gradients.total:,} subset gradients in total: {gradients.devices:,} on "
+        f"devices, {gradients.audits:,} for audits, {gradients.rollbacks:,} for rollbacks"
     )
     lines = [overview, cost, *_describe_events(findings, rollbacks)]
-    suspended = audit.get("suspended", ())
-    for device in suspended:
+    for device in audit.suspended:
         lines.append(_describe_suspension(device, findings, rollbacks))
     return lines
 

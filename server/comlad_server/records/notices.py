@@ -3,8 +3,11 @@
 Checkpoints contain no warnings. A resumed run derives them again from its experiment and totals.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Protocol, cast
+
+from msgspec import Struct
+from msgspec.structs import force_setattr
 
 from comlad.errors import Notice
 
@@ -36,17 +39,23 @@ class RunNotices:
                 self._publish(notice)
 
 
-def notices_to_json(notices: Sequence[Notice]) -> dict[str, Any]:
-    """The keys `warnings` (the sentences) and `notices` (with codes) of a result file."""
-    return {
-        "warnings": [notice.text for notice in notices],
-        "notices": [notice.to_json() for notice in notices],
-    }
+class _WithWarnings(Protocol):
+    @property
+    def warnings(self) -> tuple[str, ...]: ...
+
+    @property
+    def notices(self) -> tuple[Notice, ...]: ...
 
 
-def notices_from_json(table: Mapping[str, Any]) -> list[Notice]:
-    """Read the result of `notices_to_json` from a table, which may lack both keys."""
-    if "notices" in table:
-        return [Notice.from_json(entry) for entry in table["notices"]]
-    # Earlier versions of comlad wrote only the sentences.
-    return [Notice("from-earlier-version", text) for text in table.get("warnings", ())]
+def align_warnings(record: _WithWarnings) -> None:
+    """Complete the fields `warnings` (the texts) and `notices` (with codes) of a new Struct."""
+    struct = cast("Struct", record)
+    if record.notices:
+        force_setattr(struct, "warnings", tuple(notice.text for notice in record.notices))
+    elif record.warnings:
+        force_setattr(struct, "notices", tuple(map(notice_without_code, record.warnings)))
+
+
+def notice_without_code(text: str) -> Notice:
+    """Wrap a warning from an earlier version of comlad, which wrote only the text."""
+    return Notice("from-earlier-version", text)

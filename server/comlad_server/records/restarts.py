@@ -2,14 +2,16 @@
 
 import logging
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any
+
+from msgspec import Struct
 
 from comlad.errors import Notice, log_notice
 
 logger = logging.getLogger("comlad_server")
 
 
-class Restart(NamedTuple):
+class Restart(Struct, frozen=True, omit_defaults=True):
     """One use of --resume on an unfinished run."""
 
     round: int  # the round at which the run continues

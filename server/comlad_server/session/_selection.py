@@ -10,11 +10,11 @@ complete one replaces a best model whose own evaluation has become incomplete.
 """
 
 from collections.abc import Collection, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from comlad.algorithms.estimators import Vector
 from comlad.rounds import SITE_PREFIX, Evaluation, RoundPlan, ServerState
-from comlad_server.records import DeviceEvaluation, Metrics, RollbackRecord
+from comlad_server.records import BestModel, DeviceEvaluation, Metrics, RollbackRecord
 from comlad_server.rounds import HookState
 
 
@@ -170,13 +170,14 @@ class Selection(NamedTuple):
                 return self._replace(evaluations_since_best=self.evaluations_since_best + 1)
         return self._replace(best=candidate, evaluations_since_best=0)
 
-    def summary(self) -> dict[str, Any]:
-        """The key `best` of summary.json; empty if there is no best model."""
+    def summary(self) -> BestModel | None:
+        """The key `best` of summary.json; None if there is no best model."""
         best = self.best
         if best is None:
-            return {}
+            return None
         metric = self.settings.monitored
-        return {"best": {"metric": metric, "value": best.value, "rounds": best.rounds}}
+        assert metric is not None  # otherwise no model is selected
+        return BestModel(metric=metric, value=best.value, rounds=best.rounds)
 
     def state(self) -> HookState:
         """The values and arrays that a snapshot saves; empty if there is no best model."""

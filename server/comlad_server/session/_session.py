@@ -38,16 +38,19 @@ from comlad_server.records import (
     AssignmentRecord,
     DeviceEvaluation,
     DeviceReview,
+    EngineFacts,
+    JobSummary,
     Metrics,
+    RecorderFacts,
     RoundRecord,
     StreamBytes,
+    Summary,
     Totals,
     describe_membership_change,
     describe_skipped,
     finite,
     measure_replies,
 )
-from comlad_server.records.notices import notices_to_json
 from comlad_server.rounds import (
     HookState,
     Outcome,
@@ -135,9 +138,14 @@ class Job(Protocol):
         """Evaluate a model with its buffers. This may run in a different thread."""
 
     def summarize(
-        self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
-    ) -> dict[str, Any]:
-        """The keys of summary.json that do not depend on the engine."""
+        self,
+        state: ServerState,
+        samples: Mapping[int, int],
+        initial: Metrics,
+        totals: Totals,
+        sent_rounds: int,
+    ) -> JobSummary:
+        """The job's part of the summary; see `EngineFacts` for `sent_rounds`."""
 
     def result_warnings(
         self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
@@ -237,7 +245,7 @@ class Session:
     def membership_notices(self) -> list[Notice]:
         """Describe a change of membership that takes effect in the next round, for the log."""
         changes = self.totals.membership_changes
-        if not changes or changes[-1]["round"] != self.state.round:
+        if not changes or changes[-1].round != self.state.round:
             return []
         devices = self.coordinator.devices
         remaining = f"the run has {devices.member_count} devices, and f = {devices.tolerated}"
@@ -245,8 +253,8 @@ class Session:
             Notice("membership-changed", f"{describe_membership_change(changes[-1])}; {remaining}")
         ]
 
-        earlier_count = devices.member_count - len(changes[-1]["added"])
-        earlier_count += len(changes[-1]["retired"])
+        earlier_count = devices.member_count - len(changes[-1].added)
+        earlier_count += len(changes[-1].retired)
         if devices.quorum == earlier_count < devices.participants:
             notices.append(
                 Notice(
@@ -575,64 +583,65 @@ class Session:
             device_states=device_states or {},
         )
 
-    def summary(
-        self,
-        engine: str,
-        wall_seconds: float,
-        versions: Mapping[str, str],
-        strangers: int = 0,
-        unfinished: Mapping[str, Any] | None = None,
-        *,
-        engine_warnings: Sequence[Notice] = (),
-    ) -> dict[str, Any]:
-        """The contents of summary.json; `engine` is "processes" or "inprocess".
-
-        `strangers` counts the connections that were rejected before a device joined. `unfinished`
-        has the bytes of rounds without a record, from `Totals.bytes_to_json`. `engine_warnings`
-        come first among the summary's warnings.
-        """
+    def summary(self, engine: EngineFacts, recorder: RecorderFacts) -> Summary:
+        """Build the summary of the recorded rounds. Later rounds do not change it."""
         recorded = self._recorded
         totals = deepcopy(self.totals)
-        if unfinished:
-            totals.add_bytes(unfinished)
+        if engine.unfinished is not None:
+            totals.add_traffic(engine.unfinished)
         is_complete = totals.rounds >= self.rounds or self._stops_early
         self.device_notes.add_unrecorded(totals.by_device, None if is_complete else totals.rounds)
 
-        summary = self._job.summarize(
-            recorded.state, recorded.samples, self._initial_metrics, totals
+        job = self._job.summarize(
+            recorded.state, recorded.samples, self._initial_metrics, totals, engine.sent_rounds
         )
-        summary["faults"]["strangers"] = strangers
-        summary["engine"] = engine
-        summary["wall_seconds"] = wall_seconds
-        summary["versions"] = {**versions, "numpy": np.__version__}
-        summary.update(recorded.selection.summary())
-
-        review = DeviceReview(
-            totals, self.coordinator.devices, self.method.seed, summary["experiment"]
+        review = DeviceReview(totals, self.coordinator.devices, self.method.seed, job.experiment)
+        return Summary(
+            **structs.asdict(job),
+            best=recorded.selection.summary(),
+            sites=evaluation.reported_metrics(),
+            site_table=evaluation.rows,
+            claimed=totals.claim_summary(),
+            mismatched_builds=totals.mismatched_builds(),
+            staleness=totals.staleness_summary(),
+            skipped=totals.skip_summary(),
+            accepted=totals.accepted,
+            faults=totals.fault_summary(engine.strangers),
+            utilization=totals.utilization,
+            bytes=totals.bytes,
+            devices=totals.device_bytes,
+            streams=totals.stream_summary(),
+            overhead=totals.overhead_summary(),
+            setup=engine.setup,
+            unfinished=engine.unfinished,
+            final_model=engine.final_model,
+            engine=engine.engine,
+            transport=engine.transport,
+            versions=recorder.versions,
+            wall_seconds=engine.wall_seconds,
+            simulated_seconds=totals.simulated_seconds,
+            run_id=recorder.run_id,
+            script_history=list(recorder.script_history),
+            resumed=list(recorder.resumed),
+            checkpoint_interval_s=recorder.checkpoint_interval_s,
+            provisional=engine.provisional,
+            stopped=None if self.failure is None else str(self.failure),
+            stopped_early=self.failure is None and self._stops_early,
+            notices=(*engine.warnings, *self._result_warnings(job, totals, review)),
         )
-        review.add_to(summary)
-        if self.failure is not None:
-            summary["stopped"] = str(self.failure)
-        elif self._stops_early:
-            summary["stopped_early"] = True
-
-        notices = [*engine_warnings, *self._result_warnings(summary, totals, review)]
-        if notices:
-            summary |= notices_to_json(notices)
-        return summary
 
     def _result_warnings(
-        self, summary: Mapping[str, Any], totals: Totals, review: DeviceReview
+        self, job: JobSummary, totals: Totals, review: DeviceReview
     ) -> list[Notice]:
         """The warnings of the summary that do not depend on the engine, in their order."""
         recorded = self._recorded
         warnings = self._job.result_warnings(
-            recorded.state, self._initial_metrics, totals, recall=summary.get("recall", {})
+            recorded.state, self._initial_metrics, totals, recall=job.recall
         )
         warnings += self._evaluation_warnings
         if totals.skipped:
-            warnings.append(Notice("skipped-rounds", describe_skipped(totals)))
-        warnings += [Notice("device-caveat", text) for text in review.warnings()]
+            warnings.append(describe_skipped(totals))
+        warnings += review.warnings()
         if self.failure is not None:
             return warnings
 

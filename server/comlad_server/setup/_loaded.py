@@ -10,12 +10,27 @@ from comlad.experiment import Experiment
 from comlad.problems import Arrays, Data, Objective
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import Totals
+from comlad_server.records import JobSummary, Totals
 from comlad_server.rounds import HookState, RoundHook
 from comlad_server.stages import Method
 
 HookStates = Mapping[str, HookState]  # the saved state of each hook, by the hook's name
 Hooks = Iterable[RoundHook]
+
+
+@dataclass(frozen=True)
+class RunOutcome:
+    """The facts from which a feature derives its field of the summary.
+
+    Attributes:
+        samples: The number of samples that each device claims to have, by device ID.
+        totals: The statistics of all rounds.
+        sent_rounds: The most rounds that any device was sent; 0 if they are not counted.
+    """
+
+    samples: Mapping[int, int]
+    totals: Totals
+    sent_rounds: int
 
 
 @dataclass(frozen=True)
@@ -108,11 +123,6 @@ class Feature:
         """Create the feature's round hooks, from their `saved` states if the run is resumed."""
         return ()
 
-    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        """Return the keys that the feature adds to summary.json.
-
-        Args:
-            samples: The number of samples that each device claims to have, by device ID.
-            totals: The statistics of all rounds.
-        """
-        return {}
+    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
+        """Return a copy of the job's part of the summary, with the feature's own field set."""
+        return summary

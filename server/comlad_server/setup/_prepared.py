@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence, Set
 from functools import cached_property
-from typing import Any, cast
+from typing import cast
 
 import numpy as np
 
@@ -34,13 +34,13 @@ from comlad.rounds import (
 )
 from comlad.rounds.stages import ScriptUpdate, device_method
 from comlad_server.coordinator import Coordinator, TallyPolicy
-from comlad_server.records import Metrics, Totals, finite
+from comlad_server.records import JobSummary, Metrics, Totals, finite
 from comlad_server.rounds import RoundHook
 from comlad_server.setup._features import features_of
 from comlad_server.setup._features.audits import reassigns_subsets
 from comlad_server.setup._features.validation import validation_loss_of
 from comlad_server.setup._features.weights import sample_counts
-from comlad_server.setup._loaded import Feature, HookStates, LoadedRun
+from comlad_server.setup._loaded import Feature, HookStates, LoadedRun, RunOutcome
 from comlad_server.setup._membership_changes import check_remaining_weight
 from comlad_server.setup._start import read_start, read_start_buffers
 from comlad_server.setup._summary import result_warnings, summarize
@@ -200,11 +200,17 @@ class PreparedRun(LoadedRun):
         return validation_loss_of(self) if self.experiment.aggregator.uses_validation else None
 
     def summarize(
-        self, state: ServerState, samples: Mapping[int, int], initial: Metrics, totals: Totals
-    ) -> dict[str, Any]:
+        self,
+        state: ServerState,
+        samples: Mapping[int, int],
+        initial: Metrics,
+        totals: Totals,
+        sent_rounds: int,
+    ) -> JobSummary:
         summary = summarize(self, method=self.method, state=state, initial=initial, totals=totals)
+        outcome = RunOutcome(samples, totals, sent_rounds)
         for feature in self.features:
-            summary |= feature.summary(samples, totals)
+            summary = feature.summary(summary, outcome)
         return summary
 
     def result_warnings(

@@ -106,13 +106,12 @@ def held_out_warnings(start_from: str, problem: SampleData, seed: int) -> Iterat
     summary = None
     with suppress(ConfigError):
         summary = read_summary(model_file(start_from).parent)
-    if summary is None or summary["rounds"] == 0:  # the model's training is unknown
+    if summary is None or summary.rounds == 0:  # the model's training is unknown
         return
 
-    earlier = summary["experiment"]
+    earlier = summary.experiment
     earlier_fraction = SampleData(held_out=earlier["problem"].get("held_out")).held_out_fraction
-    claims = summary.get("claimed", {})
-    has_held_out = any("metrics" in claim for claim in claims.values())
+    has_held_out = any(claim.metrics is not None for claim in summary.claimed.values())
     if not has_held_out:
         fix = "give the devices different samples with --data, or train with --report"
     elif earlier["seed"] != seed:

@@ -1,7 +1,6 @@
-"""The contents of summary.json, including the diagnosis of a model that has not learned."""
+"""The job's part of summary.json, and the diagnosis of a model that has not learned."""
 
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 import numpy as np
 
@@ -12,7 +11,17 @@ from comlad.errors import Notice, join_names
 from comlad.experiment import write_experiment
 from comlad.problems import PredictingObjective, Pretrained, recalls
 from comlad.rounds import Devices, ServerState
-from comlad_server.records import Metrics, Totals, metrics_to_json, model_sha256, staleness_advice
+from comlad_server.records import (
+    JobSummary,
+    Losses,
+    Metrics,
+    ModelMetrics,
+    StateMemory,
+    StateSize,
+    Totals,
+    model_sha256,
+    staleness_advice,
+)
 from comlad_server.setup._loaded import LoadedRun
 from comlad_server.stages import Method
 
@@ -32,32 +41,36 @@ _MAX_ATTACK_SUCCESS_RATE = 0.5
 
 def summarize(
     run: LoadedRun, method: Method, state: ServerState, initial: Metrics, totals: Totals
-) -> dict[str, Any]:
-    """Return the contents of summary.json, to which the engine and the features add their keys.
+) -> JobSummary:
+    """Return the job's part of the summary, without the fields of the features.
 
     `initial` holds the metrics of the initial model. It is empty if the server cannot evaluate.
     """
     experiment = run.experiment
-    result: dict[str, Any] = {"experiment": write_experiment(experiment), "rounds": state.round}
-    result.update(_model_summary(run, state, initial, totals))
-    if totals.simulated_seconds is not None:
-        result["simulated_seconds"] = totals.simulated_seconds
-    if method.state.is_stateful:
-        result["memory"] = _state_size(method)
-    # These are the configured Byzantine devices. The server cannot know which really attacked.
-    has_fixed_attackers = not experiment.devices.redraw
-    if has_fixed_attackers:
-        result["configured_byzantine"] = sorted(experiment.byzantine)
-    if totals.skipped:
-        result["skipped"] = {"rounds": totals.skipped, "last": totals.last_skipped}
-        if totals.warm_up:  # warm-up rounds are among the skipped rounds
-            result["skipped"]["warm_up"] = totals.warm_up
-    result.update(_device_summary(method, totals))
+    final = ModelMetrics.of(totals.metrics if experiment.rounds else initial)
+    ended_between_evaluations = bool(initial) and totals.evaluated < state.round
+    recall = {}
+    if _has_final_loss(run, state, initial, totals):
+        recall = _recall(run.with_buffers(state.buffers), state.model)
 
-    if isinstance(experiment.coding, DecodableCoding):
-        result["decode_failed"] = totals.decode_failed
-    result["model_sha256"] = model_sha256(state.model, state.buffers)
-    return result | totals.summary()
+    # These are the configured Byzantine devices. The server cannot know which really attacked.
+    byzantine = None if experiment.devices.redraw else sorted(experiment.byzantine)
+    is_decoded = isinstance(experiment.coding, DecodableCoding)
+    return JobSummary(
+        experiment=write_experiment(experiment),
+        rounds=state.round,
+        loss=_losses(initial, totals),
+        accuracy=final.accuracy,
+        metrics=final.metrics,
+        initial=ModelMetrics.of(initial),
+        evaluated=totals.evaluated if ended_between_evaluations else None,
+        recall=recall,
+        model_sha256=model_sha256(state.model, state.buffers),
+        memory=_state_size(method) if method.state.is_stateful else None,
+        lost_states=_lost_states(method, totals),
+        configured_byzantine=byzantine,
+        decode_failed=totals.decode_failed if is_decoded else None,
+    )
 
 
 def result_warnings(
@@ -86,51 +99,23 @@ def _has_final_loss(run: LoadedRun, state: ServerState, initial: Metrics, totals
     return bool(is_finished and is_evaluated and has_losses)
 
 
-def _model_summary(
-    run: LoadedRun, state: ServerState, initial: Metrics, totals: Totals
-) -> dict[str, Any]:
-    """The keys about the metrics of the first and the last model."""
-    result = metrics_to_json(totals.metrics if run.experiment.rounds else initial)
-    result["initial"] = metrics_to_json(initial)
-    if not initial:
-        return result
-
-    if "loss" in initial:  # a user's evaluation function need not return one
-        final = totals.metrics or initial
-        result["loss"] = {"initial": initial["loss"], "final": final.get("loss")}
-    last_evaluated_round = totals.evaluated
-    if last_evaluated_round < state.round:  # the run ended between two evaluations
-        result["evaluated"] = last_evaluated_round
-    elif _has_final_loss(run, state, initial, totals):
-        recall = _recall(run.with_buffers(state.buffers), state.model)
-        if recall:
-            result["recall"] = recall
-    return result
+def _losses(initial: Metrics, totals: Totals) -> Losses | None:
+    final = totals.metrics or initial
+    if "loss" not in initial and "loss" not in final:  # a user's function need not return one
+        return None
+    return Losses(initial=initial.get("loss"), final=final.get("loss"))
 
 
-def _device_summary(method: Method, totals: Totals) -> dict[str, Any]:
-    """Return the summary's keys about individual devices, leaving out the empty ones."""
-    # `lost_states` counts how often each device asked the server for its state. That state is
-    # lost for good if the method does not let the server restore it.
-    records = totals.by_device
-    loss_counts = [] if method.state.is_recoverable else [each.sums.lost_states for each in records]
-    optional = {
-        "lost_states": {str(device): count for device, count in enumerate(loss_counts) if count},
-        # The unverified statements of each device about itself.
-        "claimed": {str(each.device): dict(each.claimed) for each in records if each.claimed},
-        # The combined metrics that the devices computed on their own held-out samples.
-        "sites": totals.sites,
-        "mismatched_builds": {
-            str(each.device): each.mismatched_build for each in records if each.mismatched_build
-        },
+def _lost_states(method: Method, totals: Totals) -> dict[int, int]:
+    """Count how often each device has asked the server for a state that it cannot restore."""
+    if method.state.is_recoverable:
+        return {}
+    return {
+        each.device: each.sums.lost_states for each in totals.by_device if each.sums.lost_states
     }
-    result: dict[str, Any] = {key: value for key, value in optional.items() if value}
-    if totals.is_asynchronous:
-        result["staleness"] = {str(i): totals.usage(i) for i in range(totals.devices)}
-    return result
 
 
-def _state_size(method: Method) -> dict[str, Any]:
+def _state_size(method: Method) -> StateMemory:
     """Return the size of the per-device states, on the server and on a device.
 
     Both "vectors" entries are counts per device. The server's "bytes" is the total for all devices.
@@ -139,10 +124,10 @@ def _state_size(method: Method) -> dict[str, Any]:
     device_vector_count = method.state.vector_count
     vector_bytes = method.dtype.itemsize * method.width
     server_bytes = method.device_count * server_vector_count * vector_bytes
-    return {
-        "server": {"vectors": server_vector_count, "bytes": server_bytes},
-        "device": {"vectors": device_vector_count, "bytes": device_vector_count * vector_bytes},
-    }
+    return StateMemory(
+        server=StateSize(server_vector_count, server_bytes),
+        device=StateSize(device_vector_count, device_vector_count * vector_bytes),
+    )
 
 
 def _model_warnings(

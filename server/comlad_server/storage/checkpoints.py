@@ -21,7 +21,7 @@ from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
 from comlad.wire import ByteCount
-from comlad_server.records import Totals
+from comlad_server.records import SetupBytes, Summary, Totals
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun, check_membership_change, with_earlier_scales
@@ -57,7 +57,7 @@ class ServerTotals:
     def __init__(self, devices: int) -> None:
         self.setup = ByteCount(devices)  # bytes outside of rounds, since the last restart
         self.unfinished = Totals(devices)  # the bytes of rounds that have no record
-        self._earlier_setup: Mapping[str, Mapping[str, int | None]] = {}
+        self._earlier_setup: SetupBytes = {}
         self.strangers = 0  # peers that were rejected before they joined
         self.restarts: list[Mapping[str, int]] = []
         self._seconds_before = 0.0
@@ -73,20 +73,19 @@ class ServerTotals:
         return self._seconds_before + since_start
 
     def to_table(self) -> dict[str, Any]:
-        """The totals as they are stored in a checkpoint."""
+        """The totals as they are stored in a checkpoint; `RunRecorder` adds the restarts."""
         return {
             "seconds": self.seconds,
             "traffic": self._traffic(),
             "strangers": self.strangers,
-            "resumed": list(self.restarts),
         }
 
-    def restore(self, resumed: Checkpoint | None, summary: Mapping[str, Any]) -> None:
+    def restore(self, resumed: Checkpoint | None, summary: Summary | None) -> None:
         """Continue counting after a restart.
 
         Args:
             resumed: The checkpoint that the run resumes from, if any.
-            summary: The summary.json from before the restart, or empty if there is none. Its byte
+            summary: The summary.json from before the restart, or None if there is none. Its byte
                 counts are preferred, because they are newer than those of the checkpoint.
         """
         table = {} if resumed is None else resumed.totals
@@ -94,7 +93,13 @@ class ServerTotals:
         self.strangers = table.get("strangers", 0)
         self.restarts = list(table.get("resumed", ()))
 
-        traffic = summary or table.get("traffic", {})
+        if summary is not None:
+            self._earlier_setup = summary.setup
+            if summary.unfinished is not None:
+                self.unfinished.add_traffic(summary.unfinished)
+            return
+
+        traffic = table.get("traffic", {})
         self._earlier_setup = traffic.get("setup", {})
         if "unfinished" in traffic:
             self.unfinished.add_bytes(traffic["unfinished"])
@@ -102,19 +107,15 @@ class ServerTotals:
     def add_restart(self, restart: Restart) -> None:
         self.restarts.append(restart.to_table())
 
-    def summary(self) -> dict[str, Any]:
-        """The keys `resumed`, `setup` and `unfinished` of summary.json."""
-        summary: dict[str, Any] = {}
-        if self.restarts:
-            summary["resumed"] = self.restarts
-        return summary | self._traffic()
+    def setup_bytes(self) -> SetupBytes:
+        """The bytes outside of rounds, including those before restarts."""
+        return {
+            direction: self._setup_bytes(direction, layers)
+            for direction, layers in self.setup.totals().items()
+        }
 
     def _traffic(self) -> dict[str, Any]:
-        setup = {}
-        for direction, layers in self.setup.totals().items():
-            setup[direction] = self._setup_bytes(direction, layers)
-
-        traffic: dict[str, Any] = {"setup": setup}
+        traffic: dict[str, Any] = {"setup": self.setup_bytes()}
         if unfinished := self.unfinished.bytes_to_json():
             traffic["unfinished"] = unfinished
         return traffic
@@ -175,7 +176,7 @@ class Checkpoints:
 
     def take_warnings(self) -> list[Notice]:
         """Report that checkpoints are too slow for one a minute, and again if that gets worse."""
-        interval_s = self._stretched_interval_s()
+        interval_s = self.stretched_interval_s()
         if interval_s <= 2 * self._reported_interval_s:
             return []
         self._reported_interval_s = interval_s
@@ -188,12 +189,8 @@ class Checkpoints:
             )
         ]
 
-    def summary(self) -> dict[str, int]:
-        """The key `checkpoint_interval_s` of summary.json, if slow checkpoints were postponed."""
-        interval_s = self._stretched_interval_s()
-        return {"checkpoint_interval_s": interval_s} if interval_s else {}
-
-    def _stretched_interval_s(self) -> int:
+    def stretched_interval_s(self) -> int:
+        """The seconds between checkpoints if slow ones were postponed; otherwise 0."""
         if self._schedule is None:
             return 0
         return math.ceil(self._schedule.stretched_interval_s or 0)

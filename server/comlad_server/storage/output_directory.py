@@ -4,7 +4,6 @@ import json
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -14,7 +13,7 @@ from comlad.errors import ConfigError
 from comlad.experiment import Experiment, write_experiment
 from comlad.problems import Pretrained
 from comlad.problems.model_files import BEST, EXPORTED
-from comlad_server.records import read_summary
+from comlad_server.records import Summary, read_summary
 from comlad_server.setup import PreparedRun, model_file, read_start, with_earlier_scales
 from comlad_server.storage.checkpoint_files import ROUND_PATTERN, list_checkpoints
 from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
@@ -50,7 +49,7 @@ def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
     return previous if resume else directory
 
 
-def finished_summary(directory: Path, prepared: PreparedRun) -> dict[str, Any] | None:
+def finished_summary(directory: Path, prepared: PreparedRun) -> Summary | None:
     """Return the summary if the directory contains a finished run of exactly this experiment.
 
     Raises:
@@ -58,7 +57,7 @@ def finished_summary(directory: Path, prepared: PreparedRun) -> dict[str, Any] |
             run has evaluated a model that has changed since.
     """
     summary = summary_in(directory)
-    if not summary or "stopped" in summary:
+    if summary is None or summary.stopped is not None:
         return None
 
     earlier = read_toml(directory / "experiment.toml")
@@ -159,7 +158,8 @@ def _existing_results(directory: Path) -> list[str]:
     if rounds.is_file() and rounds.stat().st_size == 0:
         has_model = "model.npy" in names or "checkpoints" in names
         summary = summary_in(directory)
-        if not has_model or (summary.get("rounds") == 0 and "stopped" in summary):
+        is_stopped_at_start = summary and summary.rounds == 0 and summary.stopped is not None
+        if not has_model or is_stopped_at_start:
             return []  # the run ended before its first round
     return names
 
@@ -167,7 +167,7 @@ def _existing_results(directory: Path) -> list[str]:
 def _finished_rounds(directory: Path) -> int | None:
     """The number of rounds of the finished run in the directory; None if there is none."""
     if summary := summary_in(directory):
-        return None if "stopped" in summary else int(summary["rounds"])
+        return summary.rounds if summary.stopped is None else None
 
     # The summary may have been lost. Without it, a model counts as finished unless the files show
     # that rounds remain.
@@ -184,8 +184,8 @@ def _finished_rounds(directory: Path) -> int | None:
     return max(recorded, planned)
 
 
-def summary_in(directory: Path) -> dict[str, Any]:
-    """The contents of summary.json; empty if it is missing or corrupt."""
+def summary_in(directory: Path) -> Summary | None:
+    """The contents of summary.json; None if it is missing or corrupt."""
     with suppress(ConfigError):
-        return read_summary(directory) or {}
-    return {}
+        return read_summary(directory)
+    return None

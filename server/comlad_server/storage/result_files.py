@@ -22,7 +22,7 @@ from comlad.rounds import describe_build
 from comlad.system.files import replacing, writing
 from comlad.system.locks import lock_if_supported
 from comlad.system.portability import sync_file
-from comlad_server.records import RoundRecord
+from comlad_server.records import RoundRecord, Summary, Versions
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
@@ -146,8 +146,8 @@ class Results(AbstractContextManager["Results"]):
         self, prepared: PreparedRun, engine_warnings: Sequence[Notice] = ()
     ) -> None:
         """Add the size of the model and the warnings about the experiment to run.json."""
-        warnings = [*prepared.warnings, *engine_warnings]
-        facts = StartFacts(int(prepared.objective.dimension), warnings)
+        warnings = (*prepared.warnings, *engine_warnings)
+        facts = StartFacts(int(prepared.objective.dimension), notices=warnings)
         restarts = self.totals.restarts
         with writing(self.directory):
             write_run_file(self.directory, self.run, prepared.experiment, restarts, facts)
@@ -186,9 +186,7 @@ class Results(AbstractContextManager["Results"]):
         """Flush rounds.jsonl to the disk."""
         sync_file(self._rounds_file.fileno())
 
-    def finish_run(
-        self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
-    ) -> None:
+    def finish_run(self, prepared: PreparedRun, session: Session, summary: Summary) -> None:
         """Write the models, and summary.json last: its presence marks the models as complete."""
         self._write_best(prepared, session)
 
@@ -203,21 +201,18 @@ class Results(AbstractContextManager["Results"]):
             objective = objective.with_buffers(buffers)
         path = self.directory / "model.npy"
         with _add_path_to_errors(path):
-            save_model(path, model, self.rounds, is_final="stopped" not in summary)
+            save_model(path, model, self.rounds, is_final=summary.stopped is None)
         with _exporting(self.directory / EXPORTED) as draft:
             write_network(draft, objective, model, mode_of=self.directory / "rounds.jsonl")
 
         if description:
             _write_json(self.directory / "model.json", description)
-        if summary:
-            _write_json(self.directory / "summary.json", summary)
+        write_summary(self.directory, summary)
 
-    def update_run(
-        self, prepared: PreparedRun, session: Session, summary: Mapping[str, Any]
-    ) -> None:
+    def update_run(self, prepared: PreparedRun, session: Session, summary: Summary) -> None:
         """Rewrite best/ and summary.json, after the devices have evaluated the final model."""
         self._write_best(prepared, session)
-        _write_json(self.directory / "summary.json", summary)
+        write_summary(self.directory, summary)
 
     def _write_best(self, prepared: PreparedRun, session: Session) -> None:
         """Write the best model, unless there is none or it has already been written."""
@@ -286,15 +281,23 @@ def write_experiment_file(directory: Path, experiment: Experiment) -> Path:
     return path
 
 
-def versions() -> dict[str, str]:
-    """Versions that can affect numerical results; the summary adds the numpy version."""
-    return {
-        "comlad": version("comlad"),
-        "python": python_version(),
-        "grpcio": version("grpcio"),
-        "protobuf": version("protobuf"),
-        "build": describe_build(),
-    }
+def write_summary(directory: Path, summary: Summary) -> None:
+    """Replace summary.json atomically."""
+    path = directory / "summary.json"
+    with _add_path_to_errors(path), replacing(path) as file:
+        file.write(summary.to_text().encode())
+
+
+def versions() -> Versions:
+    """The versions in this process that can affect numerical results."""
+    return Versions(
+        comlad=version("comlad"),
+        python=python_version(),
+        grpcio=version("grpcio"),
+        protobuf=version("protobuf"),
+        build=describe_build(),
+        numpy=np.__version__,
+    )
 
 
 def _count_rounds(path: Path) -> int:

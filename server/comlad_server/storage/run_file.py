@@ -16,39 +16,19 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, fields, replace
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
+
+from msgspec import Struct
 
 from comlad.errors import Notice
 from comlad.experiment import Experiment, fixed_settings
 from comlad.system.files import replacing
 from comlad.wire import RUN_ID_BYTES, is_run_id
 from comlad_server.coordinator import Membership
-from comlad_server.records.notices import notices_from_json, notices_to_json
+from comlad_server.records import ScriptPeriod, Summary, from_json_values, to_json_values
+from comlad_server.records.notices import align_warnings
 
 RUN_FILE = "run.json"
-
-
-@dataclass(frozen=True, slots=True)
-class ScriptPeriod:
-    """The facts that the training scripts received, from one round until the next period."""
-
-    from_round: int
-    rounds: int
-    device_count: int
-    config: dict[str, Any]
-
-    @classmethod
-    def of(cls, experiment: Experiment, from_round: int) -> Self:
-        return cls(
-            from_round=from_round,
-            rounds=experiment.rounds,
-            device_count=experiment.devices.count,
-            config=experiment.script.to_table(),
-        )
-
-    def has_same_facts(self, other: "ScriptPeriod") -> bool:
-        # Compare the text, because Python considers 1, 1.0 and True equal.
-        return repr(self) == repr(replace(other, from_round=self.from_round))
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,12 +55,24 @@ class RunInfo:
         history = tuple(ScriptPeriod(**period) for period in table.get("script_history", ()))
         return cls(table["run_id"], history)
 
+    @classmethod
+    def of_summary(cls, summary: Summary) -> Self:
+        """The run that has written a summary, or a new run if the summary has no valid id."""
+        if summary.run_id is None or not is_run_id(summary.run_id):
+            return cls.new()
+        return cls(summary.run_id, tuple(summary.script_history))
+
     def continued(self, experiment: Experiment, from_round: int) -> Self:
         """Record that this experiment applies from a round on. Later rounds are repeated."""
         if not experiment.uses_scripts:
             return self
         history = [period for period in self.script_history if period.from_round < from_round]
-        current = ScriptPeriod.of(experiment, from_round)
+        current = ScriptPeriod(
+            from_round=from_round,
+            rounds=experiment.rounds,
+            device_count=experiment.devices.count,
+            config=experiment.script.to_table(),
+        )
         if not history or not history[-1].has_same_facts(current):
             history.append(current)
         return replace(self, script_history=tuple(history))
@@ -93,23 +85,28 @@ class RunInfo:
         return table
 
 
-class StartFacts(NamedTuple):
+class StartFacts(Struct, frozen=True):
     """The facts that a run finds when it starts, as keys of run.json.
 
     Attributes:
         parameters: Q, the number of model parameters; None if the run has not written it.
+        warnings: The texts of `notices`, which need not be passed.
         notices: The warnings about the experiment's settings and data.
     """
 
     parameters: int | None = None
-    notices: Sequence[Notice] = ()
+    warnings: tuple[str, ...] = ()
+    notices: tuple[Notice, ...] = ()
+
+    def __post_init__(self) -> None:
+        align_warnings(self)
 
 
 def read_start_facts(directory: Path) -> StartFacts:
     """The facts in run.json; empty if the file is unreadable or lacks them."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         table = json.loads((directory / RUN_FILE).read_bytes())
-        return StartFacts(table["parameters"], notices_from_json(table))
+        return from_json_values(table, StartFacts)
     return StartFacts()
 
 
@@ -143,7 +140,7 @@ def write_run_file(
     if restarts:
         table["resumed"] = restarts
     if facts is not None:
-        table |= {"parameters": facts.parameters, **notices_to_json(facts.notices)}
+        table |= to_json_values(facts)
     with replacing(directory / RUN_FILE) as file:
         file.write(json.dumps(table, indent=2).encode() + b"\n")
 

@@ -13,6 +13,7 @@ import pytest
 import yaml
 from support.command_lines import unknown_options
 from support.example_copies import run_script
+from support.summaries import summary_with
 
 from comlad.config import read_toml
 from comlad.errors import ComladError, ConfigError
@@ -404,16 +405,16 @@ class TestEnding:
     @pytest.mark.parametrize(
         ("summary", "is_resumed"),
         [
-            ({"stopped": "any reason", "loss": {"final": None}}, False),
-            ({"loss": {"final": 1.0}}, False),
-            ({"stopped": "diverged? no", "loss": {"final": 1.0}}, True),
+            ({"stopped": "any reason", "loss": {"initial": 2.0, "final": None}}, False),
+            ({"loss": {"initial": 2.0, "final": 1.0}}, False),
+            ({"stopped": "diverged? no", "loss": {"initial": 2.0, "final": 1.0}}, True),
             ({"stopped": "any reason"}, True),  # the server has no test data
         ],
     )
     def test_the_next_start_resumes_a_run_only_if_it_can_continue(
         self, volumes: Volumes, summary: dict[str, Any], is_resumed: bool
     ) -> None:
-        (volumes.results / "summary.json").write_text(json.dumps(summary))
+        (volumes.results / "summary.json").write_text(summary_with(**summary).to_text())
         volumes.outcome.touch()
 
         _set_aside_finished_run(volumes)

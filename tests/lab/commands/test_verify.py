@@ -99,7 +99,7 @@ def test_names_a_device_that_audits_missed(
 @pytest.mark.parametrize(
     ("name", "changes", "error"),
     [
-        ("summary.json", {"loss": {"final": 0.0}}, "summary.json"),
+        ("summary.json", {"loss": {"initial": 1.0, "final": 0.0}}, "summary.json"),
         ("summary.json", {"rounds": 2}, "summary.json"),
         ("audits/0-1/finding.json", {"subsets": [0, 0]}, "wrong task"),
         ("audits/0-1/finding.json", {"mask_key": "00" * 16}, "wrong task"),

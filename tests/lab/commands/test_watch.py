@@ -8,6 +8,7 @@ from support.expected_errors import raises
 from support.run_events import CLAIMED, STALE_ROUNDS, ready, round_event, tracker_after
 from support.viewing import watch
 
+from comlad.errors import Notice
 from comlad_lab.commands.watch import line_printer, status_line, status_table
 from comlad_server.records import RunStatus, device_table
 
@@ -109,7 +110,7 @@ def test_shows_staleness_only_in_asynchronous_runs() -> None:
 
 def test_keeps_room_for_the_devices_if_there_are_long_warnings() -> None:
     status = status_after(4, ready(0, 1, 2, 3), round_event(0, 4))
-    status = structs.replace(status, site_warnings=("a long warning " * 30,) * 3)
+    status = structs.replace(status, site_warnings=(Notice("long", "a long warning " * 30),) * 3)
     console = Console(file=StringIO(), width=80, record=True)
 
     console.print(status_table(status, height=24, width=80))

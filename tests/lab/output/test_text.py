@@ -2,6 +2,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.summaries import summary_with
 
 from comlad.wire import readable_bytes
 from comlad_lab.output.text import describe_faults, describe_summary, setup_per_device
@@ -25,7 +26,7 @@ PACKETS = {"packets": 10, "packet_headers": 660}
 
 
 def described(**entries: Any) -> list[str]:
-    return describe_summary({**SUMMARY, **entries}, Path("out")).splitlines()
+    return describe_summary(summary_with(**SUMMARY | entries), Path("out")).splitlines()
 
 
 def test_lists_bytes_by_direction_and_layer() -> None:
@@ -44,8 +45,11 @@ def test_divides_the_setup_bytes_among_all_devices() -> None:
     experiment = {"devices": {"count": 10, "per_round": 2}}
     setup = {"up": {"tcp": 700}, "down": {"tcp": 5000}}
 
-    assert setup_per_device({"experiment": experiment, "setup": setup}) == {"up": 70, "down": 500}
-    assert not setup_per_device({"experiment": experiment, "setup": {"up": {}, "down": {}}})
+    assert setup_per_device(summary_with(experiment=experiment, setup=setup)) == {
+        "up": 70,
+        "down": 500,
+    }
+    assert not setup_per_device(summary_with(experiment=experiment, setup={"up": {}, "down": {}}))
 
 
 def test_says_after_how_many_rounds_the_loss_was_measured() -> None:
@@ -88,4 +92,4 @@ def test_writes_bytes_with_three_digits(count: int, text: str) -> None:
 
 @pytest.mark.parametrize("kind", FAULTS)
 def test_names_faults_as_the_result_files_do(kind: str) -> None:
-    assert kind in describe_faults(dict.fromkeys([*FAULTS, "strangers"], 0))
+    assert kind in describe_faults(summary_with().faults)

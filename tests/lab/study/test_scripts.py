@@ -20,6 +20,7 @@ from comlad_lab.bandwidth.measurement import bandwidth_study
 from comlad_lab.engines import run
 from comlad_lab.study import RunResult, complete_study, read_study
 from comlad_lab.study._runner import RunOptions
+from comlad_server.records import Summary
 
 SCRIPT: dict[str, Any] = {
     "rounds": 2,
@@ -77,7 +78,7 @@ def compare(
 
 def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) -> None:
     # examples/test_every_command.py also starts the server and the devices.
-    def simulate(*arguments: Any, has_states: bool) -> dict[str, Any]:
+    def simulate(*arguments: Any, has_states: bool) -> Summary:
         prepared, directory, settings, watch = arguments
         return run._run_simulated(prepared, directory, settings, watch, resumed=None)
 

@@ -9,6 +9,7 @@ import pytest
 from support.expected_errors import raises
 from support.notices import codes
 from support.samples import fresh_rng, small, with_estimator
+from support.summaries import session_summary
 
 from comlad.algorithms.compression import Attachments
 from comlad.algorithms.estimators import ESTIMATORS
@@ -60,7 +61,7 @@ class TestEveryEstimator:
             Simulation(prepared, participation=participation),
         ):
             finish(other)
-            ours, theirs = (each.session.summary("", 0, {}) for each in (whole, other))
+            ours, theirs = (session_summary(each.session) for each in (whole, other))
             assert all(ours[key] == theirs[key] for key in ("model_sha256", "audit", "faults"))
 
     @pytest.mark.sampled

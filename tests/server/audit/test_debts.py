@@ -4,12 +4,13 @@ from typing import Any
 
 import pytest
 from support.samples import small
+from support.summaries import session_summary
 from support.withholding import withhold
 
 from comlad.algorithms.compression import Attachments
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
-from comlad_server.records import RoundRecord, describe_audits
+from comlad_server.records import RoundRecord, Summary, describe_audits
 from comlad_server.setup import PreparedRun
 
 ROUNDS = 8
@@ -34,7 +35,7 @@ def run(simulation: Simulation) -> tuple[list[RoundRecord], dict[str, Any]]:
     while not simulation.session.is_over:
         records.append(simulation.record(simulation.run_round()))
         assert len(records) < 10 * ROUNDS
-    return records, simulation.session.summary("inprocess", 0.0, {})
+    return records, session_summary(simulation.session)
 
 
 def kinds(summary: dict[str, Any]) -> list[tuple[str, bool]]:
@@ -83,7 +84,9 @@ def test_withholding_leaves_no_wrong_update_in_the_model(
     (rollback,) = summary["audit"]["rollbacks"]
     assert rollback["restored"] == (first if history_mb else 0)
     assert summary["audit"]["suspended"] == [0]
-    assert describe_audits(summary)[-1].endswith("the model has no unverified update from it")
+    assert describe_audits(Summary.from_json(summary))[-1].endswith(
+        "the model has no unverified update from it"
+    )
     _, replayed = run(Simulation(prepared, participation=[each.participation for each in records]))
     assert replayed["model_sha256"] == summary["model_sha256"]
 
@@ -93,7 +96,9 @@ def test_warns_of_wrong_updates_without_rollback(monkeypatch: pytest.MonkeyPatch
 
     _, summary = run(Simulation(audited(*HONEST, "audit.rollback=false")))
 
-    assert describe_audits(summary)[-1].endswith("the model may contain wrong updates from it")
+    assert describe_audits(Summary.from_json(summary))[-1].endswith(
+        "the model may contain wrong updates from it"
+    )
 
 
 def test_a_device_cannot_extend_the_run_forever(monkeypatch: pytest.MonkeyPatch) -> None:

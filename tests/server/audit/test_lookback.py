@@ -10,6 +10,7 @@ import pytest
 from support.loopback import loopback_server
 from support.parity import run_simulated
 from support.samples import fresh_rng, small, with_estimator
+from support.summaries import session_summary
 from support.withholding import withhold
 
 from comlad.algorithms.estimators import LAST_MODEL
@@ -51,7 +52,7 @@ def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
 def finish(simulation: Simulation) -> dict[str, Any]:
     while not simulation.session.is_over:
         simulation.record(simulation.run_round())
-    return simulation.session.summary("", 0, {})
+    return session_summary(simulation.session)
 
 
 @pytest.mark.sampled

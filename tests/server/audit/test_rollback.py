@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from scripts.marker_attack import MARKED, Marker, marked
 from support.arrival_samples import Timetable
+from support.summaries import session_summary
 
 from comlad.algorithms.attacks import View
 from comlad.algorithms.estimators import ESTIMATORS
@@ -18,7 +19,13 @@ from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
 from comlad_server.audit._rollback import History
-from comlad_server.records import Participation, RollbackRecord, RoundRecord, describe_audits
+from comlad_server.records import (
+    Participation,
+    RollbackRecord,
+    RoundRecord,
+    Summary,
+    describe_audits,
+)
 from comlad_server.setup import PreparedRun, prepare
 
 COMMON_MASK = 'compressor={kind="random-sparsification", keep=0.8, index="common"}'
@@ -58,7 +65,7 @@ def is_marked(simulation: Simulation) -> bool:
 
 def outcome(simulation: Simulation) -> list[Any]:
     finish(simulation)
-    summary = simulation.session.summary("", 0, {})
+    summary = session_summary(simulation.session)
     return [summary[key] for key in ("model_sha256", "rounds", "audit")]
 
 
@@ -76,7 +83,10 @@ def test_can_be_turned_off_and_then_says_that_wrong_updates_remain() -> None:
     simulation = Simulation(experiment([4, 11], "audit.rollback=false"))
 
     assert is_marked(simulation)
-    assert "may contain wrong" in describe_audits(simulation.session.summary("", 0, {}))[-1]
+    assert (
+        "may contain wrong"
+        in describe_audits(Summary.from_json(session_summary(simulation.session)))[-1]
+    )
 
 
 @pytest.mark.long
@@ -208,12 +218,12 @@ def test_reports_the_discarded_rounds_and_their_cost() -> None:
 
     assert records[12].metrics == records[3].metrics
     assert (records[12].update_norm or 0) > 3 * (records[11].update_norm or np.inf)
-    summary = simulation.session.summary("", 0, {})
+    summary = session_summary(simulation.session)
     gradients = {"devices": 2 * (12 * 5 + 9 * 4), "audits": 2 * (5 + 4 + 4), "rollbacks": 2 * 5}
     assert summary["audit"]["subset_gradients"] == gradients
     assert summary["bytes"]["up"]["payload"] >= 8 * 650 * (12 * 5 + 9 * 4) / 2
     assert "warnings" not in summary
-    totals, cost, _, rollback = describe_audits(summary)
+    totals, cost, _, rollback = describe_audits(Summary.from_json(summary))
     assert totals.endswith("9 rounds discarded")
     assert cost.startswith("228 subset gradients")
     assert rollback.startswith("rolled back 9 rounds in round 12, to before round 4")

@@ -20,7 +20,7 @@ from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.dashboard._coding import describe_round
 from comlad_server.dashboard._contents import RunContents
 from comlad_server.monitoring._tracker import StatusTracker
-from comlad_server.records import RoundRecord, RunReader
+from comlad_server.records import RoundRecord, RunReader, Summary
 from comlad_server.setup import PreparedRun
 
 Computed = dict[tuple[int, int], list[int]]  # the ascending subsets, by round and device
@@ -259,6 +259,6 @@ def test_a_restarted_server_restores_a_finished_run_with_assignments(tmp_path: P
     summary = run_simulated(prepared, tmp_path)
     tracker = StatusTracker(prepared.experiment, None)
 
-    tracker.restore(RunReader(tmp_path).read(), summary)
+    tracker.restore(RunReader(tmp_path).read(), Summary.from_json(summary))
 
     assert tracker.status().closed_rounds == 40

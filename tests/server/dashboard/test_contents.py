@@ -156,7 +156,9 @@ def test_warns_about_skipped_rounds_during_the_run(run: RunFiles) -> None:
 
 
 def test_has_the_latest_warnings_of_a_live_server(run: RunFiles) -> None:
-    events = [{"event": "warning", "reason": f"number {i // 2}\x1b"} for i in range(100)]
+    events = [
+        {"event": "warning", "code": "any", "reason": f"number {i // 2}\x1b"} for i in range(100)
+    ]
     status = tracker_after(*events).status().to_json()
 
     warnings = RunContents(run.directory).view(status)["warnings"]

@@ -10,6 +10,7 @@ from comlad_server.driver._recorder import Recorder
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session
 from comlad_server.storage.checkpoints import Checkpoints, ServerTotals, find_checkpoint
+from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.result_files import Results
 
 PREPARED = small("rounds=100")
@@ -25,7 +26,8 @@ async def run_rounds(
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
         connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)
-        recorder = Recorder(session, results, checkpoints, connections, worker=Mock())
+        files = RunRecorder(PREPARED, results, checkpoints)
+        recorder = Recorder(session, files, connections, worker=Mock())
         for round in range(rounds):
             record = session.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
@@ -88,7 +90,8 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
     async def stop_during_an_evaluation(results: Results) -> None:
         connections = Mock(totals=ServerTotals(5), observe=events.append)
         checkpoints = Checkpoints(tmp_path, prepared, 50)
-        recorder = Recorder(session, results, checkpoints, connections, worker=Mock())
+        files = RunRecorder(prepared, results, checkpoints)
+        recorder = Recorder(session, files, connections, worker=Mock())
         results.add_round(session.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())
@@ -109,8 +112,8 @@ def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
     assert checkpoint is not None
 
     totals = ServerTotals(5)
-    totals.restore(checkpoint, summary={})
+    totals.restore(checkpoint, summary=None)
     totals.add_restart(Restart(round=3, again=2))
 
     assert totals.strangers == 7
-    assert totals.summary()["resumed"] == [{"round": 3, "again": 2}]
+    assert totals.restarts == [{"round": 3, "again": 2}]

@@ -97,7 +97,9 @@ def test_restores_the_bytes_of_each_device_of_a_finished_run(tmp_path: Path) -> 
     run.finish()
     tracker = tracker_after()
 
-    tracker.restore(RunReader(tmp_path).read(), read_summary(tmp_path) or {})
+    summary = read_summary(tmp_path)
+    assert summary is not None
+    tracker.restore(RunReader(tmp_path).read(), summary)
 
     status = RunStatus.from_json(tracker.status().to_json())
     assert [device.bytes["up"]["message"] for device in status.devices] == [240] * 3

@@ -4,6 +4,7 @@ import json
 from typing import Any
 
 import pytest
+from support.notices import codes
 from support.run_events import round_event
 
 from comlad.rounds import Devices
@@ -86,7 +87,9 @@ class TestNorms:
     def test_name_the_device_and_the_ratio(self) -> None:
         table = table_of([measured([0, 1, 1, 1, 6])] * 3, names=("", "", "", "", "Quito"))
 
-        assert [warning.partition(";")[0] for warning in table.warnings()] == [
+        assert codes(table.warnings()) == ["device-may-be-broken"] * 2
+        assert [warning.devices for warning in table.warnings()] == [(0,), (4,)]
+        assert [warning.text.partition(";")[0] for warning in table.warnings()] == [
             "check device 0: its updates are zero",
             "check device 4 (Quito): its updates are 6.0 times as large as the median",
         ]
@@ -179,7 +182,8 @@ class TestDirections:
         risen = self.with_losses(line, 1, 1, 1, 1, 4)
 
         (warning,) = table_of(risen, restarts=True).warnings()
-        assert warning.startswith("check device 4: its loss rose from 2 to 4")
+        assert (warning.code, warning.devices) == ("device-may-be-broken", (4,))
+        assert warning.text.startswith("check device 4: its loss rose from 2 to 4")
         assert concerns(self.with_losses(line, 3, 3, 3, 3, 9)) == {}  # the run diverges
         assert concerns(risen, {"coding": {"load": 3, "tasks": "redrawn"}}) == {}
 
@@ -196,8 +200,8 @@ class TestIgnoredDevices:
     def test_are_named_with_their_influence(self) -> None:
         (warning,) = table_of([measured(influence=IGNORING)] * 9).warnings()
 
-        assert "almost ignored device 4" in warning
-        assert warning.endswith("influence 0.0% instead of 20.0%")
+        assert (warning.code, warning.devices) == ("devices-ignored", (4,))
+        assert warning.text.endswith("influence 0.0% instead of 20.0%")
 
     def test_exclude_small_and_rarely_sampled_devices(self) -> None:
         small = with_samples(measured(influence=[0.2475] * 4 + [0.01]), 99, 99, 99, 99, 4)

@@ -137,7 +137,11 @@ class TestWarnings:
         table = table_of(totals, names=("Lyon", "", ""))
 
         assert table.coverage() == {"accuracy": Coverage(sites=2, of=3, samples=0.4)}
-        assert table.warnings() == [
+        assert [(warning.code, warning.devices) for warning in table.warnings()] == [
+            ("last-rounds-lack-devices", (0,)),
+            ("metrics-lack-devices", (0,)),
+        ]
+        assert [warning.text for warning in table.warnings()] == [
             "the last rounds lack the updates of 1 of 3 devices with 60% of the samples, so the "
             "model may be worse on their data: device 0 (Lyon) last counted in round 0 "
             "(signal in round 1)",
@@ -154,8 +158,8 @@ class TestWarnings:
 
         (warning,) = table_of(totals).warnings()
 
-        assert "final" in warning
-        assert "device 0" in warning
+        assert warning.code == ("metrics-lack-devices" if evaluating else "final-evaluation-failed")
+        assert warning.devices == (0,)
 
     @pytest.mark.parametrize(
         ("last_rounds", "warns"),
@@ -183,7 +187,7 @@ class TestWarnings:
         ]
         assert str(table.coverage()["accuracy"]) == "2 of 2 devices"
         (warning,) = table.warnings()
-        assert "before and after the retirement of device 0" in warning
+        assert (warning.code, warning.devices) == ("metrics-span-retirement", (0,))
 
     def test_ignore_a_simulated_attacker(self) -> None:
         totals = totals_of(failed(1, "disconnected") | reported(0, 0, 2))
@@ -195,17 +199,19 @@ class TestWarnings:
         upgraded = {"script_versions": dict.fromkeys("012", "b")}
 
         assert table_of(totals_of(first, first)).warnings() == []
-        assert table_of(totals_of(first, {}, upgraded, restart_after=2)).warnings() == [
-            "the script's version changed during the run: devices 0-2 from a to b in round 2"
-        ]
+        (warning,) = table_of(totals_of(first, {}, upgraded, restart_after=2)).warnings()
+        assert (warning.code, warning.devices) == ("run-mixes-script-versions", (0, 1, 2))
+        assert warning.text.endswith("devices 0-2 from a to b in round 2")
 
     def test_name_the_rarest_version_first_and_skip_unknown_ones(self) -> None:
         devices = Devices(count=4)
 
         warning = describe_versions({0: "new", 1: "new", 2: "old", 3: ""}, devices)
 
-        assert ": old on device 2, new on devices 0-1;" in warning
-        assert describe_versions({0: "new", 3: ""}, devices) == ""
+        assert warning is not None
+        assert (warning.code, warning.devices) == ("script-versions-differ", (0, 1, 2))
+        assert ": old on device 2, new on devices 0-1;" in warning.text
+        assert describe_versions({0: "new", 3: ""}, devices) is None
 
 
 @pytest.mark.parametrize(

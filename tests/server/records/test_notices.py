@@ -9,8 +9,10 @@ from support.notices import codes, notices_in, only_notice
 import comlad
 from comlad.errors import Notice
 from comlad_server.events import EventLog, warning_event
-from comlad_server.records.notices import RunNotices, notices_from_json, notices_to_json
+from comlad_server.records import from_json_values, to_json_values
+from comlad_server.records.notices import RunNotices
 from comlad_server.setup import _prepared
+from comlad_server.storage.run_file import StartFacts
 
 SLOW = Notice("slow", "device 3 is slow: 100% of {rounds}", devices=(3,))
 FULL = Notice("full", "the disk is full")
@@ -37,14 +39,10 @@ def test_repeats_incidents_but_not_conditions() -> None:
 
 
 def test_a_result_file_has_the_sentences_and_the_codes() -> None:
-    table = json.loads(json.dumps(notices_to_json([SLOW, FULL])))
+    table = json.loads(json.dumps(to_json_values(StartFacts(1, notices=(SLOW, FULL)))))
 
     assert table["warnings"] == [SLOW.text, FULL.text]
-    assert notices_from_json(table) == [SLOW, FULL]
-
-
-def test_keeps_the_sentences_of_a_file_without_codes() -> None:
-    assert notices_from_json({"warnings": ["old"]}) == [Notice("from-earlier-version", "old")]
+    assert from_json_values(table, StartFacts).notices == (SLOW, FULL)
 
 
 def test_the_json_log_has_the_code_and_the_devices(caplog: pytest.LogCaptureFixture) -> None:

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 from support.run_events import CLAIMED, round_event
 from support.samples import small
+from support.summaries import session_summary
 
 from comlad.experiment import read_experiment
 from comlad.rounds import ServerState
@@ -88,7 +89,7 @@ def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:
     session = Session(prepared)
     for each in records:
         session.add(each)
-    return session.summary("inprocess", 0.0, {})
+    return session_summary(session)
 
 
 class TestSummary:

@@ -12,6 +12,7 @@ import pytest
 from msgspec import structs
 from support.arrival_samples import Timetable
 from support.feature_pairs import BASE, FEATURES
+from support.summaries import session_summary
 
 from comlad.arrays.memory import spool_to, spooled
 from comlad.config import with_assignments
@@ -19,7 +20,13 @@ from comlad.errors import ConfigError, RoundError
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.coordinator import Coordinator, TallyPolicy
-from comlad_server.records import Participation, RoundRecord, model_sha256, skipped_too_many
+from comlad_server.records import (
+    Participation,
+    RoundRecord,
+    Summary,
+    model_sha256,
+    skipped_too_many,
+)
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
 ASYNCHRONOUS = "devices.max_staleness=4"
@@ -243,10 +250,10 @@ def test_filling_the_cache_does_not_count_toward_max_skipped(
     simulation = Simulation(prepared)
     records(simulation)
 
-    summary = simulation.session.summary("inprocess", 0, {})
+    summary = session_summary(simulation.session)
 
     assert summary["skipped"]["rounds"] > 0.25 * rounds
-    assert skipped_too_many(summary) == fails
+    assert skipped_too_many(Summary.from_json(summary)) == fails
 
 
 @pytest.mark.sampled
@@ -303,7 +310,7 @@ def test_refuses_audits_that_need_a_devices_private_state() -> None:
 def summary(*assignments: str, seconds: Sequence[float]) -> dict[str, Any]:
     simulation = Simulation(experiment("rounds=60", *assignments), arrivals=Timetable(seconds))
     records(simulation)
-    return simulation.session.summary("inprocess", 0.0, {})
+    return session_summary(simulation.session)
 
 
 def test_the_summary_has_each_devices_staleness_and_share_of_the_rounds() -> None:

@@ -12,7 +12,7 @@ from support.samples import small
 
 from comlad.errors import ConfigError, Notice
 from comlad.rounds import Evaluation, ServerState
-from comlad_server.records import DeviceEvaluation
+from comlad_server.records import BestModel, DeviceEvaluation
 from comlad_server.session._selection import Selection
 from comlad_server.session._selection_warnings import SelectionWarnings
 
@@ -167,7 +167,7 @@ def test_counts_evaluations_that_improve_too_little_or_are_not_finite() -> None:
         selection = selection.after_server_evaluation(ServerState(t, MODEL), {"a": value})
 
     assert selection.should_stop
-    assert selection.summary() == {"best": {"metric": "a", "value": 0.8, "rounds": 2}}
+    assert selection.summary() == BestModel(metric="a", value=0.8, rounds=2)
 
 
 def test_forgets_a_saved_model_that_a_different_metric_selected() -> None:

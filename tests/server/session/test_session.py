@@ -6,11 +6,12 @@ from typing import Any
 import pytest
 from support.reply_samples import reply_to
 from support.samples import fresh_rng, small
+from support.summaries import VERSIONS, session_summary
 
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceStates, device_messages, process_groups
-from comlad_server.records import RoundRecord
+from comlad_server.records import EngineFacts, RecorderFacts, RoundRecord
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, prepare
 
@@ -46,7 +47,7 @@ def run(
                 reply = reply_to(assignment, [payloads[device] for device in devices])
                 assert opened.inbox.receive(devices, reply) == []
         records.append(session.record(session.close_round(opened)))
-    return session.summary("inprocess", 0.0, {}), records
+    return session_summary(session), records
 
 
 EXPERIMENTS: dict[str, dict[str, Any]] = {
@@ -151,7 +152,7 @@ def test_reports_the_round_of_the_last_evaluation() -> None:
         if record.metrics:
             loss = record.metrics["loss"]
 
-    summary = session.summary("inprocess", 0.0, {})
+    summary = session_summary(session)
     assert (summary["rounds"], summary["evaluated"]) == (5, 3)
     assert summary["loss"]["final"] == loss
 
@@ -174,7 +175,8 @@ def test_summarizes_a_run_that_was_stopped_early() -> None:
     session = Session(small())
     session.failure = RoundError("stopped by hand", code="stopped")
 
-    summary = session.summary("processes", 2.5, {"python": "3"}, strangers=1)
+    engine = EngineFacts("processes", 2.5, strangers=1)
+    summary = session.summary(engine, RecorderFacts(VERSIONS)).to_json()
 
     assert session.is_over
     assert summary["stopped"] == "stopped by hand"

@@ -9,6 +9,7 @@ import pytest
 from support.attack_samples import ATTACKS_TO_TRY, attack_of
 from support.expected_errors import raises
 from support.samples import name_of, small, tables
+from support.summaries import session_summary
 
 from comlad.algorithms.attacks import StatefulAttack
 from comlad.experiment import fixed_settings, read_experiment
@@ -43,7 +44,7 @@ def run(prepared: PreparedRun, resume: bool) -> tuple[dict[str, Any], list[dict[
         if resume:
             snapshot = through_a_file(simulation.snapshot())
             simulation = Simulation(prepared, participation=PARTICIPATION, snapshot=snapshot)
-    return simulation.session.summary("inprocess", 0.0, {}), lines
+    return session_summary(simulation.session), lines
 
 
 def eleven(changes: dict[str, Any]) -> PreparedRun:

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 from support.expected_errors import raises
 from support.samples import small
+from support.summaries import summary_with
 
 from comlad_server.records import Participation, RoundRecord
 from comlad_server.session import Session
@@ -102,7 +103,7 @@ class TestResumedRun:
     def test_removes_the_summary_and_the_model(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 2, rounds=2)
         with resume(tmp_path) as results:
-            results.finish_run(PREPARED, Session(PREPARED), {"rounds": 2})
+            results.finish_run(PREPARED, Session(PREPARED), summary_with(rounds=2))
 
         resume(tmp_path).close()
 
@@ -175,12 +176,12 @@ def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
     network = Mock(export=lambda _, draft: write(draft / "nested/weights.bin", "weights"))
     prepared = Mock(experiment=EXPERIMENT, data=PREPARED.data, objective=network)
     with Results(tmp_path, EXPERIMENT) as results:
-        results.finish_run(prepared, Session(PREPARED), {"rounds": 2})
+        results.finish_run(prepared, Session(PREPARED), summary_with(rounds=2))
     notes = write(tmp_path / "fine-tuned/notes.md")
 
     with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
         assert list(notes.parent.iterdir()) == [notes]
-        results.finish_run(prepared, Session(PREPARED), {"rounds": 2})
+        results.finish_run(prepared, Session(PREPARED), summary_with(rounds=2))
 
     assert (tmp_path / "fine-tuned/nested/weights.bin").exists()
     assert (tmp_path / "fine-tuned.orig-1/notes.md").read_text() == "unrelated"

@@ -20,7 +20,6 @@ from comlad.rounds.privacy._settings import (
     Privacy,
     check_delta,
     check_guarantee,
-    describe_guarantee,
 )
 
 __all__ = [
@@ -32,7 +31,6 @@ __all__ = [
     "Privacy",
     "check_delta",
     "check_guarantee",
-    "describe_guarantee",
     "epsilon_of",
     "mu_of",
     "noisy_gradients",

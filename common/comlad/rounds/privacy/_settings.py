@@ -6,10 +6,9 @@ joins.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from textwrap import wrap
-from typing import Any, Literal, cast
+from typing import Literal, cast
 
 import numpy as np
 
@@ -21,7 +20,6 @@ from comlad.rounds.privacy._mechanism import (
     MAX_EPSILON,
     MIN_DELTA,
     SimulatedMechanism,
-    epsilon_of,
     mu_of,
 )
 
@@ -56,7 +54,6 @@ NO_REPORTS = (
 )
 # A larger ε triggers a warning, following the advice of Ponomareva et al., arXiv 2303.00654.
 _WEAK_EPSILON = 10
-_SUMMARY_WIDTH = 88  # in characters
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,43 +94,6 @@ class Privacy:
     def simulated(self, rounds: int) -> SimulatedMechanism:
         """Return a mechanism with seeded noise that spends the budget ε in `rounds` rounds."""
         return SimulatedMechanism(self.clip, self.sigma(rounds))
-
-    def guarantee(self, rounds: int, sent: int = 0) -> dict[str, Any]:
-        """Describe the guarantee and its limits, for the key `privacy` of summary.json.
-
-        Args:
-            rounds: T, the number of rounds for which the noise was calibrated.
-            sent: The largest number of rounds that the server has sent to any device. If it exceeds
-                T, the result has the correspondingly larger ε, and the original budget is under
-                "planned".
-        """
-        sigma = self.sigma(rounds)
-        budget: dict[str, Any] = {"epsilon": self.epsilon, "rounds": rounds}
-        if sent > rounds:
-            mu = sent**0.5 / sigma
-            epsilon = np.ceil(1e4 * epsilon_of(mu, self.delta)) / 1e4  # rounded up to 4 decimals
-            budget = {"epsilon": float(epsilon), "rounds": sent, "planned": budget}
-
-        everybody = "the server, other devices, readers of the model"
-        return {
-            "mode": self.mode,
-            **budget,
-            "delta": self.delta,
-            "unit": "record",
-            "neighbours": "one record replaced by an empty one",
-            "against": everybody if self.is_protected else "nobody",
-            "clip": self.clip,
-            "noise": sigma,
-            "sampling": "all records",
-            "not_covered": [
-                "choices made by looking at the data",
-                "time that a device takes",
-                "earlier runs without a ledger",
-                "other runs (the ledgers add them)",
-                "the number of records and the columns",
-                "the server's own samples",
-            ],
-        }
 
     def check_problem(self, problem: Problem) -> None:
         """Raise ConfigError if a device would leak statistics of its records during setup."""
@@ -268,20 +228,3 @@ def _describe_accuracy_loss(noise: float) -> str:
     if noise > 0.6:
         return "to lose several points of accuracy"
     return "a small loss of accuracy"
-
-
-def describe_guarantee(guarantee: Mapping[str, Any]) -> list[str]:
-    """Format the result of `Privacy.guarantee` as lines of a run's summary."""
-    budget = "epsilon = {epsilon:g}, delta = {delta:g} per record over {rounds} rounds"
-    lines = [budget.format(**guarantee)]
-    if "planned" in guarantee:
-        plan = "{epsilon:g} over {rounds} rounds".format(**guarantee["planned"])
-        lines.append(f"an upper bound, because rounds were resent; the plan was {plan}")
-
-    if guarantee["mode"] == "protected":
-        lines.append(f"against {guarantee['against']}")
-        not_covered = "; ".join(guarantee["not_covered"])
-        lines.extend(wrap(f"not covered: {not_covered}", _SUMMARY_WIDTH))
-    else:
-        lines.append(SIMULATED)
-    return lines

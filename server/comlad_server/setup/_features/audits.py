@@ -1,8 +1,10 @@
 """Set up [audit]: resolve its defaults, warn about risks, and install its round hooks."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, cast
+
+from msgspec import structs
 
 from comlad.algorithms.aggregation import AdaptiveRobustClipping, Clipping, Mean, MeanOfSenders
 from comlad.algorithms.coding import CODINGS, Cyclic, DecodableCoding
@@ -21,8 +23,8 @@ from comlad_server.audit import (
     why_tolerance_is_unsafe,
 )
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import Totals
-from comlad_server.setup._loaded import Feature, Hooks, HookStates
+from comlad_server.records import JobSummary
+from comlad_server.setup._loaded import Feature, Hooks, HookStates, RunOutcome
 from comlad_server.stages import Method
 
 
@@ -138,8 +140,9 @@ class Audits(Feature):
             if auditor.has_commitments:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
-    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        return {"audit": totals.audit_summary(self.experiment.subsets_per_device)}
+    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
+        audit = run.totals.audit_summary(self.experiment.subsets_per_device)
+        return structs.replace(summary, audit=audit)
 
 
 def reassigns_subsets(experiment: Experiment) -> bool:

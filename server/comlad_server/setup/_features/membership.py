@@ -3,14 +3,16 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from msgspec import structs
+
 from comlad.config import format_ids
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, Membership
-from comlad_server.records import Totals
+from comlad_server.records import JobSummary
 from comlad_server.rounds import RoundHook
-from comlad_server.setup._loaded import Feature, Hooks, HookStates
+from comlad_server.setup._loaded import Feature, Hooks, HookStates, RunOutcome
 from comlad_server.stages import Method
 
 
@@ -40,9 +42,8 @@ class ChangingMembership(Feature):
     ) -> Hooks:
         return [_MembershipRecorder(coordinator)]
 
-    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        changes = totals.membership_changes
-        return {"membership_changes": changes} if changes else {}
+    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
+        return structs.replace(summary, membership_changes=run.totals.membership_changes)
 
 
 class _MembershipRecorder(RoundHook):

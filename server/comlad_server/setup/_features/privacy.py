@@ -1,13 +1,15 @@
 """Set up [privacy]: its checks, its description, and the noisy local update."""
 
-from collections.abc import Mapping
 from typing import Any, cast
+
+import numpy as np
+from msgspec import structs
 
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
-from comlad.rounds.privacy import NO_REPORTS, Privacy, check_delta, with_noise
-from comlad_server.records import Totals
-from comlad_server.setup._loaded import Feature
+from comlad.rounds.privacy import NO_REPORTS, Privacy, check_delta, epsilon_of, with_noise
+from comlad_server.records import JobSummary, PrivacyBudget, PrivacyGuarantee
+from comlad_server.setup._loaded import Feature, RunOutcome
 from comlad_server.stages import Method
 
 
@@ -43,5 +45,47 @@ class DifferentialPrivacy(Feature):
     def adapt(self, method: Method) -> Method:
         return with_noise(method, self.settings.simulated(self.experiment.rounds))
 
-    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        return {"privacy": self.settings.guarantee(self.experiment.rounds)}
+    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
+        guarantee = _guarantee(self.settings, self.experiment.rounds, run.sent_rounds)
+        return structs.replace(summary, privacy=guarantee)
+
+
+def _guarantee(privacy: Privacy, rounds: int, sent: int) -> PrivacyGuarantee:
+    """Describe the guarantee and its limits.
+
+    Args:
+        privacy: The [privacy] table.
+        rounds: T, the number of rounds for which the noise was calibrated.
+        sent: The largest number of rounds that the server has sent to any device. If it exceeds T,
+            the result has the correspondingly larger ε, and the original budget is `planned`.
+    """
+    sigma = privacy.sigma(rounds)
+    epsilon = privacy.epsilon
+    planned = None
+    if sent > rounds:
+        planned = PrivacyBudget(epsilon, rounds)
+        mu = sent**0.5 / sigma
+        epsilon = float(np.ceil(1e4 * epsilon_of(mu, privacy.delta)) / 1e4)  # rounded up
+
+    everybody = "the server, other devices, readers of the model"
+    return PrivacyGuarantee(
+        mode=privacy.mode,
+        epsilon=epsilon,
+        rounds=max(rounds, sent),
+        planned=planned,
+        delta=privacy.delta,
+        unit="record",
+        neighbours="one record replaced by an empty one",
+        against=everybody if privacy.is_protected else "nobody",
+        clip=privacy.clip,
+        noise=sigma,
+        sampling="all records",
+        not_covered=[
+            "choices made by looking at the data",
+            "time that a device takes",
+            "earlier runs without a ledger",
+            "other runs (the ledgers add them)",
+            "the number of records and the columns",
+            "the server's own samples",
+        ],
+    )

@@ -1,14 +1,14 @@
 """Set up [problem] weights = "samples": updates are weighted by their devices' sample counts."""
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Iterator
+
+from msgspec import structs
 
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.problems.datasets import weights_by_samples
-from comlad_server.records import Totals
-from comlad_server.records.notices import notices_to_json
-from comlad_server.setup._loaded import Feature, LoadedRun
+from comlad_server.records import JobSummary, WeightSummary
+from comlad_server.setup._loaded import Feature, LoadedRun, RunOutcome
 
 
 class SampleWeights(Feature):
@@ -32,20 +32,22 @@ class SampleWeights(Feature):
             "are unverified; to lift the cap, set devices.samples to verified counts"
         ]
 
-    def summary(self, samples: Mapping[int, int], totals: Totals) -> dict[str, Any]:
-        weighting = self.experiment.weighting(samples)
+    def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
+        if not run.samples:
+            return summary
+        weighting = self.experiment.weighting(run.samples)
         aggregation = self.experiment.aggregator
         devices = self.experiment.devices
         members = [device for device in weighting.weights if devices.is_member(device)]
-        weights = {
-            "by_device": {str(device): weighting.weights[device] for device in members},
-            "tolerated": weighting.byzantine_weight(),
-            "unprotected": weighting.unprotected(aggregation),
-            "overstated": sorted(weighting.overstated),
-            "capped": sorted(weighting.capped),
-            **notices_to_json(weighting.warnings(aggregation)),
-        }
-        return {"weights": weights} if samples else {}
+        weights = WeightSummary(
+            by_device={device: weighting.weights[device] for device in members},
+            tolerated=weighting.byzantine_weight(),
+            unprotected=list(weighting.unprotected(aggregation)),
+            overstated=sorted(weighting.overstated),
+            capped=sorted(weighting.capped),
+            notices=tuple(weighting.warnings(aggregation)),
+        )
+        return structs.replace(summary, weights=weights)
 
 
 def sample_counts(run: LoadedRun) -> dict[int, int]:

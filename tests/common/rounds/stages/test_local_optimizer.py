@@ -11,6 +11,7 @@ from support.attack_samples import BACKDOORS, DEFAULT_ATTACKS
 from support.expected_errors import raises
 from support.recursions import RECURSIONS
 from support.samples import dense, draws, exchanging, small, with_estimator
+from support.summaries import session_summary
 
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.experiment import read_experiment
@@ -60,7 +61,7 @@ def messages(
 def finish(simulation: Simulation) -> dict[str, Any]:
     while not simulation.session.is_over:
         simulation.record(simulation.run_round())
-    return simulation.session.summary("", 0, {})
+    return session_summary(simulation.session)
 
 
 @pytest.mark.parametrize("coordinates", PRESETS)

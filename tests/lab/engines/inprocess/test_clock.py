@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.notices import notices_in
+from support.summaries import session_summary
 
 from comlad.config import with_assignments
 from comlad.errors import ConfigError, Notice, RoundError
@@ -263,7 +264,7 @@ def test_reports_no_total_time_if_the_clock_began_at_a_resume() -> None:
 
     records(resumed := Simulation(experiment("network.compute_s=1"), snapshot=first.snapshot()))
 
-    assert "simulated_seconds" not in resumed.session.summary("inprocess", 0, {})
+    assert "simulated_seconds" not in session_summary(resumed.session)
 
 
 @pytest.mark.parametrize(
@@ -303,8 +304,8 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
     def warnings(*more: str) -> list[Notice]:
         slow = "network.compute_s=[1, 1, 1, 1, 50]", 'coding.tasks="fixed"', f"devices.{setting}"
         records(simulation := Simulation(experiment(*slow, *more)))
-        found = notices_in(simulation.session.summary("inprocess", 0, {}))
-        return [each for each in found if each.devices]
+        found = notices_in(session_summary(simulation.session))
+        return [each for each in found if each.code.startswith(("replies-", "updates-"))]
 
     (warning,) = warnings()
 

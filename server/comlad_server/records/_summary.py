@@ -1,0 +1,168 @@
+"""The summary of a run, which is the contents of summary.json; see docs/reference/result-files.md.
+
+`Session.summary` builds it once, and each field has one source:
+
+    JobSummary      the experiment, its model and its features (`comlad_server.setup`)
+    EngineFacts     the server or the in-process engine
+    RecorderFacts   the run's directory (`RunRecorder`)
+    other fields    the session's totals, its model selection and its review of the devices
+
+Only `network` is added later, because the link emulator outlives the server. The field names are
+the keys of the file, and a field with its default value is omitted there.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Self
+
+from msgspec import UNSET, Struct, UnsetType
+from msgspec.structs import replace
+
+from comlad.errors import Notice
+from comlad.wire import Bytes, DeviceBytes
+from comlad_server.records._device_record import DeviceRow
+from comlad_server.records._json import from_json_values, to_json_values
+from comlad_server.records._line import DeviceId, StreamBytes
+from comlad_server.records._script_period import ScriptPeriod
+from comlad_server.records._summary_parts import (
+    AuditSummary,
+    BestModel,
+    DeviceClaims,
+    EmulatedNetwork,
+    Faults,
+    FinalModelDelivery,
+    Losses,
+    MembershipChange,
+    ModelMetrics,
+    Overhead,
+    PrivacyGuarantee,
+    ReportedMetrics,
+    SetupBytes,
+    SkippedRounds,
+    StateMemory,
+    Traffic,
+    UpdateUsage,
+    Versions,
+    WeightSummary,
+)
+from comlad_server.records.notices import align_warnings
+from comlad_server.records.restarts import Restart
+
+
+class JobSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields of `Summary` that depend on the experiment. A metric is None if not finite."""
+
+    experiment: dict[str, Any]  # the tables of experiment.toml
+    rounds: int  # the number of closed rounds, including rolled-back ones
+    loss: Losses | None = None  # None if the server measures no loss
+    accuracy: float | UnsetType | None = UNSET  # of the final model; UNSET if it is not measured
+    metrics: dict[str, float | None] = {}  # the final model's other metrics, by name
+    initial: ModelMetrics  # of the initial model; empty if the server cannot evaluate
+    evaluated: int | None = None  # the rounds before the last evaluation, if more have followed
+    recall: dict[str, float] = {}  # of the final model, by class
+    model_sha256: str  # the digest of the final model and its buffers
+
+    memory: StateMemory | None = None  # None if the method keeps no state for each device
+    lost_states: dict[DeviceId, int] = {}  # how often each device lost unrecoverable state
+    configured_byzantine: list[DeviceId] | None = None  # None if the attackers are redrawn
+    decode_failed: int | None = None  # a number of rounds; None without a decodable gradient code
+
+    # Each of these fields belongs to one feature.
+    audit: AuditSummary | None = None  # None without [audit]
+    privacy: PrivacyGuarantee | None = None  # None without [privacy]
+    weights: WeightSummary | None = None  # None unless updates are weighted by sample counts
+    membership_changes: list[MembershipChange] = []  # in the order of their rounds
+
+
+class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
+    """The result of a run that has ended."""
+
+    best: BestModel | None = None  # None unless [evaluation] has selected a model
+    sites: ReportedMetrics | None = None  # the latest combined metrics of the devices
+    site_table: list[DeviceRow] = []  # one row for each device
+    claimed: dict[DeviceId, DeviceClaims] = {}  # unverified statements of the devices
+    mismatched_builds: dict[DeviceId, str] = {}  # builds whose results differ from the server's
+    staleness: dict[DeviceId, UpdateUsage] = {}  # empty unless the run is asynchronous
+    skipped: SkippedRounds | None = None  # None if every round has changed the model
+    accepted: int  # the number of accepted replies
+    faults: Faults  # the other replies, and the rejected connections
+    utilization: float | None = None  # the share of its time that the median device computed
+
+    bytes: Bytes  # the traffic of all rounds
+    devices: DeviceBytes  # the same traffic by device
+    streams: list[StreamBytes]  # the traffic that the devices of a connection share
+    overhead: dict[str, Overhead] = {}  # by direction; empty if TCP bytes were not counted
+    setup: SetupBytes = {}  # the traffic outside of rounds; empty for an in-process run
+    unfinished: Traffic | None = None  # the part of `bytes` in rounds without a record
+    network: EmulatedNetwork | None = None  # None unless the links were emulated
+    final_model: FinalModelDelivery | None = None  # None if no device has asked for the model
+
+    engine: str  # "processes" or "inprocess"
+    transport: str | None = None  # the type of connection; None for an in-process run
+    versions: Versions  # of the software that has produced the result
+    wall_seconds: float  # the real duration, including the time before restarts
+    simulated_seconds: float | None = None  # None unless time is simulated
+    run_id: str | None = None  # None if the run has no directory
+    script_history: list[ScriptPeriod] = []  # the facts that the training scripts received
+    resumed: list[Restart] = []  # one entry for each restart
+    checkpoint_interval_s: int = 0  # 0 unless slow checkpoints were postponed
+
+    provisional: bool = False  # True until the server has delivered the final model
+    stopped: str | None = None  # why the run failed or was stopped; None if it has finished
+    stopped_early: bool = False  # True if early stopping has ended the run
+    warnings: tuple[str, ...] = ()  # the texts of `notices`, which need not be passed
+    notices: tuple[Notice, ...] = ()  # the warnings about the run's course and result
+
+    def __post_init__(self) -> None:
+        align_warnings(self)
+
+    @property
+    def all_notices(self) -> tuple[Notice, ...]:
+        """The warnings about the sample weights, followed by `notices`."""
+        if self.weights is None:
+            return self.notices
+        return (*self.weights.notices, *self.notices)
+
+    def with_network(self, network: EmulatedNetwork, warnings: Sequence[Notice]) -> Self:
+        """Return a copy with the measurements and the warnings of the link emulator."""
+        notices = (*self.notices, *warnings)
+        texts = tuple(notice.text for notice in notices)
+        return replace(self, network=network, notices=notices, warnings=texts)
+
+    def to_text(self) -> str:
+        """The text of summary.json."""
+        return json.dumps(to_json_values(self), indent=2) + "\n"
+
+    def to_json(self) -> dict[str, Any]:
+        """The contents of summary.json, exactly as `json.load` returns them."""
+        return dict(json.loads(self.to_text()))
+
+    @classmethod
+    def from_json(cls, table: Mapping[str, Any]) -> Self:
+        """The inverse of `to_json`; raises ValueError if a key is missing or has a wrong type."""
+        return from_json_values(table, cls)
+
+
+class EngineFacts(Struct, frozen=True):
+    """The inputs of a summary that only the engine knows; see `Summary` for most fields."""
+
+    engine: str
+    wall_seconds: float
+    transport: str | None = None
+    setup: SetupBytes = {}
+    unfinished: Traffic | None = None
+    final_model: FinalModelDelivery | None = None
+    provisional: bool = False
+    strangers: int = 0  # the connections that were rejected before a device joined
+    sent_rounds: int = 0  # the most rounds that any device was sent; 0 if they are not counted
+    warnings: Sequence[Notice] = ()  # they come first among the summary's warnings
+
+
+class RecorderFacts(Struct, frozen=True):
+    """The inputs of a summary that a `RunRecorder` knows; see `Summary` for the fields."""
+
+    versions: Versions
+    run_id: str | None = None
+    script_history: Sequence[ScriptPeriod] = ()
+    resumed: Sequence[Restart] = ()
+    checkpoint_interval_s: int = 0

@@ -1,0 +1,245 @@
+"""The types of the nested fields of `Summary`. Their field names are keys of summary.json."""
+
+from collections.abc import Mapping
+from typing import Self
+
+from msgspec import UNSET, Struct, UnsetType
+
+from comlad.errors import Notice
+from comlad.wire import Bytes, DeviceBytes
+from comlad_server.records._coverage import Coverage
+from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._line import DeviceId, StreamBytes
+from comlad_server.records._metrics import Metrics
+from comlad_server.records.notices import align_warnings
+
+# The bytes outside of rounds, by direction and layer. A count is None if it was not measured.
+SetupBytes = Mapping[str, Mapping[str, int | None]]
+
+
+class Losses(Struct, frozen=True):
+    """The loss at both ends of a run; None if it is not finite."""
+
+    initial: float | None
+    final: float | None
+
+
+class ModelMetrics(Struct, frozen=True, omit_defaults=True):
+    """The server's metrics of a model. None is not finite, and UNSET is not measured."""
+
+    loss: float | UnsetType | None = UNSET
+    accuracy: float | UnsetType | None = UNSET
+    metrics: dict[str, float | None] = {}  # any other metrics, by name
+
+    @classmethod
+    def of(cls, metrics: Metrics) -> Self:
+        others = dict(metrics)
+        loss = others.pop("loss", UNSET)
+        accuracy = others.pop("accuracy", UNSET)
+        return cls(loss, accuracy, others)
+
+    def by_name(self) -> Metrics:
+        """The inverse of `of`."""
+        top_level = {"loss": self.loss, "accuracy": self.accuracy}
+        measured = {name: value for name, value in top_level.items() if value is not UNSET}
+        return measured | self.metrics
+
+
+class BestModel(Struct, frozen=True):
+    """The model in best/."""
+
+    metric: str  # the name of the monitored metric
+    value: float  # the model's value of that metric
+    rounds: int  # the number of rounds that produced the model
+
+
+class ReportedMetrics(Struct, frozen=True):
+    """The combined metrics that the devices computed on their own held-out samples."""
+
+    rounds: int  # the number of rounds that produced their model
+    metrics: dict[str, float]  # by name
+    reporters: dict[str, list[DeviceId]] = {}  # the devices behind each metric
+    coverage: dict[str, Coverage] = {}  # of each metric
+
+
+class DeviceClaims(Struct, frozen=True, omit_defaults=True):
+    """The final value of a device's `Claims`. A field is None if the device has not stated it."""
+
+    samples: int | None = None  # the number of training samples
+    held_out: int | None = None  # the number of held-out samples
+    cut_short: int | None = None  # the number of rounds in which a time budget cut its steps short
+    mean_steps: float | None = None  # in those rounds
+    round: int | None = None  # of its latest metrics
+    metrics: Mapping[str, float] | None = None  # by name
+
+
+class UpdateUsage(Struct, frozen=True):
+    """How an asynchronous run has used the updates of a device."""
+
+    replies: int  # the number of accepted replies
+    counted: float | None  # the share of the steps that used its update
+    mean: float | None  # the mean staleness in rounds; None if no update was used
+
+
+class SkippedRounds(Struct, frozen=True, omit_defaults=True):
+    """The rounds that did not change the model."""
+
+    rounds: int  # their number
+    last: str  # the reason for the last one
+    warm_up: int = 0  # the number of those that only filled the cache before the first step
+
+    @property
+    def after_warm_up(self) -> int:
+        return self.rounds - self.warm_up
+
+
+class Faults(Struct, frozen=True):
+    """The numbers of faulty replies and connections."""
+
+    missing: int
+    rejected: int
+    stray: int
+    by_device: dict[DeviceId, dict[str, int]] = {}  # the same three counts, unless all are 0
+    strangers: int = 0  # the connections that were rejected before a device joined
+
+
+class StateSize(Struct, frozen=True):
+    vectors: int  # the number of vectors for each device
+    bytes: int
+
+
+class StateMemory(Struct, frozen=True):
+    """The size of the per-device states, such as momentum."""
+
+    server: StateSize  # its bytes are the total for all devices
+    device: StateSize
+
+
+class Traffic(Struct, frozen=True):
+    """The bytes of one or more rounds, with the keys of a line of rounds.jsonl."""
+
+    bytes: Bytes  # the totals
+    devices: DeviceBytes  # the same bytes by device
+    streams: list[StreamBytes] = []  # the bytes that the devices of a connection share
+    framing: Mapping[str, Mapping[str, int]] = {}  # counts of messages, frames and packets
+
+
+class Overhead(Struct, frozen=True, omit_defaults=True):
+    """The bytes that transport adds to the messages of one direction, by cause."""
+
+    messages: int  # the number of messages
+    grpc_prefix: int
+    http2_frames: int
+    rest: int
+    estimated: list[str] = []  # the names of the fields that are estimates
+    retransmitted: int | None = None  # as devices report it; None for the downlink
+    packets: int | None = None  # the number of packets; None unless link bytes were counted
+    packet_headers: int | None = None
+
+
+class FinalModelDelivery(Struct, frozen=True, omit_defaults=True):
+    """The delivery of the final model to the devices that have asked for it."""
+
+    bytes: int  # the size of one download; 0 if the model is not sent
+    received: list[DeviceId]
+    missing: list[DeviceId]  # the devices that have not confirmed it
+    cost_in_rounds: float | None = None  # the size, as a multiple of one round's download
+    cut_off: list[DeviceId] = []  # the devices whose download the server has ended
+
+
+class EmulatedLink(Struct, frozen=True, omit_defaults=True):
+    """The measurements of one emulated link."""
+
+    devices: str  # the ids behind it, such as "0-2"
+    up: dict[str, int]  # the counts of packets and bytes
+    down: dict[str, int]
+    seconds: dict[str, float] = {}  # the mean duration of each part of a round, if it is known
+
+
+class EmulatedNetwork(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The measurements of the link emulator."""
+
+    links: list[EmulatedLink]
+    late_seconds: float  # the time during which at least one packet was overdue
+    overruns: int  # the packets that were lost only because the emulator was too slow
+    round_seconds: dict[str, float] = {}  # the parts of a mean round on the slowest link
+    is_distorted: bool  # True if the emulator could not keep up
+
+
+class Versions(Struct, frozen=True):
+    """The versions that can affect numerical results."""
+
+    comlad: str
+    python: str
+    grpcio: str
+    protobuf: str
+    build: str  # the numerical libraries and the CPU type
+    numpy: str
+
+
+class SubsetGradients(Struct, frozen=True):
+    """The numbers of subset gradients that a run has computed, by purpose."""
+
+    devices: int
+    audits: int
+    rollbacks: int
+
+    @property
+    def total(self) -> int:
+        return self.devices + self.audits + self.rollbacks
+
+
+class AuditSummary(Struct, frozen=True, omit_defaults=True):
+    """The cost and the results of a run's audits."""
+
+    replies: int  # the number of recomputed replies
+    state_bytes: int  # the size of the states that devices uploaded
+    caught: list[Finding]  # the failed and the unfinished audits
+    rollbacks: list[RollbackRecord]
+    subset_gradients: SubsetGradients
+    suspended: list[DeviceId] = []  # the devices that still owe an audit their state
+
+
+class PrivacyBudget(Struct, frozen=True):
+    epsilon: float
+    rounds: int  # the number of rounds that spend it
+
+
+class PrivacyGuarantee(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The (ε, δ) guarantee of differential privacy, and its limits."""
+
+    mode: str | None  # "protected" or "simulated"
+    epsilon: float
+    rounds: int  # the number of rounds that ε covers
+    planned: PrivacyBudget | None = None  # the original budget, if resent rounds have raised ε
+    delta: float
+    unit: str  # the protected unit of data
+    neighbours: str  # the definition of neighboring datasets
+    against: str  # the parties from whom the records are protected
+    clip: float  # the largest norm of a per-sample gradient
+    noise: float  # the noise multiplier
+    sampling: str  # the records that each round uses
+    not_covered: list[str]  # the leaks that ε does not bound
+
+
+class WeightSummary(Struct, frozen=True):
+    """The aggregation weights of a run whose updates are weighted by sample counts."""
+
+    by_device: dict[DeviceId, int | float]
+    tolerated: int | float  # the total weight that attackers may hold
+    unprotected: list[DeviceId]  # their own weight exceeds what the aggregator can withstand
+    overstated: list[DeviceId]  # they claim more samples than [devices] samples allows
+    capped: list[DeviceId]  # a cap has lowered their weight
+    warnings: tuple[str, ...] = ()  # the texts of `notices`, which need not be passed
+    notices: tuple[Notice, ...] = ()
+
+    def __post_init__(self) -> None:
+        align_warnings(self)
+
+
+class MembershipChange(Struct, frozen=True):
+    """The devices that a resume has added and retired."""
+
+    round: int  # the first round with the new membership
+    added: list[int]
+    retired: list[int]
