@@ -170,7 +170,7 @@ def _format_report(
 
 
 def _device_table_lines(summary: Summary, status: RunStatus) -> list[str]:
-    """Return the lines of the table of sites, for the width of the terminal."""
+    """Return the lines of the device table, for the width of the terminal."""
     width = min(shutil.get_terminal_size((_MAX_WIDTH, 0)).columns, _MAX_WIDTH)
     table = partial(
         device_table,

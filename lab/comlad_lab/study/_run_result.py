@@ -104,9 +104,9 @@ class RunResult:
         is_simulated: Whether `seconds` is simulated rather than measured.
         closed: The number of rounds that `bytes` covers. If 0, `rounds[-1]` is used instead.
         versions: The versions of the libraries, as in summary.json.
-        partial_coverage: The sites that the last site metrics cover, such as "2 of 3 sites". It is
-            empty if they cover all sites.
-        script_versions: The distinct versions that the sites' scripts have reported, sorted.
+        partial_coverage: The devices that the last site metrics cover, such as "2 of 3 devices". It
+            is empty if they cover all devices.
+        script_versions: The distinct versions that the devices' scripts have reported, sorted.
         setup: Maps each direction to the mean TCP bytes per device outside of rounds, such as the
             download of the dataset. It is empty if they were not measured, as in a single process.
         members: The number of devices from which a round's participants are drawn. If 0,
@@ -362,8 +362,8 @@ def result_key(
         digest_of: Hashes a file; a caching version saves time when runs share their data.
         simulator: The variant's custom `Simulator`, if any.
         report: Whether honest devices report metrics on held-out local data.
-        on_federation: Whether a real federation computes the run. The key cannot cover the scripts and
-            the data of its sites.
+        on_federation: Whether a real federation computes the run. The key cannot cover the scripts
+            and the data of its devices.
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
@@ -518,8 +518,8 @@ class Evaluations:
     def _interruption_of(self, curve: Sequence[CurvePoint]) -> str | None:
         """Describe site metrics that stop early, so that the last ones cannot pass as the result.
 
-        Sites omit numbers that are not finite. A script that scores only inside its loop misses the
-        final model, so the last gap may be as long as the others.
+        Devices omit numbers that are not finite. A script that scores only inside its loop misses
+        the final model, so the last gap may be as long as the others.
         """
         if self._server_points or not self._site_metric_points:
             return None
@@ -529,7 +529,7 @@ class Evaluations:
             return None
         return (
             f"the site metrics end after {rounds[-1]} of {self._latest.rounds} rounds; the model "
-            "may have diverged, or too few sites have reported"
+            "may have diverged, or too few devices have reported"
         )
 
     def _add_site_metrics(self, combined: Mapping[str, float]) -> None:

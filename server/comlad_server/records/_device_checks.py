@@ -1,7 +1,7 @@
-"""Checks that point at a site that may be broken, or that the aggregator has ignored.
+"""Checks that point at a device that may be broken, or that the aggregator has ignored.
 
-They look for accidents. A careful attacker passes them all, and an honest site with unusual data
-can fail one, so a result never excludes a site. `python -m bench.broken_sites` measures how often
+They look for accidents. A careful attacker passes them all, and an honest device with unusual data
+can fail one, so a result never excludes a device. `python -m bench.broken_sites` measures how often
 they are right; see docs/results/broken-sites.md.
 """
 
@@ -15,36 +15,36 @@ from comlad_server.records._device_updates import DeviceUpdates
 
 Kind = Literal["large", "small", "loss", "opposed", "worse", "ignored"]
 
-# The limits of the relative norm of a site with the median number of samples.
+# The limits of the relative norm of a device with the median number of samples.
 _MAX_NORM = 4.0
 _MIN_NORM = 0.02
 # Scripts that report no sample counts may differ in size, so their upper limit is higher.
 _UNKNOWN_SIZE_ALLOWANCE = 1.5
-# Near convergence, most updates shrink, and a site with harder data stands out. The upper limit is
-# therefore higher for a site whose norm is below a fraction of the initial median.
+# Near convergence, most updates shrink, and a device with harder data stands out. The upper limit
+# is therefore higher for a device whose norm is below a fraction of the initial median.
 _SHRUNK_FRACTION = 0.75
 _MAX_SHRUNK_NORM = 20.0
-# The latest norms are judged only once a site has this many.
+# The latest norms are judged only once a device has this many.
 _MIN_NORM_COUNT = 3
 # The highest initial loss, as a multiple of the median. Its logarithm must also exceed a multiple
-# of the sites' typical deviation, because a pretrained model may suit the sites unequally.
+# of the devices' typical deviation, because a pretrained model may suit the devices unequally.
 _MAX_INITIAL_LOSS = 2.0
 _MAX_LOSS_DEVIATIONS = 4.0
-# Directions are judged only for sites with this many measurements in the early rounds.
+# Directions are judged only for devices with this many measurements in the early rounds.
 _MIN_EARLY_COUNT = 10
-# The least amount by which an opposed site's agreement is below that of every other site.
+# The least amount by which an opposed device's agreement is below that of every other device.
 _MIN_AGREEMENT_GAP = 0.05
-# The model is learning a site's data if its loss has fallen below this fraction of the initial one.
+# The model is learning a device's data if its loss is below this fraction of the initial one.
 _LEARNED_LOSS_RATIO = 0.5
-# An honest site's loss can rise too, so a risen loss needs a second sign. These are the highest
+# An honest device's loss can rise too, so a risen loss needs a second sign. These are the highest
 # multiples of the initial loss with a large relative norm, and with nearly the lowest agreement.
 _MAX_LOSS_RATIO = 2.5
 _LARGE_NORM = 2.0
 _MAX_DISAGREEING_LOSS_RATIO = 1.5
 _AGREEMENT_MARGIN = 0.1
-# An ignored site has less than this fraction of its expected influence.
+# An ignored device has less than this fraction of its expected influence.
 _MIN_INFLUENCE = 0.2
-# An aggregator such as Krum can miss a site by chance, but hardly after this many chances.
+# An aggregator such as Krum can miss a device by chance, but hardly after this many chances.
 _MIN_CHANCES = 5.0
 
 
@@ -61,11 +61,11 @@ def find_concerns(
     experiment: Mapping[str, Any],
     attackers: Collection[int] = (),
 ) -> dict[int, Concern]:
-    """Return one failed check of each site that has one, by device id.
+    """Return one failed check of each device that has one, by device id.
 
     Args:
         records: The records of the run's devices.
-        samples: The sample count, or None, of each site that still takes part.
+        samples: The sample count, or None, of each device that still takes part.
         experiment: The tables of the run's experiment.
         attackers: The simulated attackers, which the aggregator is meant to ignore.
     """
@@ -85,11 +85,11 @@ def find_concerns(
         uses_scripts = experiment.get("problem", {}).get("kind") == "external"
         initial_norm = records.updates.initial_norm or 0
         concerns.update(_unusual_norms(devices, samples, initial_norm, uses_scripts=uses_scripts))
-        # If a broken site dominates the aggregate, a healthy one can seem opposed. The same
+        # If a broken device dominates the aggregate, a healthy one can seem opposed. The same
         # holds for Krum, whose aggregate is a single update.
         if not concerns and aggregator.get("kind") != "krum":
             concerns.update(_opposed_device(devices))
-        # With a gradient code, a site's losses may belong to different subsets.
+        # With a gradient code, a device's losses may belong to different subsets.
         if not concerns and _keeps_data_apart(experiment):
             concerns.update(_device_with_risen_loss(devices))
 
@@ -112,7 +112,7 @@ def _unusual_norms(
     for device, updates in devices.items():
         if updates.norm is None:
             continue
-        # A larger site may take proportionally more steps. A smaller one has noisier gradients.
+        # A larger device may take proportionally more steps. A smaller one has noisier gradients.
         size = (samples[device] or median_count) / median_count
         allowance = max(size, size**-0.5)
         if uses_scripts and not counts:
@@ -159,10 +159,11 @@ def _high_initial_losses(
 
 
 def _opposed_device(devices: Mapping[int, DeviceUpdates]) -> Iterator[tuple[int, Concern]]:
-    """Find the site that agrees least with the others, if the aggregate did not follow it either.
+    """Find the device that agrees least with the others, if the aggregate did not follow it either.
 
-    With non-IID data, all sites disagree somewhat. The gap to the next site must therefore exceed
-    the site's alignment with the aggregate, which is positive for a site that the model learns.
+    With non-IID data, all devices disagree somewhat. The gap to the next device must therefore
+    exceed the device's alignment with the aggregate, which is positive for a device that the model
+    learns.
     """
     agreements = _early_agreements(devices)
     if len(agreements) < 3:
@@ -175,14 +176,14 @@ def _opposed_device(devices: Mapping[int, DeviceUpdates]) -> Iterator[tuple[int,
 
     if gap > max(alignment, _MIN_AGREEMENT_GAP) and not is_learned:
         evidence = (
-            "its early updates disagreed with those of the other sites (cosine similarity "
+            "its early updates disagreed with those of the other devices (cosine similarity "
             f"{agreements[lowest]:.2f}; the median is {median(agreements.values()):.2f})"
         )
         yield lowest, Concern("opposed", evidence)
 
 
 def _device_with_risen_loss(devices: Mapping[int, DeviceUpdates]) -> Iterator[tuple[int, Concern]]:
-    """Find the site on whose data the model got worse, while it improved elsewhere."""
+    """Find the device on whose data the model got worse, while it improved elsewhere."""
     agreements = _early_agreements(devices)
     ratios = {device: ratio for device in agreements if (ratio := devices[device].loss_ratio)}
     if len(ratios) < 3 or median(ratios.values()) >= 1:
@@ -195,13 +196,13 @@ def _device_with_risen_loss(devices: Mapping[int, DeviceUpdates]) -> Iterator[tu
     if (disagrees or is_large) and ratios[worst] > limit:
         evidence = (
             f"its loss rose from {devices[worst].initial_loss:.3g} to "
-            f"{devices[worst].early_loss:.3g} in the early rounds, while that of most sites fell"
+            f"{devices[worst].early_loss:.3g} in the early rounds, while that of most devices fell"
         )
         yield worst, Concern("worse", evidence)
 
 
 def _early_agreements(devices: Mapping[int, DeviceUpdates]) -> dict[int, float]:
-    """The mean agreement in the early rounds, for the sites with enough measurements."""
+    """The mean agreement in the early rounds, for the devices with enough measurements."""
     return {
         device: updates.early_agreement / updates.early_count
         for device, updates in devices.items()
@@ -212,7 +213,7 @@ def _early_agreements(devices: Mapping[int, DeviceUpdates]) -> dict[int, float]:
 def _ignored_devices(
     devices: Mapping[int, DeviceUpdates], steps: int
 ) -> Iterator[tuple[int, Concern]]:
-    """Compare only ordinary sites, because a huge update would dominate the mean."""
+    """Compare only ordinary devices, because a huge update would dominate the mean."""
     total = sum(updates.influence for updates in devices.values())
     mean_total = sum(updates.mean_influence for updates in devices.values())
     total_weight = sum(updates.weight for updates in devices.values())

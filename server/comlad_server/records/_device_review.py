@@ -18,13 +18,13 @@ from comlad_server.records._device_record import DeviceRecord, DeviceRow
 from comlad_server.records._summary_parts import ReportedMetrics
 from comlad_server.records._totals import Totals
 
-# A connected site gets a warning if it has missed this many of the last steps, or this share of
+# A connected device gets a warning if it has missed this many of the last steps, or this share of
 # a whole run. A straggler that misses the last of a thousand rounds is not worth one.
 _MANY_MISSED_STEPS = 3
 _LARGE_MISSED_SHARE = 0.1
-# The number of sites, or of groups of sites, that a warning describes one by one.
+# The number of devices, or of groups of devices, that a warning describes one by one.
 _MAX_DESCRIBED = 4
-# The usual causes of each kind of concern about a site that may be broken.
+# The usual causes of each kind of concern about a device that may be broken.
 _CAUSES = {
     "large": "a wrong learning rate, unnormalized inputs or wrong labels can cause this",
     "small": "it may not be training",
@@ -92,7 +92,7 @@ class DeviceReview:
         return {name: Coverage.of_devices(devices, samples) for name, devices in reporters.items()}
 
     def uncovered(self) -> frozenset[int]:
-        """The sites that were asked for the latest site metrics, but have reported none of them."""
+        """The devices that were asked for the latest site metrics, but have reported none of them."""
         totals = self._totals
         reporters = totals.sites.get("reporters")
         asks_everybody = self._devices.per_round is None and not self._devices.max_staleness
@@ -106,7 +106,7 @@ class DeviceReview:
         return ReportedMetrics(**latest, coverage=self.coverage()) if latest else None
 
     def warnings(self, *, is_over: bool = True) -> list[Notice]:
-        """The caveats of the run's result. They contain no error text from any site."""
+        """The caveats of the run's result. They contain no error text from any device."""
         versions = {device: self.records[device].version for device in self._active}
         warnings = [
             describe_versions(versions, self._devices),
@@ -142,14 +142,14 @@ class DeviceReview:
         return record
 
     def _broken_device_warnings(self) -> Iterator[Notice]:
-        """Ask the user to check each site whose updates or loss stand out."""
+        """Ask the user to check each device whose updates or loss stand out."""
         devices = [device for device, concern in self._concerns.items() if concern.kind in _CAUSES]
         for device in devices[:_MAX_DESCRIBED]:
             kind, evidence = self._concerns[device]
             text = f"check {name_devices([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
             yield Notice("device-may-be-broken", text, devices=(device,))
         if others := devices[_MAX_DESCRIBED:]:
-            text = f"also check {name_devices(others, self._devices)}; see the table of sites"
+            text = f"also check {name_devices(others, self._devices)}; see the device table"
             yield Notice("more-devices-may-be-broken", text, devices=tuple(others))
 
     def _ignored_device_warning(self) -> Notice | None:
@@ -164,8 +164,8 @@ class DeviceReview:
         pronoun = "its" if len(ignored) == 1 else "their"
         return Notice(
             "devices-ignored",
-            f"the aggregator has almost ignored {name_devices(ignored, self._devices)}, so the model "
-            f"may be worse on {pronoun} data: influence {shares}",
+            f"the aggregator has almost ignored {name_devices(ignored, self._devices)}, so the "
+            f"model may be worse on {pronoun} data: influence {shares}",
             devices=tuple(ignored),
         )
 
@@ -192,7 +192,7 @@ class DeviceReview:
         )
 
     def _absence_warning(self, is_over: bool) -> Notice | None:
-        """Name the sites whose updates are missing from the last rounds."""
+        """Name the devices whose updates are missing from the last rounds."""
         absent = sorted(self._absent_devices(is_over))
         if not absent:
             return None
@@ -248,7 +248,7 @@ class DeviceReview:
         )
 
     def _coverage_warning(self) -> Notice | None:
-        """Name the sites that the latest site metrics do not cover."""
+        """Name the devices that the latest site metrics do not cover."""
         missing = self.uncovered()
         if not missing:
             return None
@@ -260,16 +260,16 @@ class DeviceReview:
         )
 
         if any("metrics" in self.records[device].claimed for device in missing):
-            warning += "; an improvement may only reflect the change of sites"
+            warning += "; an improvement may only reflect the change of devices"
         return Notice("metrics-lack-devices", warning, devices=tuple(sorted(missing)))
 
     def _widest_metric(self) -> str:
-        """The site metric with the most reporters. A single site can invent further metrics."""
+        """The site metric with the most reporters. A single device can invent further metrics."""
         reporters: Mapping[str, list[int]] = self._totals.sites["reporters"]
         return max(reporters, key=lambda name: len(reporters[name]))
 
     def _retirement_warning(self) -> Notice | None:
-        """Name the retired sites that earlier site metrics have covered."""
+        """Name the retired devices that earlier site metrics have covered."""
         totals = self._totals
         former = [device for device in self._retired if "metrics" in self.records[device].claimed]
         if not former or not totals.sites:
@@ -285,7 +285,7 @@ class DeviceReview:
 def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice | None:
     """Warn if the script versions, by device id, differ; otherwise return None.
 
-    The rarest version comes first. It need not be the wrong one, and a site can claim any.
+    The rarest version comes first. It need not be the wrong one, and a device can claim any.
     """
     devices_by_version = defaultdict(list)
     for device, version in sorted(versions.items()):
@@ -300,7 +300,7 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice |
         for version in rarest_first
     ]
     text = (
-        f"the sites report different versions of the script: {join_names(groups, _MAX_DESCRIBED)}; "
+        f"the devices report different versions of the script: {join_names(groups, _MAX_DESCRIBED)}; "
         "compare the scripts before you trust the model or the site metrics"
     )
     named = sorted(device for device, version in versions.items() if version)

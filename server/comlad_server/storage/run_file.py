@@ -147,7 +147,7 @@ def write_run_file(
 
 def _settings_digest(experiment: Experiment) -> str:
     tables = fixed_settings(experiment)
-    if experiment.has_device_data:  # a run stays the same run if sites are added or retired
+    if experiment.has_device_data:  # a run stays the same run if devices are added or retired
         for key in fields(Membership):
             tables["devices"].pop(key.name, None)
     settings = json.dumps(tables, sort_keys=True)

@@ -146,7 +146,7 @@ class TestWarnings:
             "model may be worse on their data: device 0 (Lyon) last counted in round 0 "
             "(signal in round 1)",
             "the final site metrics cover only 2 of 3 devices with 40% of the samples, without "
-            "device 0 (Lyon); an improvement may only reflect the change of sites",
+            "device 0 (Lyon); an improvement may only reflect the change of devices",
         ]
 
     @pytest.mark.parametrize("evaluating", [(), (1, 2)])

@@ -1,4 +1,4 @@
-"""Set up a run whose sites bring their own data, and can therefore be added and retired."""
+"""Set up a run whose devices bring their own data, and can therefore be added and retired."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
