@@ -37,7 +37,7 @@ from comlad.experiment import (
 )
 from comlad.problems.model_files import BEST
 from comlad.system.threads import restoring_torch_threads
-from comlad_lab.commands.table import STUDY_PACKAGES
+from comlad_lab.commands.registry import STUDY_PACKAGES
 from comlad_lab.engines.run import Engine, RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.output.listing import REGISTRIES

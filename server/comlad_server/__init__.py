@@ -13,12 +13,13 @@ These packages have no socket and no clock, so the in-process engine runs them t
 
 The other packages connect that logic to the outside:
 
-    driver       runs a session on the event loop, with real devices and real time
+    event_loop   drives a session with real devices and real time
     connections  the gRPC service, and the streams of the device processes
     security     TLS, admission and resource limits
     storage      checkpoints and result files
     monitoring   health checks, metrics and the live status
     dashboard    the web page of a run
 
-Read `_server.py` first: `serve` assembles one run. The round loop is in `driver/round_loop.py`.
+Read `_server.py` first: `serve` assembles one run.
+The round loop is in `event_loop/round_loop.py`.
 """

@@ -25,17 +25,17 @@ from comlad_server.connections.interfaces import LinkCounter
 from comlad_server.connections.service import TrainingService
 from comlad_server.coordinator import events
 from comlad_server.dashboard import Dashboard
-from comlad_server.driver.round_loop import TrainingRun
+from comlad_server.event_loop.round_loop import TrainingRun
 from comlad_server.events import EventLog, Observer
 from comlad_server.monitoring import Operations, StatusTracker
 from comlad_server.records import RunReader, Summary, Totals, check_skipped_rounds
+from comlad_server.security.admission import Peers
 from comlad_server.security.listener import (
     choose_transport,
     connection_limit,
     listen,
     server_credentials,
 )
-from comlad_server.security.peers import Peers
 from comlad_server.security.slots import ConnectionSlots
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, with_earlier_scales

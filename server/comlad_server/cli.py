@@ -52,9 +52,9 @@ def main(arguments: list[str] | None = None) -> None:
 
     # These modules import gRPC, which must be configured first.
     from comlad_server._server import run_program
-    from comlad_server.driver.privacy import with_privacy_mode
+    from comlad_server.event_loop.privacy import with_privacy_mode
     from comlad_server.events import event_printer
-    from comlad_server.security.certificates import wait_for_clock
+    from comlad_server.security.key_files import wait_for_clock
 
     # The number of BLAS threads affects floating-point rounding.
     threadpool_limits(1)

@@ -15,7 +15,7 @@ from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, r
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import load_certificate, load_key
 from comlad_lab.cli import main
-from comlad_server.security.certificates import check_keys
+from comlad_server.security.key_files import check_keys
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR = timedelta(hours=1)

@@ -11,7 +11,7 @@ from comlad.errors import ErrorCode
 from comlad_deploy.keys._authority import list_revoked_keys, make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_lab.cli import main
-from comlad_server.security.certificates import read_revocation_list
+from comlad_server.security.key_files import read_revocation_list
 
 
 def serial_number(directory: Path) -> int:

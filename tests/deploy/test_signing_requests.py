@@ -31,8 +31,8 @@ from comlad_deploy.keys import manage_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_deploy.keys._x509 import issue_certificate, load_authority, load_certificate, to_pem
 from comlad_lab.cli import main
-from comlad_server.security.certificates import check_keys, read_revocation_list
-from comlad_server.security.peers import Peers
+from comlad_server.security.admission import Peers
+from comlad_server.security.key_files import check_keys, read_revocation_list
 
 CURVE = "ec -pkeyopt ec_paramgen_curve:"
 UNUSABLE = [f"{CURVE}P-521", f"{CURVE}secp256k1", "ed25519", "rsa-pss"]

@@ -30,7 +30,7 @@ from support.notices import notices_in
 from support.parity import replay
 
 import comlad
-from comlad_server.coordinator import _closing, _exchanges, _stragglers
+from comlad_server.coordinator import _exchanges, _round_closing, _stragglers
 from comlad_server.events import event_notice
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -189,9 +189,9 @@ def test_a_slow_device_contributes_to_every_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, settings: dict[str, Any]
 ) -> None:
     for module, name in (
-        (_closing, "SHORTEST_DEADLINE_S"),
-        (_closing, "SILENCE_S"),
-        (_closing, "_NOTICE_S"),
+        (_round_closing, "SHORTEST_DEADLINE_S"),
+        (_round_closing, "SILENCE_S"),
+        (_round_closing, "_NOTICE_S"),
         (_exchanges, "SILENCE_S"),
     ):
         monkeypatch.setattr(module, name, 0.2)

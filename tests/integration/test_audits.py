@@ -31,7 +31,7 @@ from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
 from comlad_server.audit import Auditor
-from comlad_server.driver._audits import AuditEnforcement
+from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.records import RunReader
 from comlad_server.setup import prepare
 

@@ -22,7 +22,7 @@ from comlad.rounds.stages import ScriptUpdate
 from comlad_deploy.scripts import running_scripts
 from comlad_device.client import _trainer
 from comlad_device.connection import pending_reply
-from comlad_device.training.train_ahead import train_ahead
+from comlad_device.training.next_round import train_ahead
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration

@@ -34,7 +34,7 @@ from comlad.wire import ReadyClaims, encode_ready
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.driver.privacy import SentRounds
+from comlad_server.event_loop.privacy import SentRounds
 from comlad_server.setup import PreparedRun, prepare, with_device_data
 from comlad_server.storage.result_files import Results
 

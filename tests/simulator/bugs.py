@@ -11,9 +11,9 @@ from comlad.wire import parse_ready
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script._facts import FactReader
 from comlad_server.coordinator import Coordinator, TallyPolicy, events
-from comlad_server.coordinator._closing import RoundWait
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
+from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
 from comlad_server.coordinator._stragglers import DelayAccount
 

@@ -36,7 +36,7 @@ from comlad_device.script import RunFacts
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, RunConfig
 from comlad_device.script._failures import FailureReports
-from comlad_device.training.ahead import TrainedAhead
+from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve

@@ -206,7 +206,7 @@ def _check_fields(component: type[Any]) -> None:
 
 def _check_methods(component: type[Any], protocol: type[Any]) -> None:
     """Raise ConfigError unless the class implements the protocol with matching signatures."""
-    # The error names the public module: "comlad.problems" for "comlad.problems._protocol".
+    # The error names the public module: "comlad.problems" for "comlad.problems._interface".
     public_module, _, _ = protocol.__module__.partition("._")
     interface = f"{public_module}.{protocol.__name__}"
     members = {field.name for field in fields(component)}

@@ -1,17 +1,13 @@
 """Problems: the loss F(x) = f_1(x) + … + f_N(x), with one f_k for each subset D_k of the data.
 
-Start with `_protocol.py`. A `Problem` holds the settings of [problem] and loads the data; its
+Start with `_interface.py`. A `Problem` holds the settings of [problem] and loads the data; its
 `Objective` computes gradients and metrics on that data. `_regression.py` has simple examples of
 both, and `PROBLEMS` lists the built-in kinds.
 """
 
 from comlad.config import Registry
 from comlad.problems._external import External, ExternalObjective
-from comlad.problems._linear_models import clipped_sum
-from comlad.problems._network_kinds import LanguageModel, Torch, Vision
-from comlad.problems._neural_network import NeuralNetwork
-from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import (
+from comlad.problems._interface import (
     NO_BUFFERS,
     ClippingObjective,
     FiniteSumObjective,
@@ -25,6 +21,10 @@ from comlad.problems._protocol import (
     ScaledObjective,
     rounding_bound,
 )
+from comlad.problems._linear_models import clipped_sum
+from comlad.problems._network_kinds import LanguageModel, Torch, Vision
+from comlad.problems._neural_network import NeuralNetwork
+from comlad.problems._pretrained import Pretrained
 from comlad.problems._regression import LogisticRegression, RidgeRegression, SoftmaxRegression
 from comlad.problems._scores import HELD_OUT_LOSS, recalls, scores
 from comlad.problems._synthetic import LeastSquares, LinearRegression, Quadratic

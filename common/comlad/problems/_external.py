@@ -13,7 +13,7 @@ from comlad.arrays.tensor_files import TensorFiles
 from comlad.arrays.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
 from comlad.config import Validated, error_context, is_reference, loaded_function, require
 from comlad.errors import ConfigError, describe_exception
-from comlad.problems._protocol import Indices, Objective, Vector
+from comlad.problems._interface import Indices, Objective, Vector
 from comlad.problems.datasets import Arrays, Data
 from comlad.system.threads import use_torch_threads
 

@@ -7,7 +7,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from comlad.problems._protocol import Floats, Indices, Vector
+from comlad.problems._interface import Floats, Indices, Vector
 from comlad.problems._scores import HELD_OUT_LOSS, scores
 from comlad.problems._subsets import SampleObjective, check_shapes
 from comlad.problems.datasets import Data

@@ -10,9 +10,9 @@ import numpy as np
 
 from comlad.config import DEVICE_ID, is_reference
 from comlad.errors import ConfigError
+from comlad.problems._interface import Objective
 from comlad.problems._neural_network import NeuralNetwork, importing_extra
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Objective
 from comlad.problems.datasets import (
     Arrays,
     Data,

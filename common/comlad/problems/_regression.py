@@ -13,12 +13,12 @@ from numpy.typing import NDArray
 
 from comlad.config import NonNegativeFloat, require
 from comlad.errors import join_names
+from comlad.problems._interface import Floats, Indices, Vector
 from comlad.problems._linear_models import (
     LeastSquaresObjective,
     LinearModelObjective,
     float_features,
 )
-from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._subsets import array_error, class_count, class_weights
 from comlad.problems.datasets import Arrays, Data, SampleData, Samples, data_error, regression_hint
 

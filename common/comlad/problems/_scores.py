@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from comlad.problems._protocol import Indices, Vector
+from comlad.problems._interface import Indices, Vector
 from comlad.problems.datasets import Encoding
 
 # The name of the mean loss on the held-out samples, which excludes any regularizer.

@@ -10,7 +10,7 @@ from typing import Any, Self
 import numpy as np
 
 from comlad.errors import ConfigError, ErrorCode
-from comlad.problems._protocol import Floats, Indices, Objective, Vector
+from comlad.problems._interface import Floats, Indices, Objective, Vector
 from comlad.problems.datasets import Arrays, Data
 
 Batch = tuple[Vector, Vector]  # features and labels

@@ -1,6 +1,6 @@
 """Synthetic problems, which generate their data from a seed and have a known structure.
 
-`_protocol.py` defines the notation. N is the number of subsets, but N(a, b) is the normal
+`_interface.py` defines the notation. N is the number of subsets, but N(a, b) is the normal
 distribution with mean a and variance b, and N(a, b)^Q is a vector of Q independent draws from it.
 """
 
@@ -15,8 +15,8 @@ from numpy.random import Generator, Philox, SeedSequence
 
 from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt32, Validated, require
 from comlad.errors import ConfigError
+from comlad.problems._interface import Floats, Indices, Objective, ObjectiveCapabilities
 from comlad.problems._linear_models import LeastSquaresObjective, clipped_sum, row_products
-from comlad.problems._protocol import Floats, Indices, Objective, ObjectiveCapabilities
 from comlad.problems._subsets import array_error, required_arrays
 from comlad.problems.datasets import Data, read_arrays
 from comlad.rng import RandomStream, server_generator

@@ -22,7 +22,7 @@ from comlad.config import (
     write_fields,
 )
 from comlad.errors import ConfigError, join_names
-from comlad.problems._protocol import Floats, Indices, Objective, Vector
+from comlad.problems._interface import Floats, Indices, Objective, Vector
 from comlad.problems._subsets import Batch, SampleObjective
 from comlad.problems.datasets import IGNORED, PADDING, Encoding
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from comlad.arrays.tensor_files import write_tensors
 from comlad.problems import PROBLEMS
-from comlad.problems._protocol import Objective, Problem
+from comlad.problems._interface import Objective, Problem
 from comlad.system.files import replacing
 from comlad.system.portability import if_supported
 

@@ -28,7 +28,7 @@ from comlad.system.tls import (
 )
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._x509 import identity_of, load_authority, load_certificate, to_pem
-from comlad_server.security import certificates
+from comlad_server.security import key_files
 
 logger = logging.getLogger(__name__)
 
@@ -104,7 +104,7 @@ def make_keys(
             write_key_file(member_directory / "key.pem", to_pem(key), 0o600)
             write_key_file(member_directory / "cert.pem", to_pem(certificate))
         else:
-            certificate = certificates.check_keys(read_keys(member_directory), identity)
+            certificate = key_files.check_keys(read_keys(member_directory), identity)
         keys.append(
             IssuedKey(
                 identity, member_directory, expires=certificate.not_valid_after_utc, new=is_new
@@ -230,19 +230,19 @@ def revocations(
     authority = load_authority(directory)
     file = directory / "crl.pem"
 
-    def write(revoked: certificates.RevocationList) -> None:
+    def write(revoked: key_files.RevocationList) -> None:
         crl = _x509.issue_revocation_list(authority, revoked, now)
         write_key_file(file, to_pem(crl))
         _copy_to_server(file)
 
     if not file.exists():
-        write(certificates.RevocationList())
-    previous = certificates.read_revocation_list(file, to_pem(authority.certificate))
-    caught = certificates.read_audit_revocations(directory / SERVER_IDENTITY.directory)
+        write(key_files.RevocationList())
+    previous = key_files.read_revocation_list(file, to_pem(authority.certificate))
+    caught = key_files.read_audit_revocations(directory / SERVER_IDENTITY.directory)
     dates = dict.fromkeys([*caught, *added], now)
     dates.update(previous.dates_by_serial)  # an earlier revocation keeps its date
     if len(dates) > len(previous.dates_by_serial):
-        write(certificates.RevocationList(previous.number + 1, dates))
+        write(key_files.RevocationList(previous.number + 1, dates))
     return dates
 
 

@@ -20,7 +20,7 @@ from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, T
 from comlad_deploy.keys import _x509
 from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem
-from comlad_server.security.certificates import check_validity_period
+from comlad_server.security.key_files import check_validity_period
 
 _CURVES = ("secp256r1", "secp384r1")
 _MIN_RSA_BITS = 2048

@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from comlad.config import unreadable_file_error
 from comlad.errors import ConfigError
 from comlad.system.tls import SERVER_NAME, PeerIdentity, parse_identity
-from comlad_server.security.certificates import SERIAL_RANDOM_BITS, RevocationList
+from comlad_server.security.key_files import SERIAL_RANDOM_BITS, RevocationList
 
 # Certificates become valid this long before they are issued, so that hosts whose clock is behind
 # accept them.

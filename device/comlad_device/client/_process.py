@@ -12,8 +12,8 @@ from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.pending_reply import PendingReply
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.storage.kept_states import KeptStates
-from comlad_device.training.ahead import TrainingAhead
-from comlad_device.training.unused import UnusedLog
+from comlad_device.training.ahead_thread import TrainingAhead
+from comlad_device.training.unused_updates import UnusedLog
 from comlad_device.training.utilization import UtilizationMeter
 
 logger = logging.getLogger(__name__)

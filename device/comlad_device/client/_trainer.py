@@ -10,9 +10,9 @@ from comlad.wire import encode_declined, encode_report
 from comlad_device.client._attempt import Attempt
 from comlad_device.connection.pending_reply import Computed
 from comlad_device.launcher.process import OutdatedScriptError
-from comlad_device.training.ahead import TrainedAhead
+from comlad_device.training.ahead_thread import TrainedAhead
+from comlad_device.training.next_round import next_assignment, slots_ahead, train_ahead
 from comlad_device.training.pacing import within_budget
-from comlad_device.training.train_ahead import next_assignment, slots_ahead, train_ahead
 
 
 class Trainer:

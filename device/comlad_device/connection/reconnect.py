@@ -25,8 +25,8 @@ import grpc.aio
 from comlad.config import split_address
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system import grpc_settings
-from comlad.system.backoff import keep_backoff_limited
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter
+from comlad.system.tcp_backoff import keep_backoff_limited
 from comlad.system.tls import SERVER_NAME, TlsCredentials, read_keys
 from comlad.v1 import training_pb2 as pb
 from comlad_device.connection._outages import recover_from_outages

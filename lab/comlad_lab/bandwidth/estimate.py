@@ -18,7 +18,7 @@ from comlad_lab.bandwidth._transfer_times import TransferTimes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes
 from comlad_lab.bandwidth.links import network_table
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation, readable_download, readable_range
-from comlad_lab.commands.table import ESTIMATED_DEVICES
+from comlad_lab.commands.registry import ESTIMATED_DEVICES
 from comlad_lab.output.tables import Table
 
 _DEFAULT_LINKS = ("dsl", "lte", "satellite")

@@ -18,9 +18,9 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from urllib.parse import unquote
 
-from comlad.system.backoff import keep_backoff_limited
 from comlad.system.grpc_settings import RETRANSMISSIONS_S
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter
+from comlad.system.tcp_backoff import keep_backoff_limited
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ByteCount, Direction, MessageCounter, MessagePart
 from comlad_server.connections._stream import Stream

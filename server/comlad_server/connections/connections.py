@@ -27,7 +27,7 @@ from comlad.wire import (
 from comlad_server.connections._device_claims import Claims
 from comlad_server.connections._device_feedback import ScriptReports, UnusedUpdates
 from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic, is_same_key
-from comlad_server.connections._slow_devices import SlowDevices
+from comlad_server.connections._slow_device_warnings import SlowDevices
 from comlad_server.connections._stream import Stream
 from comlad_server.connections._traffic import TrafficCounter
 from comlad_server.connections.ending import FinalModelSender, UnnotifiedDevices

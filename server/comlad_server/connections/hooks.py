@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from comlad.wire import ReadyClaims
 from comlad_server.records import EngineFacts
 from comlad_server.rounds import RoundHook
-from comlad_server.security.peers import Call
+from comlad_server.security.admission import Call
 
 
 class ServerHook(RoundHook):

@@ -33,7 +33,7 @@ from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
 from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
-from comlad_server.security.peers import Call, Peers, abort
+from comlad_server.security.admission import Call, Peers, abort
 from comlad_server.setup import PreparedRun
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]

@@ -18,7 +18,7 @@ a round), but can change them only by sending an event. Throughout this package,
 Byzantine devices to tolerate, and a process is the tuple of the ids of the devices that it runs.
 
 Read `events.py` first, then `_coordinator.py`. The policies are in `_tally.py` (quorum, f and
-weights), `_closing.py` (deadlines), `_stragglers.py`, `_start.py`, `_final.py` and
+weights), `_round_closing.py` (deadlines), `_stragglers.py`, `_start.py`, `_final.py` and
 `_reminders.py`. They keep the promises in docs/concepts/threat-model.md.
 """
 

@@ -13,12 +13,12 @@ from comlad.algorithms.aggregation import Weighting
 from comlad.errors import RoundError
 from comlad.rounds import SHORTEST_DEADLINE_S, CacheView, Devices, draw_participants
 from comlad_server.coordinator import events
-from comlad_server.coordinator._closing import RoundWait
 from comlad_server.coordinator._cohort import NO_CACHE, Cohort, MutableCohort, ReplyStatus
 from comlad_server.coordinator._exchanges import SILENCE_S, Exchange, Exchanges, Progress
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._reminders import Reminders
 from comlad_server.coordinator._roster import Ban, MutableRoster, Roster
+from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
 from comlad_server.coordinator._stragglers import Stragglers
 from comlad_server.coordinator._tally import CachedWeigh, Tally, TallyPolicy, TooFew

@@ -17,7 +17,7 @@ from typing import Any
 from comlad.errors import ConfigError
 from comlad.system.tls import parse_identity, read_keys
 from comlad_server.dashboard._process import is_localhost_or_ip
-from comlad_server.security.certificates import FileTimes, file_times, read_revocation_list
+from comlad_server.security.key_files import FileTimes, file_times, read_revocation_list
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from comlad.errors import ConfigError
 from comlad_server.dashboard._contents import RunContents, find_runs
 from comlad_server.records import read_summary
-from comlad_server.security.certificates import file_times
+from comlad_server.security.key_files import file_times
 
 # The minimum interval between two reads of a run's files, or two scans for runs.
 _INTERVAL_S = 1.0

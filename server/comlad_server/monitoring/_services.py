@@ -22,7 +22,7 @@ from comlad_server.events import Event, Observer, fan_out, log_table
 from comlad_server.monitoring._prometheus import serve_metrics
 from comlad_server.monitoring._tracker import StatusTracker
 from comlad_server.records import RunState
-from comlad_server.security.peers import Call, Peers, abort
+from comlad_server.security.admission import Call, Peers, abort
 
 _MAX_WATCHERS = 16
 # The minimum interval between two messages to a watcher (a client that monitors the run).

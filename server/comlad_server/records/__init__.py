@@ -1,7 +1,7 @@
 """The results of a run: per-round records, running totals, the live status and the summary.
 
 `comlad_server.storage` writes the files in a run directory, and `RunReader` reads them. Read
-_records.py first, which defines the record of one round, and then _totals.py, which sums these
+_round_record.py first, which defines the record of one round, and then _totals.py, which sums these
 records. _device_record.py has the facts about each device, and _device_columns.py shows them.
 _summary.py defines the result of a whole run.
 """
@@ -13,7 +13,6 @@ from comlad_server.records._device_record import (
     REPLY_KINDS,
     DeviceRecord,
     DeviceRecords,
-    DeviceRow,
     LatestFailure,
 )
 from comlad_server.records._device_review import (
@@ -25,14 +24,12 @@ from comlad_server.records._device_review import (
 from comlad_server.records._device_table import device_table
 from comlad_server.records._findings import Finding, RollbackRecord
 from comlad_server.records._json import from_json_values, to_json_values
-from comlad_server.records._line import ReplyMeasures, StreamBytes
 from comlad_server.records._metrics import (
     DeviceEvaluation,
     Metrics,
     describe_metrics,
     finite,
     metrics_from_json,
-    metrics_to_json,
     site_metrics,
 )
 from comlad_server.records._reader import (
@@ -43,7 +40,8 @@ from comlad_server.records._reader import (
     skipped_too_many,
     translate_read_errors,
 )
-from comlad_server.records._records import (
+from comlad_server.records._round_line import ReplyMeasures, StreamBytes
+from comlad_server.records._round_record import (
     AuditRecord,
     Participation,
     RoundRecord,
@@ -56,7 +54,6 @@ from comlad_server.records._script_period import ScriptPeriod
 from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._summary import EngineFacts, JobSummary, RecorderFacts, Summary
 from comlad_server.records._summary_parts import (
-    AuditSummary,
     BestModel,
     DeviceClaims,
     EmulatedLink,
@@ -70,7 +67,6 @@ from comlad_server.records._summary_parts import (
     PrivacyGuarantee,
     ReportedMetrics,
     SetupBytes,
-    SkippedRounds,
     StateMemory,
     StateSize,
     UpdateUsage,
@@ -89,7 +85,6 @@ __all__ = [
     "REPLY_KINDS",
     "AssignmentRecord",
     "AuditRecord",
-    "AuditSummary",
     "BestModel",
     "Column",
     "Coverage",
@@ -98,7 +93,6 @@ __all__ = [
     "DeviceRecord",
     "DeviceRecords",
     "DeviceReview",
-    "DeviceRow",
     "EmulatedLink",
     "EmulatedNetwork",
     "EngineFacts",
@@ -124,7 +118,6 @@ __all__ = [
     "RunStatus",
     "ScriptPeriod",
     "SetupBytes",
-    "SkippedRounds",
     "StateMemory",
     "StateSize",
     "StreamBytes",
@@ -147,7 +140,6 @@ __all__ = [
     "from_json_values",
     "measure_replies",
     "metrics_from_json",
-    "metrics_to_json",
     "model_sha256",
     "name_devices",
     "parse_summary",

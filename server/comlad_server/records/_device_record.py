@@ -18,7 +18,7 @@ from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.printable import printable
 from comlad.wire import Bytes, Utilization
 from comlad_server.records._device_updates import DeviceUpdates, UpdateTotals
-from comlad_server.records._records import Participation, RoundRecord
+from comlad_server.records._round_record import Participation, RoundRecord
 
 # A device's first reply to a round is accepted or rejected; if none arrives, it is missing. Any
 # other message is stray.

@@ -92,7 +92,7 @@ class DeviceReview:
         return {name: Coverage.of_devices(devices, samples) for name, devices in reporters.items()}
 
     def uncovered(self) -> frozenset[int]:
-        """The devices that were asked for the latest site metrics, but have reported none of them."""
+        """The devices that were asked for the latest site metrics, but have reported none."""
         totals = self._totals
         reporters = totals.sites.get("reporters")
         asks_everybody = self._devices.per_round is None and not self._devices.max_staleness
@@ -300,7 +300,8 @@ def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice |
         for version in rarest_first
     ]
     text = (
-        f"the devices report different versions of the script: {join_names(groups, _MAX_DESCRIBED)}; "
+        f"the devices report different versions of the script: "
+        f"{join_names(groups, _MAX_DESCRIBED)}; "
         "compare the scripts before you trust the model or the site metrics"
     )
     named = sorted(device for device, version in versions.items() if version)

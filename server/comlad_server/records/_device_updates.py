@@ -10,7 +10,7 @@ from statistics import median
 from msgspec import Struct
 
 from comlad.rounds import EARLY_ROUNDS, MetricReport
-from comlad_server.records._records import RoundRecord
+from comlad_server.records._round_record import RoundRecord
 
 # The number of a device's latest measurements that describe its current updates.
 _RECENT_COUNT = 10

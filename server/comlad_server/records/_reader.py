@@ -13,7 +13,7 @@ from comlad.rounds import Devices
 from comlad.system.locks import is_locked
 from comlad_server.records._device_review import DeviceReview
 from comlad_server.records._metrics import site_metrics
-from comlad_server.records._records import RoundRecord
+from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._summary import Summary
 from comlad_server.records._totals import Totals

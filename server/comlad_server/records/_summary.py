@@ -22,7 +22,7 @@ from comlad.errors import Notice
 from comlad.wire import Bytes, DeviceBytes
 from comlad_server.records._device_record import DeviceRow
 from comlad_server.records._json import from_json_values, to_json_values
-from comlad_server.records._line import DeviceId, StreamBytes
+from comlad_server.records._round_line import DeviceId, StreamBytes
 from comlad_server.records._script_period import ScriptPeriod
 from comlad_server.records._summary_parts import (
     AuditSummary,

@@ -9,8 +9,8 @@ from comlad.errors import Notice
 from comlad.wire import Bytes, DeviceBytes
 from comlad_server.records._coverage import Coverage
 from comlad_server.records._findings import Finding, RollbackRecord
-from comlad_server.records._line import DeviceId, StreamBytes
 from comlad_server.records._metrics import Metrics
+from comlad_server.records._round_line import DeviceId, StreamBytes
 from comlad_server.records.notices import align_warnings
 
 # The bytes outside of rounds, by direction and layer. A count is None if it was not measured.

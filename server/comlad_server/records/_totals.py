@@ -19,9 +19,9 @@ from comlad_server.records._coverage import reporters_of
 from comlad_server.records._device_record import DeviceRecords
 from comlad_server.records._findings import Finding, RollbackRecord
 from comlad_server.records._json import from_json_values, parse_json, to_json_values
-from comlad_server.records._line import DeviceId, StreamBytes
 from comlad_server.records._metrics import Metrics, site_metrics
-from comlad_server.records._records import Participation, RoundRecord
+from comlad_server.records._round_line import DeviceId, StreamBytes
+from comlad_server.records._round_record import Participation, RoundRecord
 from comlad_server.records._summary import Summary
 from comlad_server.records._summary_parts import (
     AuditSummary,

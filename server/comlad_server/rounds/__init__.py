@@ -9,13 +9,13 @@
 A round knows the stages of a `Method`, the `Coordinator` and hooks, but not the experiment. Results
 are bit-identical regardless of the order in which replies arrive.
 
-Read `_planning.py`, `_replies.py` and `_step.py`, in this order. `_updates.py` contains the
+Read `_planning.py`, `_reply_checks.py` and `_step.py`, in this order. `_updates.py` contains the
 difference between synchronous and asynchronous rounds. `comlad.rounds` is the devices' half.
 """
 
 from comlad_server.rounds._hooks import Announce, Compute, FetchStates, HookState, RoundHook, Work
 from comlad_server.rounds._planning import Plans, plan_round
-from comlad_server.rounds._replies import Replies
+from comlad_server.rounds._reply_checks import Replies
 from comlad_server.rounds._saved_plans import plan_from_arrays, plan_to_arrays
 from comlad_server.rounds._step import Outcome, close_round
 

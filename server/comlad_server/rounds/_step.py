@@ -11,7 +11,7 @@ from comlad.algorithms.estimators import Vector
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Tally, TooFew
-from comlad_server.rounds._replies import Replies
+from comlad_server.rounds._reply_checks import Replies
 from comlad_server.stages import AggregatorInput, CandidateLoss, Skipped, ValidationLoss, is_finite
 
 

@@ -1,4 +1,4 @@
 """Protect the server: mutual TLS, admission by certificate, and limits on a peer's resources.
 
-Read `listener.py` first: it opens the port. `peers.py` decides which calls are admitted.
+Read `listener.py` first: it opens the port. `admission.py` decides which calls are admitted.
 """

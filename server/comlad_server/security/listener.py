@@ -20,7 +20,7 @@ from comlad.system.grpc_settings import MIN_KEEPALIVE_S, keepalive_options
 from comlad.system.tls import SERVER_IDENTITY, TlsCredentials, read_keys
 from comlad_server._options import ServerOptions, cannot_listen, warn_if_unreachable
 from comlad_server.messages import transport_bound
-from comlad_server.security.certificates import check_keys, check_validity_period, file_times
+from comlad_server.security.key_files import check_keys, check_validity_period, file_times
 from comlad_server.security.slots import SPARE_CONNECTIONS
 from comlad_server.setup import PreparedRun
 

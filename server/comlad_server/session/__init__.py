@@ -5,7 +5,7 @@ A session has no clock, file or connection. Read `_session.py` first: both engin
 """
 
 from comlad_server.session._device_notes import DeviceNotes
-from comlad_server.session._rounds import ClosedRound, OpenRound, RoundStep
+from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._session import Job, Session
 from comlad_server.session._snapshot import Snapshot
 

@@ -60,11 +60,11 @@ from comlad_server.rounds import (
     close_round,
     plan_round,
 )
+from comlad_server.session._best_model import Selection
+from comlad_server.session._best_model_warnings import SelectionWarnings
 from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._evaluation_only import judge_evaluation
-from comlad_server.session._rounds import ClosedRound, OpenRound, RoundStep
-from comlad_server.session._selection import Selection
-from comlad_server.session._selection_warnings import SelectionWarnings
+from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._snapshot import Snapshot
 from comlad_server.stages import Method, ValidationLoss
 
@@ -599,8 +599,8 @@ class Session:
         return Summary(
             **structs.asdict(job),
             best=recorded.selection.summary(),
-            sites=evaluation.reported_metrics(),
-            site_table=evaluation.rows,
+            sites=review.reported_metrics(),
+            site_table=review.rows,
             claimed=totals.claim_summary(),
             mismatched_builds=totals.mismatched_builds(),
             staleness=totals.staleness_summary(),

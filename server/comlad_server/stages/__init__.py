@@ -20,7 +20,7 @@ from comlad_server.stages._downlink import DownlinkStage
 from comlad_server.stages._method import Method
 from comlad_server.stages._server_optimizer import ServerOptimizer, is_finite
 from comlad_server.stages._streaming import StreamingOptimizer
-from comlad_server.stages._validation import CandidateLoss, ValidationLoss
+from comlad_server.stages._validation_loss import CandidateLoss, ValidationLoss
 
 __all__ = [
     "AggregatorInput",

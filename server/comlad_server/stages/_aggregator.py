@@ -40,7 +40,7 @@ from comlad.rounds.stages import rows_share_mask
 from comlad_server.stages import _sparse
 from comlad_server.stages._collectors import MaskedMatrix, MaskedPayloads, Matrix, Payloads
 from comlad_server.stages._measures import Measures, measure_matrix, measure_sparse
-from comlad_server.stages._validation import CandidateLoss
+from comlad_server.stages._validation_loss import CandidateLoss
 
 _Arrays = Mapping[str, NDArray[np.generic]]
 

@@ -12,7 +12,7 @@ from comlad_server.monitoring import _services
 from comlad_server.monitoring._services import WatchService
 from comlad_server.monitoring._tracker import StatusTracker
 from comlad_server.records import RunState, RunStatus
-from comlad_server.security.peers import Peers
+from comlad_server.security.admission import Peers
 
 
 class Watcher:

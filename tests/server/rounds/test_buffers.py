@@ -14,7 +14,7 @@ from comlad.algorithms.attacks import View
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Vector
 from comlad.errors import MessageError
-from comlad.problems._protocol import Indices
+from comlad.problems._interface import Indices
 from comlad.problems._regression import SoftmaxObjective
 from comlad.rounds import ServerState
 from comlad.v1 import training_pb2 as pb

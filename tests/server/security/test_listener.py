@@ -20,7 +20,7 @@ from comlad.errors import ConfigError, ErrorCode, RoundError
 from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys._authority import make_keys
 from comlad_server.messages import transport_bound
-from comlad_server.security.certificates import check_keys
+from comlad_server.security.key_files import check_keys
 from comlad_server.security.listener import (
     CertificateReloader,
     choose_transport,

@@ -1,7 +1,7 @@
 """Robust aggregators, and the pre-aggregators that transform the vectors before them.
 
 An aggregator combines n vectors of dimension Q, up to f of which may be Byzantine, into one. Read
-`_protocol.py` first for the interfaces, then `_aggregation.py`, which chains pre-aggregators and an
+`_interface.py` first for the interfaces, then `_pipeline.py`, which chains pre-aggregators and an
 aggregator. `aggregate` is the entry point for a custom training loop.
 
 The modules of this package use the following notation. x_i is the vector of device i, and a matrix
@@ -10,8 +10,7 @@ sample counts, the total weight W takes the place of n, and the Byzantine weight
 of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
 """
 
-from comlad.algorithms.aggregation._aggregate import aggregate, aggregate_buffers, trimmed_averages
-from comlad.algorithms.aggregation._aggregation import Aggregation
+from comlad.algorithms.aggregation._api import aggregate, aggregate_buffers, trimmed_averages
 from comlad.algorithms.aggregation._blocks import Rows
 from comlad.algorithms.aggregation._blockwise_trial import (
     check_blockwise_aggregator,
@@ -34,14 +33,7 @@ from comlad.algorithms.aggregation._distances import (
     squared_distances_to,
 )
 from comlad.algorithms.aggregation._influence import influences
-from comlad.algorithms.aggregation._krum import Bulyan, Krum, MultiKrum
-from comlad.algorithms.aggregation._preaggregators import (
-    AdaptiveRobustClipping,
-    Bucketing,
-    Clipping,
-    NearestNeighborMixing,
-)
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     Aggregator,
     AggregatorCapabilities,
     CertifiedAggregator,
@@ -51,6 +43,14 @@ from comlad.algorithms.aggregation._protocol import (
     PreAggregatorCapabilities,
     SparseAggregator,
     UsesTrustedDevice,
+)
+from comlad.algorithms.aggregation._krum import Bulyan, Krum, MultiKrum
+from comlad.algorithms.aggregation._pipeline import Aggregation
+from comlad.algorithms.aggregation._preaggregators import (
+    AdaptiveRobustClipping,
+    Bucketing,
+    Clipping,
+    NearestNeighborMixing,
 )
 from comlad.algorithms.aggregation._reference import FLTrust, MoNNA, NormThresholding
 from comlad.algorithms.aggregation._reweighting import (

@@ -8,15 +8,15 @@ from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.aggregation._aggregation import Aggregation
 from comlad.algorithms.aggregation._blocks import Rows
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     Aggregator,
     AggregatorCapabilities,
     Context,
     PreAggregator,
     PreAggregatorCapabilities,
 )
+from comlad.algorithms.aggregation._pipeline import Aggregation
 from comlad.errors import ConfigError
 
 # The columns of the trial matrix, and the blocks into which they are split.

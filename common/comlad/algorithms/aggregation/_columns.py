@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation._blocks import WIDE_BLOCK_COLUMNS, Floats, Vectors
 from comlad.algorithms.aggregation._copies import Weights, first_copies
-from comlad.algorithms.aggregation._protocol import ColumnReducer
+from comlad.algorithms.aggregation._interface import ColumnReducer
 
 # Sorted columns: a float64 matrix of shape (n, w), or a list of its rows in float32 or float64.
 Columns = Floats | list[NDArray[np.floating]]

@@ -31,7 +31,7 @@ from comlad.algorithms.aggregation._copies import (
     times_weights,
     tolerated_count,
 )
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     AggregatorCapabilities,
     ColumnReducer,
     Component,

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.aggregation._protocol import NewStates, States
+from comlad.algorithms.aggregation._interface import NewStates, States
 
 _Arrays = Mapping[str, NDArray[Any]]
 

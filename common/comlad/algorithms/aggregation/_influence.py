@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats
 from comlad.algorithms.aggregation._distances import norms
-from comlad.algorithms.aggregation._protocol import Report
+from comlad.algorithms.aggregation._interface import Report
 
 # A coordinate is reproduced if its error is below this fraction of the magnitudes of its terms.
 _TOLERANCE = 1e-3

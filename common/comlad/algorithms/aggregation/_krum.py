@@ -16,7 +16,7 @@ from comlad.algorithms.aggregation._column_coefficients import mean_around_coeff
 from comlad.algorithms.aggregation._columns import mean_around_reducer
 from comlad.algorithms.aggregation._copies import first_copies
 from comlad.algorithms.aggregation._distances import distance_blocks, squared_distances
-from comlad.algorithms.aggregation._protocol import AggregatorCapabilities, Component, Context
+from comlad.algorithms.aggregation._interface import AggregatorCapabilities, Component, Context
 from comlad.config import PositiveInt
 
 

@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation._blocks import Floats, Matrix, Vectors, map_column_blocks
 from comlad.algorithms.aggregation._copies import first_copies, order_statistic
 from comlad.algorithms.aggregation._distances import distance_blocks, is_tall, norms
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     ColumnTransform,
     Component,
     Context,

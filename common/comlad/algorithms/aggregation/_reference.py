@@ -13,7 +13,7 @@ import numpy as np
 from comlad.algorithms.aggregation._blocks import Floats, Vectors
 from comlad.algorithms.aggregation._copies import as_factors
 from comlad.algorithms.aggregation._distances import norms, squared_distances_to
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     AggregatorCapabilities,
     Component,
     Context,

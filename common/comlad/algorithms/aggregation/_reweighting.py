@@ -29,7 +29,7 @@ from comlad.algorithms.aggregation._distances import (
     squared_distances_to,
     squared_distances_to_mean,
 )
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     AggregatorCapabilities,
     Context,
     NeedsHonestMajority,

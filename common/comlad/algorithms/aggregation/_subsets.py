@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation._blocks import Floats, Vectors
 from comlad.algorithms.aggregation._copies import order_statistic, select_weights
 from comlad.algorithms.aggregation._distances import finite_gram, squared_distances
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     AggregatorCapabilities,
     Context,
     NeedsHonestMajority,

@@ -11,7 +11,7 @@ import numpy as np
 from comlad.algorithms.aggregation._blocks import Floats, Vectors, weighted_sum
 from comlad.algorithms.aggregation._copies import as_factors, median_of
 from comlad.algorithms.aggregation._distances import NormOverflowError, norms
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     AggregatorCapabilities,
     Context,
     NeedsHonestMajority,

@@ -13,10 +13,10 @@ from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.aggregation._aggregation import Aggregation
 from comlad.algorithms.aggregation._coordinate_wise import Mean
 from comlad.algorithms.aggregation._copies import Weights, tolerated_count
-from comlad.algorithms.aggregation._protocol import RemovesOutliers
+from comlad.algorithms.aggregation._interface import RemovesOutliers
+from comlad.algorithms.aggregation._pipeline import Aggregation
 from comlad.config import require
 from comlad.errors import ConfigError, Notice
 

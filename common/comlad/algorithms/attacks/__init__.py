@@ -1,6 +1,6 @@
 """Attacks: the messages that Byzantine devices send.
 
-Read `_protocol.py` first: an `Attack` maps a device's `View` of a round to its message.
+Read `_interface.py` first: an `Attack` maps a device's `View` of a round to its message.
 `_reversed.py` has the simplest examples. The built-in attacks are selected by kind from `ATTACKS`.
 
 When an experiment is loaded, four parameters of an attack are filled in from its other settings.
@@ -23,7 +23,7 @@ from comlad.algorithms.attacks._adaptive import (
     SelectiveOmission,
     WrongTask,
 )
-from comlad.algorithms.attacks._attack import AttackState, attack
+from comlad.algorithms.attacks._api import AttackState, attack
 from comlad.algorithms.attacks._faults import (
     BitFlip,
     Constant,
@@ -37,6 +37,16 @@ from comlad.algorithms.attacks._faults import (
 from comlad.algorithms.attacks._filter import Filter, closing_attack, runs_program
 from comlad.algorithms.attacks._hiding import ALittleIsEnough, Mimic, MinMax, MinSum, Oldest
 from comlad.algorithms.attacks._honest_vectors import HonestVectors
+from comlad.algorithms.attacks._interface import (
+    Attack,
+    AttackCapabilities,
+    ChecksDevices,
+    PoisonsData,
+    ReportsNoEffect,
+    Schedule,
+    StatefulAttack,
+    View,
+)
 from comlad.algorithms.attacks._optimal import (
     Oppose,
     OptimalALittleIsEnough,
@@ -51,16 +61,6 @@ from comlad.algorithms.attacks._poisoning import (
     LabelFlip,
     ModelReplacement,
     ToleranceBackdoor,
-)
-from comlad.algorithms.attacks._protocol import (
-    Attack,
-    AttackCapabilities,
-    ChecksDevices,
-    PoisonsData,
-    ReportsNoEffect,
-    Schedule,
-    StatefulAttack,
-    View,
 )
 from comlad.algorithms.attacks._reversed import (
     FallOfEmpires,

@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.attacks._gradients import subset_gradients
+from comlad.algorithms.attacks._interface import AttackCapabilities, Gain, Vector, View
 from comlad.algorithms.attacks._poisoning import LabelFlip, without_local_steps
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Gain, Vector, View
 from comlad.algorithms.compression import (
     ChunkQuantization,
     Draws,

@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
+from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.estimators import StateVectors
 from comlad.config import (
     FiniteFloat,

@@ -15,7 +15,7 @@ from typing import Annotated, Self, TypeGuard
 
 import numpy as np
 
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
+from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.config import Validated, require
 from comlad.errors import AttackError, ConfigError
 from comlad.system.filters import FilterError, FilterPrograms, find_program

@@ -3,7 +3,7 @@
 import numpy as np
 from numpy.random import Generator, Philox
 
-from comlad.algorithms.attacks._protocol import Vector, View
+from comlad.algorithms.attacks._interface import Vector, View
 from comlad.problems import FiniteSumObjective, Objective
 
 

@@ -11,7 +11,7 @@ from typing import Literal
 import numpy as np
 
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
+from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.estimators import StateVectors
 from comlad.config import (
     FiniteFloat,

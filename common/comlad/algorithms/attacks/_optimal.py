@@ -18,8 +18,8 @@ from numpy.random import Generator, Philox
 from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
+from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
 from comlad.config import (
     FiniteFloat,
     Fraction,

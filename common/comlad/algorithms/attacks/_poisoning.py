@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Vector, View
+from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.config import Fraction, NonNegativeInt, PositiveFloat, Validated
 from comlad.errors import ConfigError
 from comlad.problems import LabelledObjective, Objective, Trigger, rounding_bound

@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 
 from comlad.algorithms.aggregation import NormThresholding
-from comlad.algorithms.attacks._protocol import AttackCapabilities, Gain, Vector, View
+from comlad.algorithms.attacks._interface import AttackCapabilities, Gain, Vector, View
 from comlad.config import FiniteFloat, MomentumFactor, NonNegativeInt, Validated, require
 
 # This factor keeps the attack's norm below an honest norm, even after rounding to float32.

@@ -5,7 +5,7 @@ uses. In LAD (Li, Allouah, Guerraoui, Skoglund and Xiao, arXiv 2603.28780), it m
 vectors more similar, which helps a robust aggregator. In DRACO (Chen, Wang, Charles and
 Papailiopoulos, ICML 2018), it lets the server decode the exact mean despite Byzantine devices.
 
-Read `_protocol.py` first for the interfaces, then `_cyclic.py` for the simplest code.
+Read `_interface.py` first for the interfaces, then `_cyclic.py` for the simplest code.
 """
 
 from comlad.algorithms.coding._cyclic import (
@@ -16,7 +16,7 @@ from comlad.algorithms.coding._cyclic import (
     task_mode,
 )
 from comlad.algorithms.coding._draco import DracoCyclic, DracoRepetition
-from comlad.algorithms.coding._protocol import (
+from comlad.algorithms.coding._interface import (
     Coding,
     CodingCapabilities,
     DecodableCoding,

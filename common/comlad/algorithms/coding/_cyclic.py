@@ -13,7 +13,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.algorithms.coding._protocol import Coding, CodingCapabilities, Indices
+from comlad.algorithms.coding._interface import Coding, CodingCapabilities, Indices
 from comlad.config import PositiveInt, Validated, require
 
 # The number of gradient values that are copied at a time, chosen to fit in the cache.

@@ -17,7 +17,7 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.algorithms.coding._draco_decoder import decode, scale_rows
-from comlad.algorithms.coding._protocol import DecodingResult, Indices, ReceivedVectors
+from comlad.algorithms.coding._interface import DecodingResult, Indices, ReceivedVectors
 from comlad.algorithms.coding._reed_solomon import ComplexArray, reed_solomon_code
 from comlad.config import Validated, require
 from comlad.errors import ConfigError

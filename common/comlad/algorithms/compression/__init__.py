@@ -1,6 +1,6 @@
 """Compressors C(·) for the updates that devices send, and their wire formats.
 
-Read `_protocol.py` first: a `Compressor` turns a vector into a `Payload`, and checks and decodes
+Read `_interface.py` first: a `Compressor` turns a vector into a `Payload`, and checks and decodes
 the bytes of a payload on the server. Quantizers shorten every value, sparsifiers drop coordinates,
 and `_chain.py` combines the two. The built-in compressors are selected by kind from `COMPRESSORS`.
 
@@ -22,9 +22,7 @@ from comlad.algorithms.compression._chain import (
 )
 from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
 from comlad.algorithms.compression._float_types import Identity, Natural
-from comlad.algorithms.compression._lazy import compressor_input, lazy_decoded
-from comlad.algorithms.compression._overlap import stage_overlaps
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     NO_ATTACHMENTS,
     SAMPLES_BYTES,
     Attachments,
@@ -44,6 +42,8 @@ from comlad.algorithms.compression._protocol import (
     preserved_structure,
     read_all,
 )
+from comlad.algorithms.compression._lazy import compressor_input, lazy_decoded
+from comlad.algorithms.compression._overlap import stage_overlaps
 from comlad.algorithms.compression._quantizers import (
     Qsgd,
     ScaledSign,

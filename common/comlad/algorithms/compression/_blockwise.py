@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._chain import Chain
 from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     Buffer,
     Compressor,
     CompressorCapabilities,

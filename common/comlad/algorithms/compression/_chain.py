@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.compression._float_types import TWO_BYTE_TYPES, Identity
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     Buffer,
     Compressor,
     CompressorCapabilities,

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     Buffer,
     CompressorCapabilities,
     Draws,

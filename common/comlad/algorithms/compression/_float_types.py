@@ -18,7 +18,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     Buffer,
     CompressorCapabilities,
     Draws,

@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.compression._chain import chain_stages
-from comlad.algorithms.compression._protocol import Compressor, CompressorCapabilities, Payload
+from comlad.algorithms.compression._interface import Compressor, CompressorCapabilities, Payload
 from comlad.arrays.lazy import LazyVector, indices_within
 
 

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.algorithms.compression._chain import chain_stages
-from comlad.algorithms.compression._protocol import Compressor, Draws, Sparsifier, mask_scope
+from comlad.algorithms.compression._interface import Compressor, Draws, Sparsifier, mask_scope
 
 # A compressor that declares nothing is tested on vectors with at most this many coordinates.
 _MAX_TEST_DIMENSION = 2**14

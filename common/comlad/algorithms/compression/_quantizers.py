@@ -24,7 +24,7 @@ from typing import Annotated, Any, ClassVar, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     Buffer,
     CompressorCapabilities,
     Draws,

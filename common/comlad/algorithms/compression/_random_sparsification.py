@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.compression._float_types import FLOAT_TYPES, ValueType
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     CompressorCapabilities,
     Draws,
     Indices,

@@ -17,7 +17,7 @@ from math import ceil
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression._protocol import Indices
+from comlad.algorithms.compression._interface import Indices
 from comlad.errors import ErrorCode, MessageError
 
 _MAX_STRING_BYTES = 2**31 - 1  # numpy's limit for the length of a byte string

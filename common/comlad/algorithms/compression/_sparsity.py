@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._chunk_quantization import chunk_rows
 from comlad.algorithms.compression._float_types import FLOAT_TYPES, TWO_BYTE_TYPES, ValueType
-from comlad.algorithms.compression._protocol import (
+from comlad.algorithms.compression._interface import (
     Buffer,
     CompressorCapabilities,
     Draws,

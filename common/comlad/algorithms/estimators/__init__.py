@@ -1,7 +1,7 @@
 """Gradient estimators: the vector that a device compresses, and how the server reconstructs it.
 
 Estimators add momentum, error feedback or variance reduction around a compressor. Read `Estimator`
-in `_protocol.py` first: it describes one round on the device and on the server.
+in `_interface.py` first: it describes one round on the device and on the server.
 """
 
 from comlad.algorithms.estimators._blockwise import (
@@ -18,7 +18,7 @@ from comlad.algorithms.estimators._error_feedback import (
     Ef21Sgdm,
     keeps_own_model,
 )
-from comlad.algorithms.estimators._protocol import (
+from comlad.algorithms.estimators._interface import (
     ESTIMATE,
     LAST_MODEL,
     CompressionBounds,

@@ -6,7 +6,7 @@ The results have the same bits as those of the methods on whole arrays.
 from collections.abc import Callable
 from functools import partial
 
-from comlad.algorithms.estimators._protocol import (
+from comlad.algorithms.estimators._interface import (
     Estimator,
     EstimatorCapabilities,
     StateVectors,

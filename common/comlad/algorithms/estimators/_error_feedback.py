@@ -8,7 +8,7 @@ and g_i is the server's estimate of that device's vector.
 from dataclasses import dataclass
 from typing import ClassVar, Literal, Self
 
-from comlad.algorithms.estimators._protocol import (
+from comlad.algorithms.estimators._interface import (
     ESTIMATE,
     LAST_MODEL,
     CompressionBounds,

@@ -10,7 +10,7 @@ from typing import ClassVar, Self
 
 import numpy as np
 
-from comlad.algorithms.estimators._protocol import (
+from comlad.algorithms.estimators._interface import (
     ESTIMATE,
     LAST_MODEL,
     CompressionBounds,

@@ -1,18 +1,18 @@
 """Optimizers: the server's steps, and the optimizers of a device's local steps.
 
-A server step turns the aggregate into the next model. Read `_protocol.py` first for its interface,
+A server step turns the aggregate into the next model. Read `_interface.py` first for its interface,
 then `_server_optimizers.py` for SGD, Adam and the learning rate schedules. `_fedopt.py` adds
 FedAdam and FedYogi.
 """
 
 from comlad.algorithms.optimizers._fedopt import FedAdam, FedYogi
-from comlad.algorithms.optimizers._local_optimizers import Optimizer
-from comlad.algorithms.optimizers._protocol import (
+from comlad.algorithms.optimizers._interface import (
     DependsOnRounds,
     Step,
     StepCapabilities,
     StepState,
 )
+from comlad.algorithms.optimizers._local_optimizers import Optimizer
 from comlad.algorithms.optimizers._server_optimizers import ENDED_SCHEDULE, Adam, Sgd, StreamingSgd
 from comlad.config import Registry
 

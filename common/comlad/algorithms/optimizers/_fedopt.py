@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.algorithms.optimizers._protocol import StepCapabilities, StepState, Vector
+from comlad.algorithms.optimizers._interface import StepCapabilities, StepState, Vector
 from comlad.algorithms.optimizers._server_optimizers import ScheduledStep
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled

@@ -11,7 +11,7 @@ from importlib import import_module
 from math import sqrt
 from typing import Any
 
-from comlad.algorithms.optimizers._protocol import Vector
+from comlad.algorithms.optimizers._interface import Vector
 from comlad.arrays.blocks import blocks
 from comlad.config import (
     MomentumFactor,

@@ -11,7 +11,7 @@ from typing import Annotated, Self
 
 import numpy as np
 
-from comlad.algorithms.optimizers._protocol import StepCapabilities, StepState, Vector
+from comlad.algorithms.optimizers._interface import StepCapabilities, StepState, Vector
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled
 from comlad.config import (

@@ -13,9 +13,9 @@ import torch.nn.functional as F
 
 from comlad.config import is_reference
 from comlad.errors import ConfigError
+from comlad.problems._interface import Vector
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.huggingface import (
     head_parameters,
     load_module,

@@ -14,9 +14,9 @@ from torch.utils.checkpoint import checkpoint
 from comlad.arrays.torch_internals import tree_leaves
 from comlad.config import is_reference, loaded_function, unknown_name_error
 from comlad.errors import ConfigError
+from comlad.problems._interface import Floats, Indices, Vector
 from comlad.problems._neural_network import NeuralNetwork, blaming, setting_error
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.clipping import SampleClipper
 from comlad.problems._pytorch.modules import LOSSES, MODULES, weighted_cross_entropy
 from comlad.problems._pytorch.network import (

@@ -17,9 +17,9 @@ from comlad.arrays.tensors import views
 from comlad.arrays.torch_internals import scripted_class_name
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, join_names, log_notice
+from comlad.problems._interface import Vector
 from comlad.problems._neural_network import EXTRA_MODULES, NeuralNetwork, setting_error
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Vector
 from comlad.problems._pytorch.buffers import FlatBuffers, Snapshot, snapshot
 from comlad.system.threads import fork_safe_pool, use_torch_threads
 

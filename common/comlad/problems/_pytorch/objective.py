@@ -25,9 +25,9 @@ from numpy.random import Generator, SeedSequence
 from comlad.arrays.tensors import to_numpy
 from comlad.arrays.torch_internals import tree_map
 from comlad.config import is_reference, loaded_function
+from comlad.problems._interface import Floats, Indices, Vector
 from comlad.problems._neural_network import NeuralNetwork, blaming
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import save_full_model
 from comlad.problems._pytorch.network import (
     FlatModule,

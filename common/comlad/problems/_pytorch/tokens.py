@@ -13,9 +13,9 @@ import torch.nn.functional as F
 
 from comlad.config import is_reference, require
 from comlad.errors import ConfigError
+from comlad.problems._interface import Floats, Indices, Vector
 from comlad.problems._neural_network import setting_error
 from comlad.problems._pretrained import Pretrained
-from comlad.problems._protocol import Floats, Indices, Vector
 from comlad.problems._pytorch.huggingface import load_module, load_tokenizer, with_lora
 from comlad.problems._pytorch.network import ForwardPass
 from comlad.problems._pytorch.objective import EXAMPLE_SAMPLES, TorchObjective, concatenate_batches

@@ -22,7 +22,7 @@ from comlad.rounds import (
     states_after_round,
 )
 from comlad.rounds.stages import Failure
-from comlad_device.training.train_ahead import next_assignment, slots_ahead, train_ahead
+from comlad_device.training.next_round import next_assignment, slots_ahead, train_ahead
 from comlad_server.coordinator import Cohort, Coordinator, events
 from comlad_server.records import Participation
 from comlad_server.session import OpenRound

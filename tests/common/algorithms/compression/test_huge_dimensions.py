@@ -11,7 +11,7 @@ from comlad.algorithms.compression import (
     decode_indices,
     encode_indices,
 )
-from comlad.algorithms.compression._protocol import scaled_floor
+from comlad.algorithms.compression._interface import scaled_floor
 from comlad.rng import keyed_numbers
 from comlad_server.stages._collectors import Payloads
 

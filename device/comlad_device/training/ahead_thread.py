@@ -18,7 +18,7 @@ class TrainedAhead(NamedTuple):
     Attributes:
         assignment: The predicted plan, with the local steps that the devices have taken.
         states: The devices' states before the round, by id.
-        result: The result of `comlad_device.training.train_ahead.train_ahead`.
+        result: The result of `comlad_device.training.next_round.train_ahead`.
         seconds: The duration of the training.
     """
 

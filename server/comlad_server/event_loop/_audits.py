@@ -19,7 +19,7 @@ from comlad_server.connections.connections import Connections
 from comlad_server.connections.hooks import ServerHook
 from comlad_server.records import Finding
 from comlad_server.rounds import Work
-from comlad_server.security.peers import Call, Peers
+from comlad_server.security.admission import Call, Peers
 from comlad_server.storage.audit_files import (
     DebtFiles,
     DeviceKey,

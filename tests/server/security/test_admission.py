@@ -15,8 +15,8 @@ from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
-from comlad_server.security import peers as _peers
-from comlad_server.security.peers import Peers, peer_identity
+from comlad_server.security import admission as _peers
+from comlad_server.security.admission import Peers, peer_identity
 
 DEVICE = PeerIdentity.of_devices([0])
 

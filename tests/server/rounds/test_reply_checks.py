@@ -148,7 +148,7 @@ class TestBatches:
     def test_accept_the_valid_replies_among_hostile_ones(
         self, block: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr("comlad_server.rounds._replies._BLOCK_VALUES", block)
+        monkeypatch.setattr("comlad_server.rounds._reply_checks._BLOCK_VALUES", block)
         prepared = small("devices.count=8")
         plan = replace(first_plan(prepared), participants=tuple(range(7)))
         replies = replies_to(prepared, plan)

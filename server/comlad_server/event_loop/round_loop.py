@@ -15,15 +15,15 @@ from comlad.rounds.stages import TrainedModel
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.service import TrainingService
 from comlad_server.coordinator import events
-from comlad_server.driver._features import server_hooks
-from comlad_server.driver._recorder import Recorder, TimedRound
-from comlad_server.driver._waiting import Waiter
-from comlad_server.driver._weight_log import WeightLog
-from comlad_server.driver._work import HookWorker
+from comlad_server.event_loop._features import server_hooks
+from comlad_server.event_loop._record_queue import RecordQueue, TimedRound
+from comlad_server.event_loop._waiting import Waiter
+from comlad_server.event_loop._weight_log import WeightLog
+from comlad_server.event_loop._work import HookWorker
 from comlad_server.events import Observer
 from comlad_server.records import EngineFacts, Summary
 from comlad_server.rounds import Outcome
-from comlad_server.security.peers import Peers
+from comlad_server.security.admission import Peers
 from comlad_server.session import ClosedRound, OpenRound, RoundStep, Session
 from comlad_server.setup import PreparedRun, with_reported_scales
 from comlad_server.storage.checkpoints import Checkpoints
@@ -62,8 +62,8 @@ class TrainingRun:
 
         self.service = TrainingService(prepared, connections, peers, results.run.id)
         self._worker = HookWorker(session, connections)
-        self._recorder = Recorder(session, self._files, connections, self._worker)
-        self._waiter = Waiter(connections, self._recorder, self._worker)
+        self._record_queue = RecordQueue(session, self._files, connections, self._worker)
+        self._waiter = Waiter(connections, self._record_queue, self._worker)
 
     async def run(self, transport: str, max_connections: int) -> Summary:
         """Run all rounds, write the results, and return the summary.
@@ -86,7 +86,7 @@ class TrainingRun:
                 await self._start(max_connections)
                 await self._run_rounds()
                 connections.close()
-                await self._recorder.record_all()  # here, so that an error still gets a summary
+                await self._record_queue.record_all()  # here, so that an error still gets a summary
         except RoundError as error:
             session.failure = error
         except BaseException as error:
@@ -129,13 +129,13 @@ class TrainingRun:
         connections.emit("started", round=self._session.state.round)
         connections.count_traffic()
         connections.totals.start_clock()
-        self._recorder.save_after_resume()
+        self._record_queue.save_after_resume()
 
     async def _wait_to_open(self) -> bool:
         """Wait until the next round may open; return False if the run ends first."""
         if self._waiter.may_proceed():
             return True
-        await self._recorder.record_all()  # the wait may be long
+        await self._record_queue.record_all()  # the wait may be long
         if self._session.is_over:
             return False
         return await self._waiter.wait()
@@ -148,14 +148,14 @@ class TrainingRun:
         if not may_close:
             return False
         if self._session.step_may_block:  # it may share a module with the user's evaluation
-            await self._recorder.record_all()
-        await self._recorder.record_finished_evaluation()
+            await self._record_queue.record_all()
+        await self._record_queue.record_finished_evaluation()
         return not self._session.is_over
 
     async def _run_rounds(self) -> None:
         session = self._session
         connections = self.connections
-        recorder = self._recorder
+        record_queue = self._record_queue
         while not session.is_over:
             if not await self._wait_to_open():
                 return
@@ -163,7 +163,8 @@ class TrainingRun:
             opened_at = time.perf_counter()
             opened = self._open_round()
             await asyncio.sleep(0)  # sends the broadcasts; from here on the devices compute
-            await recorder.record()  # the previous round, which would have delayed the broadcast
+            # Recording the previous round earlier would have delayed the broadcast.
+            await record_queue.record()
             if not await self._wait_to_close():
                 return
 
@@ -171,17 +172,18 @@ class TrainingRun:
             closed = await self._close_round(opened)
             reply_seconds = replied_at - opened_at
             close_seconds = time.perf_counter() - replied_at
-            recorder.unrecorded = TimedRound(closed, reply_seconds, close_seconds)
+            record_queue.unrecorded = TimedRound(closed, reply_seconds, close_seconds)
 
             may_stop = session.may_stop_after(closed)
             del opened, closed  # frees the round's model as soon as it is recorded
             if session.is_over:  # a hook may still add rounds
-                await recorder.finish_hook_work()
+                await record_queue.finish_hook_work()
             elif may_stop:
-                await recorder.record_all()
+                await record_queue.record_all()
             elif self._records_before_opening:
-                await recorder.finish_saving()  # a checkpoint in progress still reads the old model
-                await recorder.record()
+                # A checkpoint in progress still reads the old model.
+                await record_queue.finish_saving()
+                await record_queue.record()
             connections.run_is_over = session.is_over
 
     @property
@@ -243,7 +245,7 @@ class TrainingRun:
         """End the run before its next round."""
         self.connections.stop(reason)
         self._stop_hooks()
-        self._recorder.save_during_evaluation()
+        self._record_queue.save_during_evaluation()
 
     def _stop_hooks(self) -> None:
         self._worker.stop()
@@ -267,9 +269,9 @@ class TrainingRun:
         connections.run_is_over = True
         connections.close()
         try:
-            await self._recorder.record_all()
+            await self._record_queue.record_all()
             seconds = totals.seconds
-            await self._recorder.save_last()
+            await self._record_queue.save_last()
             if not self._prepared.needs_metric_reports and self._publish_final_model():
                 # Devices can prolong the delivery, so the results must not depend on its end.
                 self._files.finish(session, self._facts(transport, seconds, is_provisional=True))

@@ -6,7 +6,7 @@ import pytest
 from support.run_events import Event
 from support.samples import small
 
-from comlad_server.driver._recorder import Recorder
+from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session
 from comlad_server.storage.checkpoints import Checkpoints, ServerTotals, find_checkpoint
@@ -27,7 +27,7 @@ async def run_rounds(
         checkpoints = Checkpoints(out, PREPARED, every)
         connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)
         files = RunRecorder(PREPARED, results, checkpoints)
-        recorder = Recorder(session, files, connections, worker=Mock())
+        recorder = RecordQueue(session, files, connections, worker=Mock())
         for round in range(rounds):
             record = session.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
@@ -91,7 +91,7 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
         connections = Mock(totals=ServerTotals(5), observe=events.append)
         checkpoints = Checkpoints(tmp_path, prepared, 50)
         files = RunRecorder(prepared, results, checkpoints)
-        recorder = Recorder(session, files, connections, worker=Mock())
+        recorder = RecordQueue(session, files, connections, worker=Mock())
         results.add_round(session.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())

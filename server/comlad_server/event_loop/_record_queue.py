@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from comlad.wire import total_setup_bytes
 from comlad_server.connections.connections import Connections
-from comlad_server.driver._work import HookWorker
+from comlad_server.event_loop._work import HookWorker
 from comlad_server.records import Metrics, RoundRecord
 from comlad_server.session import ClosedRound, Session
 from comlad_server.storage.checkpoints import Checkpoint
@@ -28,7 +28,7 @@ class TimedRound(NamedTuple):
     close_seconds: float  # for aggregating the replies and updating the model
 
 
-class Recorder:
+class RecordQueue:
     """Passes closed rounds to a `RunRecorder`, and saves one checkpoint at a time in a thread.
 
     While a large model is evaluated in a thread, later rounds can close. Their records are held

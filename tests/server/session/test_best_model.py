@@ -13,8 +13,8 @@ from support.samples import small
 from comlad.errors import ConfigError, Notice
 from comlad.rounds import Evaluation, ServerState
 from comlad_server.records import BestModel, DeviceEvaluation
-from comlad_server.session._selection import Selection
-from comlad_server.session._selection_warnings import SelectionWarnings
+from comlad_server.session._best_model import Selection
+from comlad_server.session._best_model_warnings import SelectionWarnings
 
 MODEL = np.zeros(1)
 Attack = Callable[[int], Mapping[str, float]]

@@ -27,9 +27,7 @@ from comlad.algorithms.aggregation._coordinate_wise import Phocas, TrimmedMean
 from comlad.algorithms.aggregation._copies import select_weights, total_weight
 from comlad.algorithms.aggregation._device_states import updated_states
 from comlad.algorithms.aggregation._distances import is_tall
-from comlad.algorithms.aggregation._krum import Bulyan, MultiKrum
-from comlad.algorithms.aggregation._preaggregators import Bucketing, Mixing
-from comlad.algorithms.aggregation._protocol import (
+from comlad.algorithms.aggregation._interface import (
     Aggregator,
     AggregatorCapabilities,
     CertifiedAggregator,
@@ -47,6 +45,8 @@ from comlad.algorithms.aggregation._protocol import (
     UsesTrustedDevice,
     require_enough,
 )
+from comlad.algorithms.aggregation._krum import Bulyan, MultiKrum
+from comlad.algorithms.aggregation._preaggregators import Bucketing, Mixing
 from comlad.algorithms.aggregation._reference import MERGED_VECTORS_MESSAGE
 from comlad.algorithms.aggregation._subsets import MDA, SMEA
 from comlad.config import (

@@ -6,9 +6,9 @@ from comlad.experiment import Experiment
 from comlad_server.audit import Auditor
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.hooks import ServerHook
-from comlad_server.driver._audits import AuditEnforcement
-from comlad_server.driver.privacy import RequireNoise, SentRounds
-from comlad_server.security.peers import Peers
+from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.event_loop.privacy import RequireNoise, SentRounds
+from comlad_server.security.admission import Peers
 from comlad_server.session import Session
 from comlad_server.storage.result_files import Results
 

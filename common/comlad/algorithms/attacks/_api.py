@@ -15,7 +15,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from comlad.algorithms.aggregation import Aggregation
 from comlad.algorithms.attacks._honest_vectors import HonestVectors
-from comlad.algorithms.attacks._protocol import (
+from comlad.algorithms.attacks._interface import (
     Attack,
     AttackCapabilities,
     ChecksDevices,

@@ -7,7 +7,7 @@ from comlad.config import format_ids
 from comlad.errors import Notice, log_notice
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
 from comlad.system.printable import printable
-from comlad_server.session._selection import Selection
+from comlad_server.session._best_model import Selection
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from support.coordinator_driver import Driver
 
 from comlad.algorithms.aggregation import Aggregation
 from comlad_server.coordinator import events
-from comlad_server.driver._weight_log import WeightLog
+from comlad_server.event_loop._weight_log import WeightLog
 from comlad_server.events import Event, warning_event
 from comlad_server.records.notices import RunNotices
 

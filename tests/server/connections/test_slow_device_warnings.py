@@ -5,9 +5,9 @@ from support.notices import codes
 
 from comlad.errors import Notice
 from comlad.rounds import Devices
-from comlad_server.connections import _slow_devices
+from comlad_server.connections import _slow_device_warnings
 from comlad_server.connections._dispatch import ExchangeTraffic
-from comlad_server.connections._slow_devices import SlowDevices
+from comlad_server.connections._slow_device_warnings import SlowDevices
 from comlad_server.coordinator import Exchange
 from comlad_server.coordinator._exchanges import Progress
 from comlad_server.records import Totals
@@ -91,7 +91,7 @@ def test_states_how_long_it_waited_for_a_reply_that_never_came(
     monkeypatch: pytest.MonkeyPatch, is_owed: bool, waited: str
 ) -> None:
     clock = SimpleNamespace(monotonic=iter([15.0, 100.0]).__next__)
-    monkeypatch.setattr(_slow_devices, "time", clock)
+    monkeypatch.setattr(_slow_device_warnings, "time", clock)
     hook = SlowDevices(Devices(2, deadline_s=10.0), lambda _: None)
     traffic = traffic_of(1, sent_at=5.0)
     hook.note_overdue(traffic)

@@ -7,8 +7,8 @@ from contextlib import suppress
 from comlad.errors import RoundError
 from comlad_server.connections.connections import Connections
 from comlad_server.coordinator import Action, events
-from comlad_server.driver._recorder import Recorder
-from comlad_server.driver._work import HookWorker
+from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.event_loop._work import HookWorker
 
 # The interval between measurements of the devices' progress.
 _MEASUREMENT_INTERVAL_S = 1.0
@@ -20,11 +20,13 @@ class Waiter:
     The methods raise RoundError if the run must stop.
     """
 
-    def __init__(self, connections: Connections, recorder: Recorder, worker: HookWorker) -> None:
+    def __init__(
+        self, connections: Connections, record_queue: RecordQueue, worker: HookWorker
+    ) -> None:
         self._worker = worker
         self._connections = connections
         self._coordinator = connections.coordinator
-        self._recorder = recorder
+        self._record_queue = record_queue
 
     def may_proceed(self) -> bool:
         """Send a `Tick`; return True if a round may now open or close, or the run may finish."""
@@ -42,11 +44,11 @@ class Waiter:
         next_measurement = time.monotonic() + interval_s
         while not self.may_proceed():
             await self._wait_and_run_hooks(until=next_measurement)
-            await self._recorder.record_finished_evaluation()
-            if self._recorder.is_run_over:
+            await self._record_queue.record_finished_evaluation()
+            if self._record_queue.is_run_over:
                 return False
             if time.monotonic() >= next_measurement:
-                self._recorder.save_while_waiting()
+                self._record_queue.save_while_waiting()
                 self._connections.dispatcher.measure_progress()
                 next_measurement = time.monotonic() + interval_s
         return True

@@ -11,7 +11,7 @@ from support.simulated_clock import simulate
 from comlad.rounds import StateRequest
 from comlad.v1 import training_pb2 as pb
 from comlad_server.connections import uploads
-from comlad_server.driver import _work
+from comlad_server.event_loop import _work
 from comlad_server.rounds import FetchStates, RoundHook
 
 

@@ -20,7 +20,8 @@ from comlad_server.coordinator import Membership
 from comlad_server.records._assignment import AssignmentRecord
 from comlad_server.records._findings import Finding, RollbackRecord
 from comlad_server.records._json import from_json_values, parse_json, to_json_values
-from comlad_server.records._line import (
+from comlad_server.records._metrics import Metrics, finite, metrics_to_json
+from comlad_server.records._round_line import (
     ClaimedKeys,
     DigestKeys,
     FailureKeys,
@@ -30,7 +31,6 @@ from comlad_server.records._line import (
     ShortRoundLine,
     StreamBytes,
 )
-from comlad_server.records._metrics import Metrics, finite, metrics_to_json
 from comlad_server.rounds import Outcome
 
 T = TypeVar("T")

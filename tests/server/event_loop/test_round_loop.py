@@ -18,10 +18,10 @@ from support.simulated_rounds import simulate
 from comlad.v1 import training_pb2 as pb
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.connections._stream import Stream
-from comlad_server.driver.round_loop import TrainingRun
+from comlad_server.event_loop.round_loop import TrainingRun
 from comlad_server.events import EventLog
 from comlad_server.records import RoundRecord
-from comlad_server.security.peers import Peers
+from comlad_server.security.admission import Peers
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
 from comlad_server.storage.result_files import Results
@@ -215,7 +215,7 @@ def test_explains_the_default_deadline_in_the_log(
         def observe(self, event: Event) -> None:
             EventLog(5).observe(event)
 
-    monkeypatch.setattr("comlad_server.coordinator._closing.SHORTEST_DEADLINE_S", 0.05)
+    monkeypatch.setattr("comlad_server.coordinator._round_closing.SHORTEST_DEADLINE_S", 0.05)
     monkeypatch.setattr("comlad_server.coordinator._start.SHORTEST_DEADLINE_S", 0.05)
     monkeypatch.setattr("comlad_server.coordinator._exchanges.SILENCE_S", 0.01)
     prepared = small("rounds=1", devices={"count": 5, "quorum": 3, "tolerate": 1})

@@ -27,7 +27,7 @@ from comlad.system.tcp import Address, parse_peer
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad_server.events import Observer
 from comlad_server.records import Finding
-from comlad_server.security.certificates import (
+from comlad_server.security.key_files import (
     SERIAL_RANDOM_BITS,
     FileTimes,
     RevocationList,

@@ -13,10 +13,10 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import ArrayLike, NDArray
 
-from comlad.algorithms.aggregation._aggregation import Aggregation, non_finite_rows
 from comlad.algorithms.aggregation._coordinate_wise import TrimmedMean
 from comlad.algorithms.aggregation._copies import order_statistic, tolerated_count, total_weight
-from comlad.algorithms.aggregation._protocol import Aggregator, Context
+from comlad.algorithms.aggregation._interface import Aggregator, Context
+from comlad.algorithms.aggregation._pipeline import Aggregation, non_finite_rows
 from comlad.algorithms.aggregation._weighting import (
     SAMPLE_COUNT_REQUIREMENT,
     Weighting,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from comlad.system.backoff import BackoffLimit
 from comlad.system.tcp import TcpInfo
+from comlad.system.tcp_backoff import BackoffLimit
 
 
 def info(rtt_ms: int, acknowledged: int) -> TcpInfo:

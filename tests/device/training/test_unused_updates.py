@@ -1,7 +1,7 @@
 import pytest
 
 from comlad.v1 import training_pb2 as pb
-from comlad_device.training.unused import UnusedLog
+from comlad_device.training.unused_updates import UnusedLog
 
 
 def test_logs_a_few_lines_per_minute_and_counts_the_rest(caplog: pytest.LogCaptureFixture) -> None:
