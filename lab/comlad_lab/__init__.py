@@ -1,6 +1,6 @@
 """The `comlad` command and the Python API: run, replay, verify, compare and display experiments.
 
-    commands   the table of subcommands, and the short ones
+    commands   the short subcommands; `subcommands.py` declares the options of all
     engines    run an experiment in this process, or as local processes
     study      sweeps over settings and seeds, and their reports
     bandwidth  `comlad bandwidth`

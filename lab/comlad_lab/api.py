@@ -37,13 +37,13 @@ from comlad.experiment import (
 )
 from comlad.problems.model_files import BEST
 from comlad.system.threads import restoring_torch_threads
-from comlad_lab.commands.registry import STUDY_PACKAGES
 from comlad_lab.engines.run import Engine, RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
 from comlad_lab.output.listing import REGISTRIES
 from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
 from comlad_lab.results import data_frame
+from comlad_lab.subcommands import STUDY_PACKAGES
 from comlad_server.records import RunReader, check_skipped_rounds, metrics_from_json
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.run_file import read_start_facts

@@ -14,7 +14,7 @@ from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.grpc_settings import configure_grpc
 from comlad.system.portability import escape_unencodable_output
 from comlad.system.signals import exit_in_time
-from comlad_lab.commands.registry import COMMANDS, Command
+from comlad_lab.subcommands import COMMANDS, Command
 
 logger = logging.getLogger(__name__)
 

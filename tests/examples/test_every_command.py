@@ -33,7 +33,7 @@ import comlad
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment_file
 from comlad_deploy.namespaces import check_requirements
-from comlad_lab.commands.registry import COMMANDS
+from comlad_lab.subcommands import COMMANDS
 from comlad_server.setup import prepare
 
 FILE = "small.toml"  # an example's experiment with fewer devices

@@ -20,7 +20,7 @@ from scripts import training_script
 from support.cluster import PATIENCE_S, free_address, wait_until
 
 import comlad
-from comlad_lab.commands.registry import COMMANDS
+from comlad_lab.subcommands import COMMANDS
 
 pytestmark = pytest.mark.integration
 

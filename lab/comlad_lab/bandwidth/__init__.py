@@ -3,6 +3,6 @@
 Read `command.py` first, then `estimate.py` or `measurement.py`.
 """
 
-from comlad_lab.bandwidth._transfer_times import TransferTimes
+from comlad_lab.bandwidth._estimated_times import TransferTimes
 
 __all__ = ["TransferTimes"]

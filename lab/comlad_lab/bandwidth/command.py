@@ -8,7 +8,7 @@ from comlad.config import require_packages
 from comlad.errors import ConfigError
 from comlad_lab.bandwidth.estimate import estimate_bandwidth, is_model_path
 from comlad_lab.bandwidth.links import require_distinct_links
-from comlad_lab.commands.registry import BANDWIDTH_OUT, STUDY_PACKAGES
+from comlad_lab.subcommands import BANDWIDTH_OUT, STUDY_PACKAGES
 
 # The options that only apply to training runs.
 _MEASUREMENT_OPTIONS = ("loopback", "accuracy", "target", "out", "rounds", "seed")

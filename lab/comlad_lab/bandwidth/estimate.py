@@ -14,12 +14,12 @@ from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import error_context, invalid_value_error, require
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
-from comlad_lab.bandwidth._transfer_times import TransferTimes
+from comlad_lab.bandwidth._estimated_times import TransferTimes
 from comlad_lab.bandwidth.expected_sizes import MessageSizes
 from comlad_lab.bandwidth.links import network_table
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation, readable_download, readable_range
-from comlad_lab.commands.registry import ESTIMATED_DEVICES
 from comlad_lab.output.tables import Table
+from comlad_lab.subcommands import ESTIMATED_DEVICES
 
 _DEFAULT_LINKS = ("dsl", "lte", "satellite")
 # Sparsifiers compute their coordinates exactly only for models below 2^50 parameters.

@@ -1,9 +1,4 @@
-"""The subcommands of `comlad`.
+"""The short subcommands of `comlad`, one module each. A larger one has its own package.
 
-Read `registry.py` first: it lists every subcommand with its options, and names the function that
-runs it. A short command has a module here, and a larger one has its own package.
+`comlad_lab.subcommands` declares all of them, with their options.
 """
-
-from comlad_lab.commands._mlflow_names import MlflowNames
-
-__all__ = ["MlflowNames"]

@@ -40,10 +40,10 @@ from comlad_server.setup._features import features_of
 from comlad_server.setup._features.audits import reassigns_subsets
 from comlad_server.setup._features.validation import validation_loss_of
 from comlad_server.setup._features.weights import sample_counts
+from comlad_server.setup._job_summary import result_warnings, summarize
 from comlad_server.setup._loaded import Feature, HookStates, LoadedRun, RunOutcome
 from comlad_server.setup._membership_changes import check_remaining_weight
 from comlad_server.setup._start import read_start, read_start_buffers
-from comlad_server.setup._summary import result_warnings, summarize
 from comlad_server.setup._warnings import run_warnings
 from comlad_server.stages import (
     DownlinkStage,

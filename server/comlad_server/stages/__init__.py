@@ -16,7 +16,7 @@ from comlad_server.stages._aggregator import (
     Skipped,
     round_aggregator,
 )
-from comlad_server.stages._downlink import DownlinkStage
+from comlad_server.stages._downlink_compression import DownlinkStage
 from comlad_server.stages._method import Method
 from comlad_server.stages._server_optimizer import ServerOptimizer, is_finite
 from comlad_server.stages._streaming import StreamingOptimizer

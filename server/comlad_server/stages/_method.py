@@ -15,7 +15,7 @@ from comlad.algorithms.compression import (
 from comlad.algorithms.estimators import aggregates_messages
 from comlad.rounds.stages import MASK_KEY_BYTES, DeviceMethod
 from comlad_server.stages._aggregator import RoundAggregator
-from comlad_server.stages._downlink import DownlinkStage
+from comlad_server.stages._downlink_compression import DownlinkStage
 from comlad_server.stages._server_optimizer import ServerOptimizer
 
 

@@ -6,7 +6,7 @@ from unittest.mock import create_autospec
 import pytest
 
 from comlad_lab.cli import main
-from comlad_lab.commands.registry import COMMANDS, Command
+from comlad_lab.subcommands import COMMANDS, Command
 
 SCRIPT = """
 import sys
