@@ -169,7 +169,7 @@ def warning_event(notice: Notice) -> Event:
     """The "warning" event that reports a notice."""
     event: Event = {"event": "warning", "code": notice.code, "reason": notice.text}
     if notice.devices:
-        event["devices"] = list(notice.devices)
+        event["devices"] = [int(device) for device in notice.devices]
     return event
 
 

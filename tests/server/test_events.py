@@ -2,9 +2,11 @@ import json
 import logging
 import sys
 
+import numpy as np
 import pytest
 from support.run_events import Event, round_event
 
+from comlad.errors import Notice
 from comlad.system.printable import printable
 from comlad_server import events
 from comlad_server.events import EventLog, event_printer, fan_out
@@ -202,3 +204,12 @@ def test_keeps_the_fix_at_the_end_of_a_long_warning(caplog: pytest.LogCaptureFix
     EventLog(1).observe({"event": "warning", "code": "long", "reason": reason})
 
     assert caplog.messages == [reason]
+
+
+def test_a_warning_event_turns_numpy_ids_into_json() -> None:
+    ids = tuple(np.arange(2))
+
+    event = events.warning_event(Notice("example", "a warning", devices=ids))
+
+    assert json.loads(json.dumps(event))["devices"] == [0, 1]
+    assert events.event_notice(event) == Notice("example", "a warning", devices=(0, 1))

@@ -375,8 +375,9 @@ def _publish_round(
 
     rollback = record.participation.rollback
     if rollback is not None:
-        notices.report([event_notice({"event": "rollback", "reason": rollback.sentence})])
-        watch({"event": "rollback", **to_json_values(rollback)})
+        event = {"event": "rollback", **to_json_values(rollback)}
+        notices.report([event_notice({**event, "reason": rollback.sentence})])
+        watch(event)
     watch({"event": "round", **record.progress()})
 
 

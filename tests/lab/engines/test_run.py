@@ -9,10 +9,14 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 from numpy.typing import NDArray
+from scripts.marker_attack import marked
+from support.notices import only_notice
 from support.samples import small
 
+from comlad.experiment import read_experiment
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import model_sha256
+from comlad_server.setup import prepare
 from comlad_server.storage.result_files import Results
 
 
@@ -29,3 +33,14 @@ def test_summary_and_model_agree_if_an_evaluation_fails(tmp_path: Path) -> None:
     summary = json.loads((tmp_path / "summary.json").read_text("utf-8"))
     assert summary["rounds"] == 2
     assert summary["model_sha256"] == model_sha256(np.load(tmp_path / "model.npy"))
+
+
+def test_the_warning_about_a_rollback_names_its_device(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    prepared = prepare(read_experiment(marked(3, 11)))
+
+    with Results(tmp_path, prepared.experiment) as results:
+        run_inprocess(prepared, results, RunSettings())
+
+    assert only_notice(caplog, "rollback").devices == (1,)
