@@ -27,7 +27,7 @@ from bench.harness import Rows, describe_machine, markdown
 from bench.large_models import Workload, free_address, server_arguments, write_inputs
 from bench.large_script import INITIAL_VALUE, TENSOR_VALUES, tensor_name
 
-_CHECKOUT = Path(__file__).resolve().parents[2]
+_LAB = Path(__file__).resolve().parents[1]
 _ROUNDS = 4
 _CHECKPOINT_ROUND = 2
 _POLL_S = 0.2
@@ -94,7 +94,7 @@ def _federation(
     """Run the server and the site until the block ends, and then kill them."""
     address = free_address()
     environment = os.environ | {
-        "PYTHONPATH": os.pathsep.join([str(_CHECKOUT), os.environ.get("PYTHONPATH", "")]),
+        "PYTHONPATH": os.pathsep.join([str(_LAB), os.environ.get("PYTHONPATH", "")]),
         "COMLAD_SERVER": address,
         "COMLAD_DEVICE": "0",
         "XDG_STATE_HOME": str(directory / "state"),

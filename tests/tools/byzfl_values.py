@@ -4,7 +4,7 @@ It needs an environment of its own with torch (the CPU build is enough), which b
 
     python -m venv byzfl-venv
     byzfl-venv/bin/pip install --group byzfl
-    byzfl-venv/bin/python -m tests.byzfl_values
+    PYTHONPATH=tests byzfl-venv/bin/python -m tools.byzfl_values
 
 byzfl's numpy code is called with float64. Its random rules (CAF, SMEA, Bucketing) are left out.
 """
