@@ -11,8 +11,6 @@ from comlad.algorithms.aggregation import (
     PREAGGREGATORS,
     AggregatorCapabilities,
     PreAggregatorCapabilities,
-    check_blockwise_aggregator,
-    check_blockwise_preaggregator,
 )
 from comlad.algorithms.attacks import AttackCapabilities
 from comlad.algorithms.coding import CodingCapabilities, DecodableCoding, coded_dtype
@@ -65,6 +63,10 @@ from comlad.problems.datasets import SampleData, is_on_devices, with_validation_
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import SITE_PREFIX, Evaluation
 from comlad.rounds.stages import Sampling
+from comlad_server.setup._blockwise_trial import (
+    check_blockwise_aggregator,
+    check_blockwise_preaggregator,
+)
 from comlad_server.setup._features.device_data import load_data
 from comlad_server.setup._features.validation import check_initial_loss
 from comlad_server.setup._prepared import PreparedRun

@@ -69,6 +69,20 @@ class Shortest(Midrange):
         return vectors[norms(vectors).argmin()]
 
 
+class ClipsLargeNorms(Midrange):
+    capabilities = AggregatorCapabilities(blockwise=True)
+
+    def __call__(self, vectors, context):
+        return np.minimum(1, 100 / norms(vectors)) @ vectors / len(vectors)
+
+
+class DropsSmallNorms(Midrange):
+    capabilities = AggregatorCapabilities(blockwise=True)
+
+    def __call__(self, vectors, context):
+        return (norms(vectors) > 1e-3) @ vectors / len(vectors)
+
+
 class Drawing(Midrange):
     capabilities = AggregatorCapabilities(blockwise=True)
 
@@ -155,7 +169,14 @@ def test_a_subclass_must_declare_blockwise_again(file: Path) -> None:
 
 @pytest.mark.parametrize(
     ("rule", "before"),
-    [("Shortest", None), ("Drawing", None), ("mean", "PerBlock"), ("mean", "NeedsArray")],
+    [
+        ("Shortest", None),
+        ("ClipsLargeNorms", None),
+        ("DropsSmallNorms", None),
+        ("Drawing", None),
+        ("mean", "PerBlock"),
+        ("mean", "NeedsArray"),
+    ],
 )
 def test_refuses_a_false_declaration_before_the_run(
     rule: str, before: str | None, file: Path

@@ -12,10 +12,6 @@ of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
 
 from comlad.algorithms.aggregation._api import aggregate, aggregate_buffers, trimmed_averages
 from comlad.algorithms.aggregation._blocks import Rows
-from comlad.algorithms.aggregation._blockwise_trial import (
-    check_blockwise_aggregator,
-    check_blockwise_preaggregator,
-)
 from comlad.algorithms.aggregation._coordinate_wise import (
     Mean,
     MeanAroundMedian,
@@ -97,8 +93,6 @@ __all__ = [
     "Weighting",
     "aggregate",
     "aggregate_buffers",
-    "check_blockwise_aggregator",
-    "check_blockwise_preaggregator",
     "check_byzantine_bound",
     "influences",
     "is_sample_count",
