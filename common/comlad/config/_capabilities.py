@@ -97,6 +97,21 @@ class Capabilities:
             values.append(value)
         return cast("Self", _resolved(family, component_class, tuple(values)))
 
+    @classmethod
+    def check(cls, component: object) -> None:
+        """Raise the errors of `of`, and refuse a declaration on the instance, which it ignores."""
+        cls.of(component)
+
+        needs = {each.name for each in fields(cls) if each.name.startswith("uses_")}
+        own_names = getattr(component, "__dict__", {})
+        misplaced = [name for name in own_names if name == _ATTRIBUTE or name in needs]
+        if misplaced:
+            raise ConfigError(
+                f"{type(component).__name__} sets {misplaced[0]} on the instance, without effect; "
+                f"give the class a property `{_ATTRIBUTE}` that returns {cls.__name__}(…)",
+                code="unknown-name",
+            )
+
 
 def overrides_without(component: type, method: str, other: str) -> bool:
     """Return True if a subclass overrides `method` but inherits the related method `other`."""

@@ -301,7 +301,7 @@ def _check_declarations(experiment: Experiment, objective: Objective) -> None:
     for table, family, components in declarations:
         with error_context(table):
             for component in components:
-                family.of(component)
+                family.check(component)
 
 
 def _check_blockwise(experiment: Experiment) -> None:

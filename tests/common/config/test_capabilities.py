@@ -9,6 +9,7 @@ import pytest
 from support.expected_errors import raises
 
 from comlad.algorithms.aggregation import (
+    Aggregation,
     AggregatorCapabilities,
     PreAggregatorCapabilities,
     TrimmedMean,
@@ -167,3 +168,18 @@ def test_refuses_a_wrong_declaration(
         AggregatorCapabilities.of(subclass_of(base, **members)())
 
     assert fact in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("uses_previous", True), ("capabilities", AggregatorCapabilities(uses_previous=True))],
+)
+def test_refuses_a_declaration_on_the_instance(name: str, value: object) -> None:
+    class Momentum(TrimmedMean):
+        pass
+
+    rule = Momentum()
+    object.__setattr__(rule, name, value)
+
+    with raises("unknown-name"):
+        Aggregation(rule)

@@ -82,6 +82,10 @@ class Aggregation:
                     code="missing",
                 )
 
+        AggregatorCapabilities.check(self.rule)
+        for component in self.before:
+            PreAggregatorCapabilities.check(component)
+
     @classmethod
     def of(
         cls, aggregator: "str | Mapping[str, object] | Aggregator | Aggregation"

@@ -188,6 +188,8 @@ def _check_usable_in_loop(configured_attack: Attack, n: int, *, has_state: bool)
     if isinstance(configured_attack, PoisonsData):
         raise ConfigError("it poisons data, not vectors; modify your data instead", code="conflict")
 
+    AttackCapabilities.check(configured_attack)
+
     # An omniscient attack can do without state, because it has the current honest vectors.
     is_omniscient = AttackCapabilities.of(configured_attack).uses_honest_vectors
     needs_state = isinstance(configured_attack, StatefulAttack) and not is_omniscient
