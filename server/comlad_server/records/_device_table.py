@@ -4,11 +4,12 @@ This module chooses the rows and fits the table to a width. _device_columns.py l
 """
 
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from textwrap import wrap
+from typing import Any
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from comlad.system.printable import printable
 from comlad_server.records._device_columns import (
@@ -166,26 +167,26 @@ def _total_rows(status: RunStatus) -> Iterator[tuple[str, DeviceRecord]]:
         run_bytes = status.bytes[direction]
         shared[direction] = {layer: run_bytes[layer] - count for layer, count in layers.items()}
     if any(layers["message"] for layers in shared.values()):
-        yield "shared", replace(total, accepted=0, missing=0, rejected=0, stray=0, bytes=shared)
+        yield "shared", DeviceRecord(NO_DEVICE, bytes=shared)
 
     yield "all", replace(total, bytes=status.bytes)
 
 
 def _sum_devices(devices: Sequence[DeviceRecord]) -> DeviceRecord:
-    """The summed replies and bytes of several devices, as a row of totals."""
+    """The summed numbers of several devices. Only columns with `has_total` show them."""
     counts = {}
     for direction, layers in devices[0].bytes.items():
         counts[direction] = {
             layer: sum(device.bytes[direction][layer] for device in devices) for layer in layers
         }
-    return DeviceRecord(
-        device=NO_DEVICE,
-        accepted=sum(device.accepted for device in devices),
-        missing=sum(device.missing for device in devices),
-        rejected=sum(device.rejected for device in devices),
-        stray=sum(device.stray for device in devices),
-        bytes=counts,
-    )
+
+    # Summing every number gives a new column its total without a change here.
+    sums: dict[str, Any] = defaultdict(int)
+    for device in devices:
+        for name, value in asdict(device).items():
+            if isinstance(value, int | float):
+                sums[name] += value
+    return DeviceRecord(**sums | {"device": NO_DEVICE, "bytes": counts})
 
 
 def _columns(group: Group, rows: Sequence[DeviceRecord]) -> Iterator[list[str]]:

@@ -67,6 +67,17 @@ def test_one_new_column_appears_in_the_terminal_and_the_dashboard(
     assert (in_dashboard["heading"], in_dashboard["values"]) == ("Last reply", [1, 1, 0])
 
 
+def test_a_new_column_gets_its_total(monkeypatch: pytest.MonkeyPatch) -> None:
+    style = _device_columns.Terminal("replies", ("", "kept"), has_total=True)
+    column = Column(lambda device: device.kept_rounds, style)
+    monkeypatch.setattr(_device_columns, "COLUMNS", (*_device_columns.COLUMNS, column))
+    status = tracker_after(round_event(0, 3), round_event(1, 3, missing=[2])).status()
+
+    last_line = device_table(status, ["replies"])[-1].split()
+
+    assert (last_line[0], last_line[-1]) == ("all", "5")
+
+
 def test_keeps_the_keys_of_a_device_even_if_they_are_empty() -> None:
     device = tracker_after().status().to_json()["devices"][0]
 
