@@ -131,6 +131,8 @@ def log_notice(
 ) -> None:
     """Log a warning. Every warning of every comlad program goes through this function.
 
+    Only `comlad.aggregate` and `comlad.attack`, which are not programs, use `warnings.warn`.
+
     The log record has the notice's text as its message, and the attribute `code`. It also has
     `devices` if the notice names any, and the attributes in `extra`.
     """
