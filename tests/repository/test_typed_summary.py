@@ -11,9 +11,6 @@ from comlad_server.records._device_record import Claims
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("common/comlad", "server/comlad_server", "deploy/comlad_deploy", "lab/comlad_lab")
-# A snapshot's `summary` is a part of a checkpoint's header, and unrelated to summary.json.
-SNAPSHOT_FUNCTIONS = {"server/comlad_server/session/_session.py": "snapshot"}
-SNAPSHOT_MODULE = "server/comlad_server/session/_snapshot.py"
 NAMES_A_SUMMARY = re.compile(r"(^|[._])summary(_in)?(\(.*\))?$")
 MAY_USE_KEYS = re.compile(r"summary(_in)?(\(.*\))?(\[|\.get|\.update| \|| or \{)| in \S*summary")
 
@@ -21,8 +18,7 @@ MAY_USE_KEYS = re.compile(r"summary(_in)?(\(.*\))?(\[|\.get|\.update| \|| or \{)
 def is_summary(node: ast.expr) -> bool:
     if isinstance(node, ast.BoolOp):  # as in `summary or {}`
         return is_summary(node.values[0])
-    text = ast.unparse(node)
-    return bool(NAMES_A_SUMMARY.search(text)) and not text.endswith("snapshot.summary")
+    return bool(NAMES_A_SUMMARY.search(ast.unparse(node)))
 
 
 def is_string(node: ast.expr) -> bool:
@@ -42,18 +38,12 @@ def uses_keys(node: ast.AST) -> bool:
     return False
 
 
-def lines_with_keys(source: str, except_in: str = "") -> list[int]:
-    """The lines that treat a summary as a dict, outside of the function `except_in`."""
-    lines = []
-    pending: list[ast.AST] = [ast.parse(source)]
-    while pending:
-        node = pending.pop()
-        if isinstance(node, ast.FunctionDef) and node.name == except_in:
-            continue
-        if isinstance(node, ast.expr | ast.stmt) and uses_keys(node):
-            lines.append(node.lineno)
-        pending += ast.iter_child_nodes(node)
-    return lines
+def lines_with_keys(source: str) -> list[int]:
+    """The lines that treat a summary as a dict."""
+    nodes = ast.walk(ast.parse(source))
+    return [
+        node.lineno for node in nodes if isinstance(node, ast.expr | ast.stmt) and uses_keys(node)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -77,9 +67,9 @@ def test_product_code_never_indexes_a_summary_by_string() -> None:
         for file in (ROOT / package).rglob("*.py"):
             name = file.relative_to(ROOT).as_posix()
             source = file.read_text("utf-8")
-            if name == SNAPSHOT_MODULE or not MAY_USE_KEYS.search(source):
+            if not MAY_USE_KEYS.search(source):
                 continue
-            lines = lines_with_keys(source, except_in=SNAPSHOT_FUNCTIONS.get(name, ""))
+            lines = lines_with_keys(source)
             places += [f"{name}:{line}" for line in lines]
 
     assert places == []

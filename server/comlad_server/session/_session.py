@@ -192,7 +192,7 @@ class Session:
                 self.totals.set_membership(Membership.of(self.coordinator.devices))
             saved = snapshot.hook_states()
             self.hooks = job.hooks(self.coordinator, self.state, saved)
-            self._initial_metrics: Metrics = snapshot.summary["initial"]
+            self._initial_metrics: Metrics = snapshot.values["initial"]
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
 
         self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
@@ -565,13 +565,13 @@ class Session:
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
-        summary: dict[str, Any] = {
+        values: dict[str, Any] = {
             "initial": self._initial_metrics,
             "totals": self.totals.to_json(),
         }
         recorded = self._recorded
         if recorded.absent:
-            summary["absent"] = list(recorded.absent)
+            values["absent"] = list(recorded.absent)
         hooks = dict(recorded.hooks)
         if recorded.selection.best is not None:
             hooks["selection"] = recorded.selection.state()
@@ -579,7 +579,7 @@ class Session:
             state=recorded.state,
             samples=recorded.samples,
             hooks=hooks,
-            summary=summary,
+            values=values,
             device_states=device_states or {},
         )
 

@@ -47,13 +47,13 @@ class Snapshot:
             In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of `DeviceState`, and
             "busy/ROUND/NAME" for the plans that busy devices were sent. A simulated clock adds
             "delta_base".
-        summary: JSON values: the "initial" metrics, the "totals", the values of the "hooks", and
-            the state of a simulated "clock".
+        values: JSON values: the "initial" metrics, the "totals", the "absent" devices, the values
+            of the "hooks", and the state of a simulated "clock".
     """
 
     round: int
     arrays: _Arrays
-    summary: Mapping[str, Any] = field(default_factory=dict)
+    values: Mapping[str, Any] = field(default_factory=dict)
 
     @classmethod
     def from_states(
@@ -61,7 +61,7 @@ class Snapshot:
         state: ServerState,
         samples: Mapping[int, int],
         hooks: Mapping[str, HookState],
-        summary: Mapping[str, Any],
+        values: Mapping[str, Any],
         device_states: DeviceStates,
     ) -> "Snapshot":
         """Flatten the states of the server, the hooks and the in-process devices into arrays."""
@@ -91,7 +91,7 @@ class Snapshot:
             },
         }
         hook_values = {name: hook.values for name, hook in hooks.items()}
-        return cls(state.round, _flatten(tree), {**summary, "hooks": hook_values})
+        return cls(state.round, _flatten(tree), {**values, "hooks": hook_values})
 
     def server_state(self, method: Method) -> ServerState:
         """The server's state; raises ConfigError if it does not fit the method."""
@@ -161,8 +161,8 @@ class Snapshot:
             "downlink": None if sent is None else sent.to_arrays(updates=len(sent.updates)),
             "delta_base": None if delta_base is None else delta_base.model,
         }
-        summary = {**self.summary, "clock": clock} if clock else self.summary
-        return Snapshot(self.round, {**self.arrays, **_flatten(tree)}, summary)
+        values = {**self.values, "clock": clock} if clock else self.values
+        return Snapshot(self.round, {**self.arrays, **_flatten(tree)}, values)
 
     def delta_base(self, method: Method, state: ServerState) -> RoundPlan | None:
         """The plan from which the next broadcast may be a delta, if it was saved."""
@@ -179,7 +179,7 @@ class Snapshot:
 
     def absent(self) -> set[int]:
         """The devices that were not connected when the last round closed."""
-        return set(self.summary.get("absent", ()))
+        return set(self.values.get("absent", ()))
 
     def samples(self) -> dict[int, int]:
         """The sample count of each device by id; empty if replies are not weighted."""
@@ -187,13 +187,13 @@ class Snapshot:
 
     def totals(self) -> Totals:
         """A copy of the totals of the closed rounds."""
-        return Totals.from_json(self.summary["totals"])
+        return Totals.from_json(self.values["totals"])
 
     def hook_states(self) -> dict[str, HookState]:
         """The saved state of each hook, by name."""
         return {
-            name: HookState(values, self._arrays_in(f"hooks/{name}"))
-            for name, values in self.summary["hooks"].items()
+            name: HookState(saved, self._arrays_in(f"hooks/{name}"))
+            for name, saved in self.values["hooks"].items()
         }
 
     def device_states(self) -> DeviceStates:

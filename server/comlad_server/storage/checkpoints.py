@@ -222,7 +222,7 @@ class Checkpoints:
             **self._run_identity,
             "round": snapshot.round,
             "rounds_bytes": checkpoint.rounds_bytes,
-            "summary": snapshot.summary,
+            "values": snapshot.values,
             "totals": checkpoint.totals,
         }
         if checkpoint.run is not None:
@@ -321,7 +321,7 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     header, arrays = read_checkpoint(path)
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
-    snapshot = Snapshot(header["round"], arrays, header["summary"])
+    snapshot = Snapshot(header["round"], arrays, header["values"])
     earlier = header["experiment"]
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
     _check_settings({**earlier, "devices": devices}, settings, experiment)

@@ -51,7 +51,7 @@ class TestEveryEstimator:
         whole = Simulation(prepared)
         records = [whole.record(whole.run_round()) for _ in range(3)]
         snapshot = whole.snapshot()
-        snapshot = replace(snapshot, summary=json.loads(json.dumps(snapshot.summary)))
+        snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
         lines = [json.dumps(record.to_json()) for record in (*records, *finish(whole))]
         participation = [RoundRecord.from_json(json.loads(line)).participation for line in lines]
 

@@ -96,7 +96,7 @@ def test_resumes_and_replays_to_the_same_model(method: str, stop: int) -> None:
     whole = Simulation(prepared := experiment([4, 11], *METHODS[method]))
     records = finish(whole, stop)
     snapshot = whole.snapshot()
-    snapshot = replace(snapshot, summary=json.loads(json.dumps(snapshot.summary)))
+    snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
     participation = [record.participation for record in (*records, *finish(whole))]
 
     assert outcome(Simulation(prepared, snapshot=snapshot)) == outcome(whole)

@@ -94,7 +94,7 @@ def run(*, resumes: bool) -> tuple[list[RoundRecord], list[float], bytes]:
         records.append(simulation.record(simulation.run_round()))
         if resumes:
             saved = simulation.snapshot()
-            simulation, hook = start(replace(saved, summary=json.loads(json.dumps(saved.summary))))
+            simulation, hook = start(replace(saved, values=json.loads(json.dumps(saved.values))))
     return records, hook.sums.tolist(), simulation.session.state.model.tobytes()
 
 

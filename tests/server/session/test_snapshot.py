@@ -32,7 +32,7 @@ def through_a_file(snapshot: Snapshot) -> Snapshot:
     file.seek(0)
     with np.load(file, allow_pickle=False) as read:
         arrays = {name: read[name] for name in read.files}
-    return Snapshot(snapshot.round, arrays, json.loads(json.dumps(snapshot.summary)))
+    return Snapshot(snapshot.round, arrays, json.loads(json.dumps(snapshot.values)))
 
 
 def run(prepared: PreparedRun, resume: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:

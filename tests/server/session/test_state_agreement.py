@@ -221,7 +221,7 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
     for _ in range(10):
         cluster.round(lose=0.2)
     snapshot = Simulation(prepared).snapshot()
-    snapshot = Snapshot.from_states(cluster.state, {}, {}, snapshot.summary, {})
+    snapshot = Snapshot.from_states(cluster.state, {}, {}, snapshot.values, {})
 
     simulation = Simulation(prepared, snapshot=snapshot)
     restarted = Cluster(prepared, snapshot.server_state(prepared.method))

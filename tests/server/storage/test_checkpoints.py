@@ -67,7 +67,7 @@ class TestCheckpoints:
         assert found.path == path
         assert found.totals == {"seconds": 2}
         assert found.snapshot.round == 3
-        assert found.snapshot.summary == json.loads(json.dumps(saved.summary))
+        assert found.snapshot.values == json.loads(json.dumps(saved.values))
         assert found.snapshot.arrays.keys() == saved.arrays.keys()
         assert found.snapshot.arrays["model"].tobytes() == saved.arrays["model"].tobytes()
 

@@ -253,7 +253,7 @@ class Simulation:
     def _restore_transit(self, snapshot: Snapshot) -> None:
         """Continue the exchanges that were in progress when a simulation was saved."""
         session = self.session
-        clock = snapshot.summary.get("clock")
+        clock = snapshot.values.get("clock")
         if not clock:
             return
         session.plans = snapshot.busy_plans()

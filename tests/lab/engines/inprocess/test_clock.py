@@ -251,7 +251,7 @@ def test_replay_and_snapshots_reproduce_a_run(policy: list[str], attackers: str)
     assert model_sha256(replayed.session.state.model) == expected
     for snapshot in snapshots[:2]:
         stored = type(snapshot)(
-            snapshot.round, snapshot.arrays, json.loads(json.dumps(snapshot.summary))
+            snapshot.round, snapshot.arrays, json.loads(json.dumps(snapshot.values))
         )
         resumed = Simulation(prepared, snapshot=stored)
         assert times(records(resumed)) == times(found)[snapshot.round :]
