@@ -43,7 +43,7 @@ help:
 	@echo "  make clean         delete the virtual environments and out/"
 	@echo
 	@echo "Run the slower tests"
-	@echo "  make long-test     many processes or many rounds (several minutes)"
+	@echo "  make long-test     many processes or many rounds (half an hour)"
 	@echo "  make torch-test    neural networks (installs PyTorch)"
 	@echo "  make cluster-test  Compose, Kubernetes and systemd (needs Docker)"
 	@echo "  make simulate      random faults on a virtual network"
