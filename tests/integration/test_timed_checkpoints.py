@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from support.cluster import SMALL, wait_until
 from support.loopback import loopback_server
+from support.notices import only_notice
 
 from comlad.experiment import read_experiment
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared
@@ -92,7 +93,7 @@ def test_names_the_repeated_rounds_of_a_crash_before_the_first_checkpoint(
     with caplog.at_level(logging.WARNING):
         second = run(tmp_path, engine, resume=True)
 
-    assert "starts again at round 0; repeating rounds 0 to 7" in caplog.text
+    assert "rounds 0 to 7" in only_notice(caplog, "rounds-repeated").text
     assert second["resumed"] == [{"round": 0, "again": 8}]
     assert "repeated rounds 0 to 7" in describe_outcome(Summary.from_json(second))
     assert second["model_sha256"] == first["model_sha256"]

@@ -10,6 +10,7 @@ import pandas as pd
 import pytest
 from support.document_text import code_blocks, read_page
 from support.expected_errors import raises
+from support.notices import codes
 from support.own_tables import patients, run_on
 
 from comlad.problems import PROBLEMS
@@ -91,7 +92,7 @@ def test_repeats_the_warnings_of_the_run(tmp_path: Path, caplog: pytest.LogCaptu
 
     comlad(["predict", "out", "wine"])
 
-    assert "reported: the loss rose" in caplog.text
+    assert "model-from-run-with-warning" in codes(caplog)
 
 
 def test_predicts_images_with_and_without_labels(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.cluster import SMALL, summary_in, write_experiment_file
+from support.notices import only_notice
 
 from comlad_lab.cli import main as comlad
 from comlad_lab.commands.track import track_run
@@ -202,7 +203,7 @@ def test_does_not_wait_long_for_a_tracker(
 
     run("--track", "mlflow")
 
-    assert "did not finish within 0.5 s" in caplog.text
+    assert "0.5 s" in only_notice(caplog, "tracker-failed").text
 
 
 def test_writes_each_round_once_if_a_resumed_run_repeats_some(

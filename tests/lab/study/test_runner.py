@@ -4,7 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.notices import notices_in
+from support.notices import codes, notices_in
 from support.study_samples import AXES, study_of
 
 from comlad_lab.study import read_study
@@ -72,4 +72,4 @@ def test_warns_if_only_some_variants_get_the_default_defense(
 
     Runner(study, tmp_path, RunOptions()).describe()
 
-    assert ("none: has f = 0 and therefore no defense, whereas flip" in caplog.text) == is_unequal
+    assert ("default-defenses-differ" in codes(caplog)) == is_unequal

@@ -12,6 +12,7 @@ import tomli_w
 from scripts import training_script
 from support.cluster import summary_in
 from support.expected_errors import raises
+from support.notices import codes
 from support.study_samples import made_up, result, thread
 
 import comlad
@@ -116,7 +117,8 @@ def test_bandwidth_shows_the_metrics_that_a_script_reports(
     cells = compare(monkeypatch, {"script": metrics}, *options)
 
     assert [cell["value"] for cell in cells] == values
-    assert ("showing the cost of all rounds" in caplog.text) == (values == TOTALS)
+    lacks_target = not {"no-target-metric", "target-metric-not-improved"}.isdisjoint(codes(caplog))
+    assert lacks_target == (values == TOTALS)
 
 
 @pytest.mark.parametrize("option", ["--loopback", LINK])

@@ -9,6 +9,7 @@ import pytest
 from support.cluster import PATIENCE_S, SMALL, write_experiment_file
 from support.expected_errors import raises
 from support.loopback import loopback_server
+from support.notices import codes
 from support.system_hosts import Host, resolve_names
 
 from comlad.errors import ConfigError
@@ -36,6 +37,7 @@ def test_warns_about_each_address(
 
     for option in ("--listen", "--metrics", "--dashboard"):
         assert (f"pass {option} 0.0.0.0:0" in caplog.text) == warns
+        assert ("loopback-address" in codes(caplog)) == warns
 
 
 def test_does_not_claim_that_other_hosts_can_connect(monkeypatch: pytest.MonkeyPatch) -> None:
