@@ -1,6 +1,7 @@
 import json
 import logging
 import sys
+from typing import Any
 
 import numpy as np
 import pytest
@@ -207,7 +208,7 @@ def test_keeps_the_fix_at_the_end_of_a_long_warning(caplog: pytest.LogCaptureFix
 
 
 def test_a_warning_event_turns_numpy_ids_into_json() -> None:
-    ids = tuple(np.arange(2))
+    ids: Any = tuple(np.arange(2))
 
     event = events.warning_event(Notice("example", "a warning", devices=ids))
 

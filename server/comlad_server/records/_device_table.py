@@ -186,7 +186,7 @@ def _sum_devices(devices: Sequence[DeviceRecord]) -> DeviceRecord:
         for name, value in asdict(device).items():
             if isinstance(value, int | float):
                 sums[name] += value
-    return DeviceRecord(**sums | {"device": NO_DEVICE, "bytes": counts})
+    return replace(DeviceRecord(**sums), device=NO_DEVICE, bytes=counts)
 
 
 def _columns(group: Group, rows: Sequence[DeviceRecord]) -> Iterator[list[str]]:
