@@ -79,7 +79,7 @@ def main(directory: Path) -> None:
 
 
 def is_copied(source: PurePosixPath) -> bool:
-    """Whether the site contains the file itself, rather than a page for it."""
+    """Return True if the file is copied to the site, instead of being shown on a page."""
     if source.parts[0] == "docs":
         return source.suffix != ".md"
     return source.suffix in COPIED

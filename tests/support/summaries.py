@@ -26,7 +26,7 @@ _REQUIRED_KEYS: dict[str, Any] = {
 
 
 def session_summary(session: Session) -> dict[str, Any]:
-    """The contents of the summary.json that an in-process run of this session would write."""
+    """The contents of summary.json for a `Session` that has run in process."""
     return session.summary(EngineFacts("inprocess", 0.0), RecorderFacts(VERSIONS)).to_json()
 
 

@@ -1,6 +1,6 @@
 """Add the relay's measurements to the summary of a run.
 
-The package does not import this module, because the relay starts faster without numpy.
+The package does not import this module, so that the relay need not load the server's records.
 """
 
 from collections.abc import Iterable, Sequence

@@ -7,6 +7,7 @@ _summary.py defines the result of a whole run.
 """
 
 from comlad_server.records._assignment import AssignmentRecord
+from comlad_server.records._audit_text import describe_audits
 from comlad_server.records._coverage import Coverage, describe_covered, reporters_of
 from comlad_server.records._device_columns import Column, columns_for
 from comlad_server.records._device_record import (
@@ -75,7 +76,6 @@ from comlad_server.records._summary_parts import (
 )
 from comlad_server.records._totals import (
     Totals,
-    describe_audits,
     describe_membership_change,
     describe_skipped,
     staleness_advice,

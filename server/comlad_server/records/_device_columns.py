@@ -70,7 +70,7 @@ _CONCERNS = {
 
 
 class Terminal(NamedTuple):
-    """How a terminal shows a column."""
+    """The heading and the format of a column in a terminal."""
 
     group: Group  # each table selects some groups
     heading: tuple[str, str]  # two lines
@@ -80,7 +80,7 @@ class Terminal(NamedTuple):
 
 
 class Web(NamedTuple):
-    """How the dashboard shows a column."""
+    """The heading and the format of a column in the dashboard."""
 
     heading: str
     format: WebFormat

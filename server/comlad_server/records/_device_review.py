@@ -70,7 +70,7 @@ class DeviceReview:
         self._weights = {device: weights[device] for device in participating & weights.keys()}
         self._total_weight = sum(self._weights.values())
 
-        # The absence of a banned device or a simulated attacker is no surprise.
+        # Banned devices and simulated attackers are not expected to reply.
         attackers = frozenset() if devices.redraw else byzantine_devices(devices, seed)
         self._expected = participating - attackers
         self._has_final_metrics = totals.sites.get("rounds") == totals.rounds

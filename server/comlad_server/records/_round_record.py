@@ -203,15 +203,6 @@ class RoundRecord(Struct, frozen=True, gc=False):
     weights: Mapping[int, int] = {}
     utilization: Mapping[int, Utilization] = {}
 
-    def replies_by_kind(self, device_count: int) -> dict[str, Collection[int]]:
-        """The device ids for each kind of reply. Only "stray" may contain an id more than once."""
-        return {
-            "accepted": self.participation.accepted(device_count),
-            "missing": self.participation.missing,
-            "rejected": self.participation.rejected,
-            "stray": [device for device, _ in self.stray],
-        }
-
     def progress(self) -> dict[str, Any]:
         """The round number and metrics, for progress output."""
         progress = {"round": self.round, **metrics_to_json(self.metrics)}

@@ -74,7 +74,7 @@ class DeviceClaims(Struct, frozen=True, omit_defaults=True):
 
 
 class UpdateUsage(Struct, frozen=True):
-    """How an asynchronous run has used the updates of a device."""
+    """The use of one device's updates in an asynchronous run."""
 
     replies: int  # the number of accepted replies
     counted: float | None  # the share of the steps that used its update

@@ -15,7 +15,7 @@ _HOW_TO_REPORT = (
 
 
 class EvaluationVerdict(NamedTuple):
-    """Whether the evaluation took place, and the caveats of its result."""
+    """The error of a failed evaluation, and the warnings about its result."""
 
     failure: RoundError | None
     warnings: list[Notice]

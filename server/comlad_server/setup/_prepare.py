@@ -9,8 +9,6 @@ import numpy as np
 from comlad.algorithms.aggregation import (
     AGGREGATORS,
     PREAGGREGATORS,
-    AggregatorCapabilities,
-    PreAggregatorCapabilities,
 )
 from comlad.algorithms.attacks import AttackCapabilities
 from comlad.algorithms.coding import CodingCapabilities, DecodableCoding, coded_dtype
@@ -287,15 +285,16 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
 
 
 def _check_declarations(experiment: Experiment, objective: Objective) -> None:
-    """Read the capabilities of each component, so that no mistake first shows in a round."""
+    """Read the capabilities of each component, so that no mistake first shows in a round.
+
+    An `Aggregation` has already checked its own components.
+    """
     declarations: list[tuple[str, type[Capabilities], Iterable[object]]] = [
         ("[problem]", ObjectiveCapabilities, [objective]),
         ("[coding]", CodingCapabilities, [experiment.coding]),
         ("[estimator]", EstimatorCapabilities, [experiment.estimator]),
         ("[compressor]", CompressorCapabilities, chain_stages(experiment.compressor)),
         ("[attack]", AttackCapabilities, [experiment.attack]),
-        ("[aggregator]", PreAggregatorCapabilities, experiment.aggregator.before),
-        ("[aggregator]", AggregatorCapabilities, [experiment.aggregator.rule]),
         ("[step]", StepCapabilities, [experiment.step]),
     ]
     for table, family, components in declarations:

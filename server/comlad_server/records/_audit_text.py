@@ -1,0 +1,71 @@
+"""Describe the audits and rollbacks of a finished run in sentences."""
+
+from comlad.config import format_ids
+from comlad.wire import readable_bytes
+from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._summary import Summary
+
+
+def describe_audits(summary: Summary) -> list[str]:
+    """Two lines with the audit totals of a run's summary, then one per finding and rollback."""
+    audit = summary.audit
+    if audit is None:
+        return []
+    rollbacks = audit.rollbacks
+    findings = audit.caught
+    discarded = sum(rollback.discarded for rollback in rollbacks)
+    extra_rounds = summary.rounds - summary.experiment["rounds"] - discarded
+
+    overview = f"{audit.replies:,} updates recomputed"
+    if audit.state_bytes:
+        overview += f", using {readable_bytes(audit.state_bytes)} of state sent by devices"
+    if discarded:
+        overview += f"; {discarded:,} rounds discarded"
+    if extra_rounds > 0:
+        overview += f"; {extra_rounds} extra rounds after a failed audit near the end"
+    if not findings:
+        overview += "; all were correct"
+
+    gradients = audit.subset_gradients
+    cost = (
+        f"{gradients.total:,} subset gradients in total: {gradients.devices:,} on "
+        f"devices, {gradients.audits:,} for audits, {gradients.rollbacks:,} for rollbacks"
+    )
+    lines = [overview, cost, *_describe_events(findings, rollbacks)]
+    for device in audit.suspended:
+        lines.append(_describe_suspension(device, findings, rollbacks))
+    return lines
+
+
+def _describe_suspension(
+    device: int, findings: list[Finding], rollbacks: list[RollbackRecord]
+) -> str:
+    """Say whether a device that still owes its state may have left wrong updates in the model."""
+    suspension_rounds = [
+        finding.round
+        for finding in findings
+        if finding.device == device and finding.kind == "unanswered"
+    ]
+    last_suspension_round = max(suspension_rounds, default=0)
+    later_searches = [rollback for rollback in rollbacks if rollback.round > last_suspension_round]
+    was_searched = any(device in search.devices for search in later_searches)
+    sentence = f"device {device} remains suspended, because it owes an audit its state"
+    if was_searched:
+        return f"{sentence}; the model has no unverified update from it"
+    return f"{sentence}; the model may contain wrong updates from it"
+
+
+def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:
+    """One sentence per event in order of rounds, and a warning if wrong updates may remain."""
+    events: list[Finding | RollbackRecord] = [*rollbacks, *findings]
+    events.sort(key=lambda event: event.round)
+    sentences = [event.sentence for event in events]
+
+    unchecked = {finding.device for finding in findings if finding.is_ban}
+    for rollback in rollbacks:
+        unchecked.difference_update(rollback.devices)
+    if unchecked:
+        sentences.append(
+            f"the model may contain wrong updates from devices {format_ids(unchecked)}"
+        )
+    return sentences
