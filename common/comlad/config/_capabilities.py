@@ -109,7 +109,7 @@ class Capabilities:
             raise ConfigError(
                 f"{type(component).__name__} sets {misplaced[0]} on the instance, without effect; "
                 f"give the class a property `{_ATTRIBUTE}` that returns {cls.__name__}(…)",
-                code="unknown-name",
+                code="invalid-value",
             )
 
 
@@ -212,9 +212,9 @@ def _check_placement(family: type[Capabilities], owner: type) -> None:
             raise ConfigError(
                 f"{owner.__name__}.{name} has no effect; declare it as "
                 f"`{_ATTRIBUTE} = {family.__name__}({name}=True)`",
-                code="unknown-name",
+                code="invalid-value",
             )
         is_similar = isinstance(value, property) and get_close_matches(name, [_ATTRIBUTE], 1, 0.8)
         if name != _ATTRIBUTE and (is_similar or isinstance(value, Capabilities)):
             message = f"{owner.__name__}.{name} has no effect; rename it to {_ATTRIBUTE}"
-            raise ConfigError(message, code="unknown-name")
+            raise ConfigError(message, code="invalid-value")

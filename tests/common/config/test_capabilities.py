@@ -154,9 +154,9 @@ SPARSE = AggregatorCapabilities(sparse=True)
     [
         (object, {"capabilities": SPARSE}, "missing", "aggregate_sparse"),
         (TrimmedMean, {"capabilities": SPARSE, "__call__": override}, "missing", "override both"),
-        (object, {"capability": SPARSE}, "unknown-name", "rename"),
-        (object, {"capabilites": property(lambda _: SPARSE)}, "unknown-name", "rename"),
-        (object, {"uses_state": True}, "unknown-name", "AggregatorCapabilities(uses_state=True)"),
+        (object, {"capability": SPARSE}, "invalid-value", "rename"),
+        (object, {"capabilites": property(lambda _: SPARSE)}, "invalid-value", "rename"),
+        (object, {"uses_state": True}, "invalid-value", "AggregatorCapabilities(uses_state=True)"),
         (object, {"capabilities": {"sparse": True}}, "wrong-type", "AggregatorCapabilities"),
         (object, {"capabilities": StepCapabilities()}, "wrong-type", "AggregatorCapabilities"),
     ],
@@ -181,5 +181,5 @@ def test_refuses_a_declaration_on_the_instance(name: str, value: object) -> None
     rule = Momentum()
     object.__setattr__(rule, name, value)
 
-    with raises("unknown-name"):
+    with raises("invalid-value"):
         Aggregation(rule)

@@ -201,3 +201,21 @@ def test_refuses_a_malformed_declaration_before_the_run(
 
     with pytest.raises(ConfigError, match=fact):
         experiment(file, "Midrange")
+
+
+@pytest.mark.parametrize(
+    ("declaration", "fix"),
+    [
+        ("uses_previous = True", "declare it as"),
+        ("capability = AggregatorCapabilities()", "rename it"),
+        ("def __post_init__(self): vars(self)['uses_previous'] = True", "a property"),
+    ],
+)
+def test_an_experiment_shows_the_fix_for_a_misplaced_declaration(
+    declaration: str, fix: str, file: Path
+) -> None:
+    original = "capabilities = AggregatorCapabilities(blockwise=True)"
+    file.write_text(PLUGINS.replace(original, declaration, 1))
+
+    with pytest.raises(ConfigError, match=fix):
+        experiment(file, "Midrange")
