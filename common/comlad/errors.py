@@ -32,6 +32,7 @@ ErrorCode = Literal[
     # Runs.
     "too-few-replies",
     "diverged",
+    "server-fault",  # the server cannot trust its own audits
     "stopped",  # a run, a process or a connection was ended before it had finished
     "failed",  # any failure that has no more specific code
 ]

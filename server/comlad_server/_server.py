@@ -28,7 +28,7 @@ from comlad_server.dashboard import Dashboard
 from comlad_server.event_loop.round_loop import TrainingRun
 from comlad_server.events import EventLog, Observer
 from comlad_server.monitoring import Operations, StatusTracker
-from comlad_server.records import RunReader, Summary, Totals, check_skipped_rounds
+from comlad_server.records import RunReader, Summary, Totals, check_skipped_rounds, standing_bans
 from comlad_server.security.admission import Peers
 from comlad_server.security.listener import (
     choose_transport,
@@ -192,11 +192,8 @@ def _connections_for_finished_run(
     """Connections that only send the final model and Finished, for a run that is already over."""
     devices = prepared.experiment.devices
     connections = Connections(Session(prepared).coordinator, ServerTotals(devices.count), observe)
-    for finding in read_findings(out):
-        if finding.is_ban:
-            connections.coordinator.handle(
-                events.Banned(finding.device, finding.description, finding.round)
-            )
+    for ban in standing_bans(read_findings(out)):
+        connections.coordinator.handle(events.Banned(ban.device, ban.description, ban.round))
     rounds = summary.rounds
     best_rounds = None if summary.best is None else summary.best.rounds
     connections.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))

@@ -33,10 +33,12 @@ from comlad_server.audit import (
 )
 from comlad_server.coordinator import events
 from comlad_server.records import (
+    Finding,
     ModelMetrics,
     Participation,
     RunReader,
     model_sha256,
+    standing_bans,
     translate_read_errors,
 )
 from comlad_server.rounds import plan_round
@@ -171,6 +173,7 @@ def _check_findings(
     verifier = Verifier(prepared.method, heterogeneous)
     unmatched = read_findings(directory)
     can_confirm = is_alike or not why_honest_hosts_may_fail(prepared.method)
+    standing = standing_bans(_recorded_findings(participation))
 
     for round, recorded in enumerate(participation):
         assert recorded.audit is not None
@@ -178,6 +181,9 @@ def _check_findings(
             sentence = printable(finding.sentence)
             _require(finding in unmatched, f"{directory} has no evidence that {sentence}")
             unmatched.remove(finding)
+            if finding.is_ban and finding not in standing:
+                yield f"lifted later: {sentence}"
+                continue
             if finding.kind != "wrong":
                 yield f"cannot be checked: {sentence}"
                 continue
@@ -327,22 +333,19 @@ def _auditing_session(prepared: PreparedRun, *, is_alike: bool) -> Session:
     return session
 
 
-def _caught_devices(participation: History) -> set[int]:
-    caught = set()
+def _recorded_findings(participation: History) -> Iterator[Finding]:
     for recorded in participation:
-        if not recorded.audit:
-            continue
-        for finding in recorded.audit.findings:
-            if finding.is_ban:
-                caught.add(finding.device)
-    return caught
+        if recorded.audit:
+            yield from recorded.audit.findings
 
 
 def _replay_server(
     directory: Path, session: Session, participation: History, drawn: Collection[int]
 ) -> tuple[int, int]:
     """Replay all rounds from stored updates; return the numbers of recomputed and wrong updates."""
-    caught = _caught_devices(participation)
+    caught = {ban.device for ban in standing_bans(_recorded_findings(participation))}
+    for hook in session.hooks:
+        hook.preview(participation)
     auditor = _auditor(session)
     kept = KeptReplies(auditor)
     arrivals = RecordedArrivals(participation)

@@ -7,6 +7,9 @@ Each failed or unfinished audit is recorded as a `Finding`. A wrong reply bans t
 that does not arrive only suspends the device (see `_debts`). Every finding *evicts* the device's
 cached update from asynchronous rounds.
 
+A mismatch is a finding only if `Confirmation` confirms it. If most devices fail nevertheless, the
+auditor suspects the server: it bans nobody, *clears* the banned devices, and stops the run.
+
 In asynchronous rounds, the replies to audit are sampled from all cached updates that have not been
 audited yet. Sampling only new replies would give a slow attacker its full weight, but few audits.
 """
@@ -23,9 +26,10 @@ from numpy.random import Generator
 from comlad import rng
 from comlad.algorithms.compression import Attachments, Buffer
 from comlad.algorithms.estimators import LAST_MODEL, Vector
-from comlad.errors import MessageError
+from comlad.errors import MessageError, Notice, RoundError
 from comlad.rounds import (
     EMPTY_DIGEST,
+    ArithmeticProbe,
     Audit,
     RoundPlan,
     ServerState,
@@ -35,6 +39,7 @@ from comlad.rounds import (
     state_digest,
 )
 from comlad.rounds.stages import model_checksum
+from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
 from comlad_server.audit._debts import Debt, Debts
 from comlad_server.audit._draw import Draw
 from comlad_server.audit._evidence import Case, RawReplies, SentReply
@@ -45,6 +50,7 @@ from comlad_server.records import (
     Finding,
     Participation,
     from_json_values,
+    standing_bans,
     to_json_values,
 )
 from comlad_server.rounds import Compute, FetchStates, HookState, Plans, RoundHook, Work
@@ -58,12 +64,14 @@ class RoundAudit:
     """The audits of a closed round.
 
     Attributes:
-        verifier: Recomputes the replies.
+        confirmation: Recomputes the replies.
         plan: The plan of the round.
         sent: All replies of the round, by device id.
         pending: The replies that were sampled, and have no verdict yet.
         scale: The largest gradient coordinate that the server has computed. The tolerance for
             rounding errors is proportional to it.
+        witnesses: Lazily yields the replies that were not sampled.
+        failed_witnesses: The senders of those replies, if no reply of the round is correct.
         verdicts: Each audited reply with its verdict, by device id.
         undelivered: Each reply whose state did not arrive, with the reason.
         lookbacks: Maps a device id to a search for the round of its first wrong earlier reply.
@@ -72,13 +80,15 @@ class RoundAudit:
         record: Set once the auditor has concluded the audits.
     """
 
-    verifier: Verifier
+    confirmation: Confirmation
     plan: RoundPlan
     sent: Mapping[int, SentReply]
     pending: list[Case]
     scale: float
+    witnesses: Iterable[Case] = ()
 
     def __post_init__(self) -> None:
+        self.failed_witnesses: set[int] = set()
         self.verdicts: dict[int, tuple[Case, Verdict]] = {}
         self.undelivered: list[tuple[Case, str]] = []
         self.lookbacks: dict[int, Callable[[], int | None]] = {}
@@ -126,12 +136,31 @@ class RoundAudit:
             # Otherwise the engine does not blame the device, so the audit is dropped.
 
     def _verify(self, case: Case) -> None:
-        verdict = self.verifier.verify(case, self.scale)
+        verdict = self.confirmation.verify(case, self.scale)
         self.scale = verdict.scale
         if verdict.needs_after:
             self.pending.append(case)
         else:
             self.verdicts[case.device] = case, verdict
+
+    @property
+    def has_only_failures(self) -> bool:
+        """True if replies were audited, and all of them failed."""
+        return bool(self.verdicts) and all(verdict.reason for _, verdict in self.verdicts.values())
+
+    def verify_witnesses(self, verifier: Verifier) -> None:
+        """Verify further replies until one passes. This may run in a thread.
+
+        The result is evidence about the server only, and bans nobody.
+        """
+        failed = set()
+        for case in self.witnesses:
+            if case.next_request() is not None:  # an upload would cost the device too much
+                continue
+            if not verifier.verify(case.with_next_state({}), self.scale).reason:
+                return
+            failed.add(case.device)
+        self.failed_witnesses = failed
 
     def digests(self) -> tuple[str, tuple[str, ...]]:
         """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
@@ -151,12 +180,15 @@ class Auditor(RoundHook):
         rounds: T, the planned number of rounds. The attribute `rounds` grows if a rollback or a
             failed audit near the end extends the run.
         start: The server's state before the first round of this process.
+        probe: Computes the reference gradients with which the server checks itself.
+        hint: A possible innocent cause of a wrong reply, which is added to the reason for a ban.
         saved: This hook's state from a checkpoint; None for a new run.
 
     Attributes:
         replies: The replies of the open round.
         audit: The audits of the last closed round.
         findings: All findings of the run, in the order in which they were applied.
+        confirmation: Checks that a mismatch is not the server's own fault.
         debts: The audits that wait for the state of a suspended device.
         heterogeneous_ids: The devices that get a tolerance for rounding errors. A networked
             run adds devices as they join.
@@ -188,6 +220,8 @@ class Auditor(RoundHook):
         *,
         rounds: int,
         start: ServerState,
+        probe: ArithmeticProbe,
+        hint: str = "",
         saved: HookState | None = None,
     ) -> None:
         self.settings = settings
@@ -208,8 +242,11 @@ class Auditor(RoundHook):
         self.restored_scale: float | None = None
         self.committed: Mapping[int, tuple[bytes, ...]] = {}
         self.findings: list[Finding] = []
-        self.debts = Debts(self.verifier, coordinator, self.findings)
+        miscomputations = saved.values.get("miscomputations", 0)
+        self.confirmation = Confirmation(self.verifier, probe, miscomputations)
+        self.debts = Debts(self.confirmation, coordinator, self.findings)
 
+        self._hint = f"; {hint}" if hint else ""
         self._has_closed_round = False  # `audit` is unset until then
         self._draw: Draw | None = None  # from `closing` until `closed`
         self._replayed: AuditRecord | None = None  # the recorded audits, if a run is replayed
@@ -307,11 +344,20 @@ class Auditor(RoundHook):
         not_drawn = unaudited.keys() - set(drawn)
         self._unaudited = {device: unaudited[device] for device in not_drawn}
 
+        # The next round replaces these attributes before the witnesses are needed.
+        case_of = partial(self._case_in, self.replies, self.committed, self._last_model)
+        witnesses = (case_of(device, sent[device]) for device in sent if device not in drawn)
+
         devices_have_state = plan.last_accepted is not None
         if devices_have_state:
             self._update_commitments(sent, state)
         self.audit = RoundAudit(
-            verifier=self.verifier, plan=plan, sent=sent, pending=cases, scale=self.scale
+            confirmation=self.confirmation,
+            plan=plan,
+            sent=sent,
+            pending=cases,
+            scale=self.scale,
+            witnesses=witnesses,
         )
         self._has_closed_round = True
 
@@ -320,9 +366,17 @@ class Auditor(RoundHook):
         return [*audit_requests, *self.debts.wanted_states()]
 
     def work_after_close(self) -> Iterator[Work]:
-        """Complete the audits of the closed round, apply their findings, and set their record."""
+        """Complete the audits of the closed round, apply their findings, and set their record.
+
+        Raises:
+            RoundError: The server is faulty. A resumed run repeats the round.
+        """
         audit = self.audit
         yield from audit.verification_work()
+        if audit.has_only_failures and self._replayed is None:
+            yield Compute(partial(audit.verify_witnesses, self.verifier), is_long=True)
+        audit.witnesses = ()  # frees the estimator states from before the round
+
         if self._replayed is not None:
             self.apply_findings(self._replayed.findings)
             model, replies = audit.digests()
@@ -361,7 +415,12 @@ class Auditor(RoundHook):
             "heterogeneous": sorted(self.heterogeneous_ids),
             "unaudited": unaudited,
         }
+        if self.confirmation.miscomputations:
+            values["miscomputations"] = self.confirmation.miscomputations
         return HookState(values, arrays)
+
+    def warnings(self) -> list[Notice]:
+        return self.confirmation.warnings()
 
     def apply_findings(self, findings: Iterable[Finding]) -> None:
         """Ban devices, evict their cached updates, and extend the run, as the findings require.
@@ -378,6 +437,8 @@ class Auditor(RoundHook):
             if finding.is_ban:
                 self.coordinator.handle(events.Banned(device, finding.description, next_round))
                 self.debts.close(device)
+            elif finding.kind == "cleared":
+                self.coordinator.handle(events.Cleared(device))
             self.coordinator.handle(events.Evicted(device, next_round))
             # A device can be suspended any number of times, so that must not extend the run.
             if finding.kind != "unanswered" or finding.is_ban:
@@ -393,7 +454,12 @@ class Auditor(RoundHook):
 
     def resume(self, findings: Iterable[Finding], debts: Iterable[Debt]) -> None:
         """Continue with a server's findings and debts, which may be newer than its checkpoint."""
-        self.apply_findings(findings)
+        new_findings = [finding for finding in findings if finding not in self.findings]
+        for finding in new_findings:
+            if finding.kind == "cleared":  # the server may have died before it had saved them all
+                self._clear_all(finding.round)
+            else:
+                self.apply_findings([finding])
         for debt in debts:
             self.debts.add(debt)
 
@@ -403,7 +469,17 @@ class Auditor(RoundHook):
 
     def case_of(self, device: int, sent: SentReply) -> Case:
         """A reply in the open round, together with the server's knowledge of the device's state."""
-        replies = self.replies
+        return self._case_in(self.replies, self.committed, self._last_model, device, sent)
+
+    def _case_in(
+        self,
+        replies: RawReplies,
+        committed: Mapping[int, tuple[bytes, ...]],
+        last_model: Vector | None,
+        device: int,
+        sent: SentReply,
+    ) -> Case:
+        """Like `case_of`, given the values that the auditor's attributes had in that round."""
         assignment = replies.plan_of(device).assignment_for([device])
         steps = replies.cohort.steps.get(device, 0)
         assignment = assignment.with_steps([steps], self.method.local.settings.steps)
@@ -413,19 +489,19 @@ class Auditor(RoundHook):
 
         replicated = self.method.estimator.replicated
         case = replace(stateless, known={name: replies.states[device][name] for name in replicated})
-        if self._last_model is None:
+        if last_model is None:
             return case
 
         # With Byz-VR-MARINA, a device that has lost the previous model compresses zeros. Such a
         # reply is audited without that model.
         was_recovered = device in replies.cohort.recovered
-        may_lack_model = was_recovered or EMPTY_DIGEST in self.committed.get(device, ())
+        may_lack_model = was_recovered or EMPTY_DIGEST in committed.get(device, ())
         if may_lack_model:
             with suppress(MessageError):
                 payload = self.verifier.read(case)
                 if not payload.values.any():
                     return case
-        return replace(case, known={LAST_MODEL: self._last_model})
+        return replace(case, known={LAST_MODEL: last_model})
 
     def _is_last_round(self) -> bool:
         """Return True if the run ends with the closed round, unless a new finding extends it."""
@@ -441,10 +517,10 @@ class Auditor(RoundHook):
             if debt.verdict is not None:
                 audit.verdicts[device] = debt.case, debt.verdict
                 self.debts.close(device)
-        self._add_wrong_replies(audit)
-        new_findings = self.findings[self._recorded_count :]
-        new_bans = [finding for finding in new_findings if finding.is_ban]
-        for finding in new_bans:
+        self.failure = self._suspect_server(audit)
+        if self.failure is None:
+            self._add_wrong_replies(audit)
+        for finding in standing_bans(self.findings[self._recorded_count :]):
             self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
         self._add_debts(audit)
 
@@ -460,17 +536,51 @@ class Auditor(RoundHook):
         self._recorded_count = len(self.findings)
         self.debts.state_bytes = 0
 
+    def _suspect_server(self, audit: RoundAudit) -> RoundError | None:
+        """If too many devices have failed, lift all bans and return the error that stops the run.
+
+        Raises:
+            RoundError: The same error, if no ban has to be lifted. The round is then not recorded,
+                so that a resumed run repeats it.
+        """
+        failed = {device for device, (_, verdict) in audit.verdicts.items() if verdict.reason}
+        failed.update(audit.first_wrong_round, audit.failed_witnesses)
+        if not failed:
+            return None
+
+        devices = self.coordinator.devices
+        bans = standing_bans(self.findings)
+        banned = {ban.device for ban in bans}
+        failed.update(ban.device for ban in bans if ban.kind != "key")
+        lost = banned.union(failed, *(self.shared_certificates.get(each, ()) for each in failed))
+        if not blames_server(failed, lost, devices):
+            return None
+
+        error = suspected_server(failed, banned, devices)
+        if not banned:
+            raise error
+        self._clear_all(audit.plan.round)
+        return error
+
+    def _clear_all(self, round: int) -> None:
+        reason = "most devices failed audits, so the server may have been at fault"
+        self.apply_findings(
+            Finding(device, round, kind="cleared", reason=reason, out=False)
+            for device in sorted(self.coordinator.roster.banned)
+        )
+
     def _add_wrong_replies(self, audit: RoundAudit) -> None:
         round = audit.plan.round
         for device, (_, verdict) in audit.verdicts.items():
             if verdict.reason:
-                self._ban(device, round, verdict.reason)
+                self._ban(device, round, verdict.reason + self._hint)
 
         for device, wrong_round in audit.first_wrong_round.items():
             if device not in self.coordinator.roster.banned:
                 reason = (
                     f"its reply in round {wrong_round} was wrong, or followed from a forged state"
                 )
+                reason += self._hint
                 self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
 
     def _ban(self, device: int, round: int, reason: str) -> None:

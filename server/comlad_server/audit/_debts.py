@@ -16,8 +16,9 @@ from dataclasses import dataclass, replace
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.rounds import StateRequest
+from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._evidence import Case
-from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.audit._verifier import Verdict
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.records import Finding
 from comlad_server.rounds import Announce, Compute, FetchStates, Work
@@ -48,7 +49,7 @@ class Debts:
     """The open debts of a run, at most one per device. It suspends and reinstates the devices.
 
     Args:
-        verifier: Completes the audits.
+        confirmation: Completes the audits.
         coordinator: The run's coordinator.
         findings: The auditor's list of findings, which the auditor keeps up to date.
 
@@ -58,11 +59,11 @@ class Debts:
     """
 
     def __init__(
-        self, verifier: Verifier, coordinator: Coordinator, findings: Sequence[Finding]
+        self, confirmation: Confirmation, coordinator: Coordinator, findings: Sequence[Finding]
     ) -> None:
         self.open: dict[int, Debt] = {}
         self.state_bytes = 0
-        self._verifier = verifier
+        self._confirmation = confirmation
         self._coordinator = coordinator
         self._findings = findings
 
@@ -121,7 +122,7 @@ class Debts:
 
         def verify() -> None:
             nonlocal verdict
-            verdict = self._verifier.verify(case, debt.scale)
+            verdict = self._confirmation.verify(case, debt.scale)
 
         yield Compute(verify, is_long=True)
         if verdict.needs_after:

@@ -7,8 +7,8 @@ this does not require the device to upload its state.
 
 A device is suspicious if its reply is far from the aggregate. It is also suspicious if an audit
 suspended it in the previous round; otherwise, it could escape by withholding its state.
-A device is banned only if a recomputed reply differs. A later lookback continues where the previous
-one ended.
+A later lookback continues where the previous one ended. A device is banned only if a recomputed
+reply differs, and two more searches from the first round confirm that.
 """
 
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from typing import NamedTuple
 from comlad.rounds import Arithmetic, ServerState, describe_build
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
-from comlad_server.audit._rollback import HonestStates, Rollback
+from comlad_server.audit._rollback import HonestStates, Rollback, Search
 from comlad_server.rounds import HookState, RoundHook
 
 # A build is a description of the numerical software; see `describe_build`. After an upgrade, the
@@ -106,7 +106,22 @@ class Lookback(RoundHook):
         # A suspect may be an honest device that lost its state in a crash and fetched a new one.
         for reply in self._rollback.recompute(states, verified.length, allows_recovery=True):
             if reply.is_wrong:
-                return reply.round
+                return self._confirm(device)
 
         self._verified[device] = _VerifiedPrefix(len(self._rollback.history), states[device])
         return None
+
+    def _confirm(self, device: int) -> int | None:
+        """Repeat a lookback without the states of earlier ones, which may be miscomputed."""
+        self._verified.pop(device, None)
+        steps = self._rollback.confirmed_search([device], allows_recovery=True)
+        try:
+            while True:
+                next(steps)
+        except StopIteration as end:
+            search: Search = end.value
+
+        if search.wrong is None:
+            self._auditor.confirmation.note_miscomputation()
+            return None
+        return search.wrong.round

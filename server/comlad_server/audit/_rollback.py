@@ -4,7 +4,8 @@ When an audit excludes a device, the server recomputes that device's accepted re
 round on, and restores the model from before the first one whose bytes differ. A reply that it
 cannot check counts as wrong, so a short history or different rounding costs rounds, but never
 leaves a wrong update in the model. A device that still owes an audit its state when the run ends
-is searched in the same way (see `_debts`). Each device forces at most two rollbacks.
+is searched in the same way (see `_debts`). Each device forces at most two rollbacks. A search that
+finds a wrong reply is repeated, because the server may have miscomputed it (see `_confirmation`).
 
 Round numbers never go back. The round after the audit ends with the restored model instead of a
 step, and the run is extended by the discarded rounds. Repeated rounds thus have new tasks and new
@@ -13,7 +14,8 @@ its earlier state and learning rate back. All other state starts empty, as in ro
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from hashlib import sha256
@@ -29,16 +31,20 @@ from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.rng import device_key
 from comlad.rounds import (
     DIGEST_BYTES,
+    EMPTY_DIGEST,
     Assignment,
     DeviceGroup,
     LastAccepted,
     RoundPlan,
     ServerState,
+    private_state,
     run_devices,
+    state_digest,
 )
 from comlad_server.audit._auditor import Auditor
+from comlad_server.audit._evidence import Case
 from comlad_server.coordinator import Cohort, events
-from comlad_server.records import Finding, RollbackRecord
+from comlad_server.records import Finding, Participation, RollbackRecord
 from comlad_server.rounds import Announce, Compute, HookState, Plans, RoundHook, Work, plan_round
 
 _STEP_PREFIX = "step/"  # marks the server optimizer's arrays in a history entry
@@ -56,6 +62,20 @@ class RecomputedReply(NamedTuple):
     position: int  # the history entry of the round that accepted the reply
     round: int  # the round whose plan the device replied to
     is_wrong: bool
+    subsets: Sequence[int] = ()  # the data subsets of its task
+    digest: bytes = b""  # of the bytes that the device sent
+
+
+class Search(NamedTuple):
+    """The result of a search for the first wrong reply of some devices."""
+
+    correct_count: int  # the number of replies that the server has reproduced
+    wrong: RecomputedReply | None
+    subsets: Collection[int]  # the data subsets of all recomputed replies
+
+    @property
+    def recomputed_count(self) -> int:
+        return self.correct_count + (self.wrong is not None)
 
 
 class Rollback(RoundHook):
@@ -82,12 +102,26 @@ class Rollback(RoundHook):
         self._search_record: RollbackRecord | None = None
         self._restore_position: int | None = None
         self.last_search: RollbackRecord | None = None  # None unless the last closed round had one
+        # In a replay, the recorded searches that a faulty server may have run, by round.
+        self._doubtful_searches: dict[int, RollbackRecord] = {}
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded_at_start)
+        rollback = weakref.proxy(self)  # a reference cycle would keep the history in memory
+        auditor.confirmation.history_reproduces = partial(Rollback._reproduces, rollback)
 
     @property
     def has_just_searched(self) -> bool:
         """True if the last closed round searched the history for wrong updates."""
         return self.last_search is not None
+
+    def preview(self, recorded: Sequence[Participation]) -> None:
+        """Note the searches for devices that were cleared later. A replay cannot repeat them."""
+        cleared_later: set[int] = set()
+        for participation in reversed(recorded):
+            if participation.audit is not None:
+                cleared_later |= participation.audit.cleared
+            search = participation.rollback
+            if search is not None and search.found and cleared_later.intersection(search.devices):
+                self._doubtful_searches[search.round] = search
 
     def opened(
         self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
@@ -131,15 +165,12 @@ class Rollback(RoundHook):
 
         # A device that only owes a state may be honest, and may have recovered from crashes.
         allows_recovery = not any(finding.is_ban for finding in self._unsearched_findings())
-        states: dict[int, HonestStates] = {device: {} for device in devices}
-        recomputed_count = 0
-        position = None
-        for reply in self.recompute(states, allows_recovery=allows_recovery):
-            recomputed_count += 1
-            if reply.is_wrong:
-                position = reply.position
-                break
-            yield
+        doubtful = self._doubtful_searches.get(self._before.round)
+        if doubtful is None:
+            search = yield from self.confirmed_search(devices, allows_recovery=allows_recovery)
+        else:
+            search = yield from self._search_once(devices, allows_recovery, doubtful.recomputed)
+        position = None if search.wrong is None else search.wrong.position
 
         found_wrong_reply = position is not None
         has_unchecked_replies = not self._unchecked.isdisjoint(devices)
@@ -150,10 +181,76 @@ class Rollback(RoundHook):
         self._search_record = RollbackRecord(
             round=self._before.round,
             devices=devices,
-            recomputed=recomputed_count,
+            recomputed=search.recomputed_count,
             found=found_wrong_reply,
         )
         self._restore_position = position
+
+    def confirmed_search(
+        self, devices: Collection[int], *, allows_recovery: bool
+    ) -> Generator[None, None, Search]:
+        """Search the history, and yield after each recomputation; a wrong reply is sought twice.
+
+        The second search starts at the first round too, because a miscomputed state may cause a
+        mismatch only many rounds later.
+
+        Raises:
+            RoundError: The server is faulty.
+        """
+        first = yield from self._search_once(devices, allows_recovery)
+        if first.wrong is None:
+            return first
+
+        confirmation = self._auditor.confirmation
+        confirmation.check_server(first.subsets)
+        second = yield from self._search_once(devices, allows_recovery)
+        if second.correct_count != first.correct_count:
+            confirmation.note_miscomputation()
+            confirmation.check_server(second.subsets)
+        return max(first, second, key=lambda search: search.correct_count)
+
+    def _search_once(
+        self, devices: Collection[int], allows_recovery: bool, max_count: int | None = None
+    ) -> Generator[None, None, Search]:
+        """Search the history. If the search reaches `max_count` replies, the last one is wrong."""
+        states: dict[int, HonestStates] = {device: {} for device in devices}
+        subsets: set[int] = set()
+        correct_count = 0
+        for reply in self.recompute(states, allows_recovery=allows_recovery):
+            subsets.update(reply.subsets)
+            if reply.is_wrong or correct_count + 1 == max_count:
+                return Search(correct_count, reply, subsets)
+            correct_count += 1
+            yield
+        return Search(correct_count, None, subsets)
+
+    def _reproduces(self, case: Case) -> bool:
+        """Return True if the history has this reply, and an honest device would have sent it.
+
+        A device with a private state must also have committed to the honest states. A reply that
+        the server has rejected is not in the history.
+        """
+        round = case.assignment.round
+        is_stateless = case.assignment.last_accepted is None
+        states: dict[int, HonestStates] = {case.device: {}}
+        for reply in self.recompute(states, only_round=round if is_stateless else None):
+            if reply.is_wrong or reply.round > round:
+                return False
+            if reply.round == round:
+                is_same_reply = reply.digest == _digest(case.sent.values, case.sent.indices)
+                return is_same_reply and self._has_honest_states(case, states[case.device])
+        return False
+
+    def _has_honest_states(self, case: Case, honest: HonestStates) -> bool:
+        """Return True unless a reply commits to different states than `recompute` has reached."""
+        if not self._auditor.has_commitments:
+            return True
+        estimator = self._method.estimator
+        digests = [
+            state_digest(private_state(estimator, state)) if state else EMPTY_DIGEST
+            for (state,) in honest.values()  # the states before and after the reply
+        ]
+        return case.has_committed_states() and digests == [case.sent.before, case.sent.after]
 
     def revised(self, state: ServerState, initial_model: Callable[[], Vector]) -> ServerState:
         """Roll back if a search requires it; otherwise add the closing round to the history."""
@@ -253,7 +350,12 @@ class Rollback(RoundHook):
         return {name: array for name, array in arrays.items() if array is not None}
 
     def recompute(
-        self, states: dict[int, HonestStates], start: int = 0, *, allows_recovery: bool = False
+        self,
+        states: dict[int, HonestStates],
+        start: int = 0,
+        *,
+        allows_recovery: bool = False,
+        only_round: int | None = None,
     ) -> Iterator[RecomputedReply]:
         """Run devices honestly through the history, and compare each result with their reply.
 
@@ -261,6 +363,7 @@ class Rollback(RoundHook):
             states: The devices to run, each with its states at `start`. Updated in place.
             start: The history position at which to begin.
             allows_recovery: Whether a device that fetched a state from the server may use it.
+            only_round: Skip the replies to all other rounds. The devices must have no state.
         """
         position_of_round: dict[int, int] = {}
         for position in range(start, len(self.history)):
@@ -272,7 +375,7 @@ class Rollback(RoundHook):
 
             rows = zip(entry["replies"].tolist(), entry["digests"], strict=True)
             for (device, round, state_round, steps), digest in rows:
-                if device not in states:
+                if device not in states or only_round not in (None, round):
                     continue
                 # An asynchronous reply may belong to the plan of an earlier entry.
                 plan_position = position_of_round[round]
@@ -283,7 +386,13 @@ class Rollback(RoundHook):
                 before = states[device].get(state_round, [{}])
                 after = self._states_after(device, assignment, before, digest=digest.tobytes())
                 states[device] = {state_round: before, round + 1: after}
-                yield RecomputedReply(position, round, is_wrong=not after)
+                yield RecomputedReply(
+                    position,
+                    round,
+                    is_wrong=not after,
+                    subsets=assignment.task_subsets(self._method.coding)[0].tolist(),
+                    digest=digest.tobytes(),
+                )
 
     def _add_recovered_states(self, states: HonestStates, model: Vector) -> None:
         """Add the state that the device gets from the server if it has lost its own."""

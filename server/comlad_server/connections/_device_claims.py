@@ -115,6 +115,7 @@ class Fingerprints:
         self._prepared = prepared
         self._probe = ArithmeticProbe(experiment.problem, prepared.method.local)
         self._fingerprint_tasks: dict[int, asyncio.Task[bytes]] = {}
+        self._repeated_tasks: dict[int, asyncio.Task[bytes]] = {}  # after a mismatch
         self._once_per_build = (
             prepared.objective.dimension >= _LARGE_MODEL_DIMENSION and experiment.audit is None
         )
@@ -137,6 +138,8 @@ class Fingerprints:
             self._fingerprint_tasks[subset] = asyncio.create_task(self._compute(subset))
         # Shielded, so that a peer cannot force a recomputation by leaving and rejoining.
         expected = await asyncio.shield(self._fingerprint_tasks[subset])
+        if claimed.fingerprint != expected and self._prepared.experiment.audit is not None:
+            expected = await self._second_fingerprint(subset)
         if not expected:
             return None
 
@@ -144,6 +147,12 @@ class Fingerprints:
         if claimed.fingerprint == expected:
             return {"event": "arithmetic_match", **fields}
         return {"event": "arithmetic_mismatch", **fields, "effect": self._mismatch_effect()}
+
+    async def _second_fingerprint(self, subset: int) -> bytes:
+        """Compute a fingerprint once more, so that one miscomputation cannot refuse every host."""
+        if subset not in self._repeated_tasks:
+            self._repeated_tasks[subset] = asyncio.create_task(self._compute(subset))
+        return await asyncio.shield(self._repeated_tasks[subset])
 
     async def _has_build_matched(self, build: str) -> bool:
         """Return True if the first process with this build had the server's fingerprint."""

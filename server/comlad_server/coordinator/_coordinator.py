@@ -417,6 +417,8 @@ class Coordinator:
             case events.Banned(device, reason, first_round):
                 self._roster.ban(device, Ban(reason, first_round))
                 self._apply_without_actions(events.Excluded(device, reason))
+            case events.Cleared(device):
+                self._roster.lift_ban(device)
             case events.Revoked(device, reason) if self.devices.is_member(device):
                 self._roster.revoke(device, reason)
             case events.Suspended(device):

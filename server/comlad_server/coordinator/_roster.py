@@ -60,6 +60,9 @@ class MutableRoster(Roster):
         self._bans[device] = ban
         self._suspended.discard(device)
 
+    def lift_ban(self, device: int) -> None:
+        self._bans.pop(device, None)
+
     def revoke(self, device: int, reason: str) -> None:
         self._revoked.setdefault(device, reason)
 

@@ -192,6 +192,13 @@ class Banned:
 
 
 @dataclass(frozen=True, slots=True)
+class Cleared:
+    """A device's ban is lifted from the next round on."""
+
+    device: int
+
+
+@dataclass(frozen=True, slots=True)
 class Revoked:
     """A device is excluded from the next round on, until it joins with a valid certificate."""
 
@@ -289,6 +296,7 @@ Event = (
     | Claimed
     | Excluded
     | Banned
+    | Cleared
     | Revoked
     | Suspended
     | Reinstated

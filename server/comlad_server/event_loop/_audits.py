@@ -17,7 +17,7 @@ from comlad_server.audit import (
 )
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.hooks import ServerHook
-from comlad_server.records import Finding
+from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
 from comlad_server.storage.audit_files import (
@@ -53,10 +53,10 @@ class AuditEnforcement(ServerHook):
 
         findings = read_findings(directory)
         auditor.resume(findings, self._debt_files.read())
-        for finding in findings:  # the server may have died right after writing one
-            if not finding.is_ban:
-                continue
-            if key := read_key(directory, finding):
+        # The server may have died right after writing a finding.
+        self._restore_certificates(findings)
+        for finding in standing_bans(auditor.findings):
+            if finding in findings and (key := read_key(directory, finding)):
                 auditor.ban_with(finding, key.devices)
                 self._revoke(finding, key)
         for device, debt in auditor.debts.open.items():
@@ -127,7 +127,17 @@ class AuditEnforcement(ServerHook):
         self._debt_files.update(self._auditor.debts.open)
         for finding in findings:
             self._announce(finding)
+        if any(finding.kind == "cleared" for finding in findings):
+            self._restore_certificates(read_findings(self._directory))
         return ()
+
+    def _restore_certificates(self, saved_findings: Iterable[Finding]) -> None:
+        """Undo the revocations for the bans that have been lifted."""
+        standing = standing_bans(self._auditor.findings)
+        for finding in saved_findings:
+            is_lifted = finding.is_ban and finding not in standing
+            if is_lifted and (key := read_key(self._directory, finding)):
+                self._peers.restore_caught(key.serial_number, finding)
 
     def _announce(self, finding: Finding) -> None:
         fields = {"round": finding.round, "device": finding.device, "out": finding.is_ban}

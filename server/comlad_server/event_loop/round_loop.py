@@ -269,7 +269,7 @@ class TrainingRun:
         connections.run_is_over = True
         connections.close()
         try:
-            await self._record_queue.record_all()
+            await self._record_last_rounds()
             seconds = totals.seconds
             await self._record_queue.save_last()
             if not self._prepared.needs_metric_reports and self._publish_final_model():
@@ -288,6 +288,14 @@ class TrainingRun:
             connections.traffic.close(connections.ready, totals.unfinished)
 
         return self._files.finish(session, self._facts(transport, seconds, is_provisional=False))
+
+    async def _record_last_rounds(self) -> None:
+        """Record the closed rounds. If a hook stops the run now, the results are still written."""
+        try:
+            await self._record_queue.finish_hook_work()
+        except RoundError as error:
+            self._session.failure = error
+        await self._record_queue.record_all()
 
     def _facts(self, transport: str, seconds: float, *, is_provisional: bool) -> EngineFacts:
         """The server's inputs to the summary."""

@@ -23,7 +23,7 @@ from comlad_server.records._device_review import (
     versions_notice,
 )
 from comlad_server.records._device_table import device_table
-from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._findings import Finding, RollbackRecord, standing_bans
 from comlad_server.records._json import from_json_values, to_json_values
 from comlad_server.records._metrics import (
     DeviceEvaluation,
@@ -149,6 +149,7 @@ __all__ = [
     "site_metrics",
     "skipped_too_many",
     "staleness_advice",
+    "standing_bans",
     "to_json_values",
     "translate_read_errors",
     "two_way_saving",

@@ -1,8 +1,9 @@
 """The results of audits: findings about single replies, and rollbacks of the model."""
 
+from collections.abc import Iterable
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from comlad.config import format_ids
 
@@ -17,7 +18,8 @@ class Finding(Struct, frozen=True):
     # "unanswered": the device did not send its estimator state, and was suspended.
     # "overdue": the device still owed that state after the last round.
     # "key": the device shares its TLS certificate with an excluded device.
-    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key"]
+    # "cleared": the device's earlier ban was lifted, because the server suspects itself.
+    kind: Literal["wrong", "earlier", "unanswered", "overdue", "key", "cleared"]
     reason: str
     out: bool = True  # the key of `is_ban` in result files
 
@@ -31,13 +33,33 @@ class Finding(Struct, frozen=True):
         """The consequence, round and reason: "caught in round 7: its reply …"."""
         if self.is_ban:
             verb = "caught" if self.kind in ("wrong", "earlier") else "excluded"
-        else:
+        elif self.kind in ("unanswered", "overdue"):
             verb = "still suspended" if self.kind == "overdue" else "suspended"
+        else:
+            verb = "cleared" if self.kind == "cleared" else "accused"
         return f"{verb} in round {self.round}: {self.reason}"
 
     @property
     def sentence(self) -> str:
         return f"device {self.device} was {self.description}"
+
+
+def with_bans_lifted(findings: Iterable[Finding]) -> list[Finding]:
+    """Copy chronological findings; a ban that a later finding has cleared is no longer a ban."""
+    updated: list[Finding] = []
+    for finding in findings:
+        if finding.kind == "cleared":
+            updated = [
+                structs.replace(earlier, out=False) if earlier.device == finding.device else earlier
+                for earlier in updated
+            ]
+        updated.append(finding)
+    return updated
+
+
+def standing_bans(findings: Iterable[Finding]) -> list[Finding]:
+    """The bans among chronological findings that have not been lifted."""
+    return [finding for finding in with_bans_lifted(findings) if finding.is_ban]
 
 
 class RollbackRecord(Struct, frozen=True):

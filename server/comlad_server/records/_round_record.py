@@ -67,6 +67,11 @@ class AuditRecord(Struct, frozen=True):
     replies_sha256: tuple[str, ...]  # by device; empty for a device that sent no reply
     suspended: tuple[int, ...] = ()  # the devices that owe a state after these audits
 
+    @property
+    def cleared(self) -> set[int]:
+        """The devices whose bans were lifted."""
+        return {finding.device for finding in self.findings if finding.kind == "cleared"}
+
 
 class Participation(Struct, frozen=True, gc=False):
     """The devices that participated in a round, and the outcome for each, by device id.

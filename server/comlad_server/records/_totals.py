@@ -17,7 +17,7 @@ from comlad.wire import ByteCount, Bytes, DeviceBytes, median_share, overhead
 from comlad_server.coordinator import Membership
 from comlad_server.records._coverage import reporters_of
 from comlad_server.records._device_record import DeviceRecords
-from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._findings import Finding, RollbackRecord, with_bans_lifted
 from comlad_server.records._json import from_json_values, parse_json, to_json_values
 from comlad_server.records._metrics import Metrics, site_metrics
 from comlad_server.records._round_line import DeviceId, StreamBytes
@@ -338,6 +338,9 @@ class Totals(Struct, gc=False, forbid_unknown_fields=True):
             self.state_bytes += audit.state_bytes
             self.suspended = list(audit.suspended)
             self.findings += audit.findings
+            if cleared := audit.cleared:
+                self.findings = with_bans_lifted(self.findings)
+                self.excluded = [device for device in self.excluded if device not in cleared]
 
         rollback = participation.rollback
         if rollback is not None:

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression import Attachments, Buffer
 from comlad.algorithms.estimators import StateVectors, Vector
+from comlad.errors import Notice, RoundError
 from comlad.rounds import RoundPlan, ServerState, StateRequest
 from comlad_server.coordinator import Cohort
 from comlad_server.rounds._planning import Plans
@@ -70,6 +71,10 @@ class RoundHook:
 
     name = ""  # in snapshots; a hook without a name saves no state
     rounds = 0  # the run is extended to at least this number of rounds
+    failure: RoundError | None = None  # if set, the run stops with the record of the closed round
+
+    def preview(self, recorded: Sequence[Any]) -> None:
+        """See the recorded `Participation` of all rounds, once before a replay."""
 
     def opened(
         self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
@@ -124,3 +129,7 @@ class RoundHook:
     def state(self) -> HookState:
         """The state from which the hook can resume after the last closed round."""
         return HookState({}, {})
+
+    def warnings(self) -> Iterable[Notice]:
+        """The warnings that the hook adds to the summary."""
+        return ()

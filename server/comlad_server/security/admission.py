@@ -149,7 +149,7 @@ class Peers:
             return
         self._revoked_by_audit[serial_number] = finding.sentence
 
-        file = self._directory / "caught" / f"{serial_number:x}.txt"
+        file = _caught_file(self._directory, serial_number)
         try:
             file.parent.mkdir(exist_ok=True)
             file.write_text(f"{finding.sentence}\n", "utf-8")
@@ -168,6 +168,15 @@ class Peers:
                 devices=(finding.device,),
             )
             log_notice(logger, notice)
+
+    def restore_caught(self, serial_number: int, finding: Finding) -> None:
+        """Undo `revoke_caught`. A revocation by the operator or for a different finding stays."""
+        if self._directory is None or self._revoked_by_audit.get(serial_number) != finding.sentence:
+            return
+        del self._revoked_by_audit[serial_number]
+        with suppress(FileNotFoundError, NotADirectoryError):  # it could not be saved
+            _caught_file(self._directory, serial_number).unlink()
+        logger.info("lifted the revocation of the certificate of device %d", finding.device)
 
     async def monitor(self, observe: Observer) -> None:
         """Until cancelled, end the calls of revoked certificates, and report expiry dates."""
@@ -256,6 +265,10 @@ class Peers:
                 name = identity.directory
                 dates[name] = min(call.expires, dates.get(name, math.inf))
         return dates
+
+
+def _caught_file(directory: Path, serial_number: int) -> Path:
+    return directory / "caught" / f"{serial_number:x}.txt"
 
 
 def peer_identity(context: _Context, role: str) -> PeerIdentity | None:

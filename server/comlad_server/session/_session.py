@@ -484,6 +484,7 @@ class Session:
         participation = closed.participation()
         for hook in self.hooks:
             participation = structs.replace(participation, **hook.record())
+            self.failure = self.failure or hook.failure
         # A rollback may have discarded the best model. `add` checks again, because a pending
         # evaluation on the server may yet select a discarded model.
         self._selection = self._selection.after_rollback(participation.rollback)
@@ -642,6 +643,8 @@ class Session:
         if totals.skipped:
             warnings.append(describe_skipped(totals))
         warnings += review.warnings()
+        for hook in self.hooks:
+            warnings += hook.warnings()
         if self.failure is not None:
             return warnings
 

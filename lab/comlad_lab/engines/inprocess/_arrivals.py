@@ -109,6 +109,9 @@ class RecordedArrivals(ArrivalSource):
         if membership is not None and membership != Membership.of(coordinator.devices):
             coordinator.handle(events.MembershipChanged(membership))
             coordinator.handle(events.Dismissed(membership.retired))
+        if recorded.audit is not None:  # a resumed server lifts a ban before it records that
+            for device in recorded.audit.cleared - recorded.excluded:
+                coordinator.handle(events.Cleared(device))
 
         everyone = set(coordinator.devices.members)
         sent = recorded.sent if recorded.max_staleness else everyone

@@ -77,11 +77,14 @@ class Simulation:
         if fleet is not None:
             honest = fleet.network.split(honest)
             byzantine = fleet.network.split(byzantine)
-        self._processes = [*honest, *byzantine]
+        self._all_processes = [*honest, *byzantine]
+        self._processes = self._all_processes  # without those whose devices are all banned
         self._process_of = {device: process for process in self._processes for device in process}
 
         if participation is not None:
             arrivals = RecordedArrivals(participation)
+            for hook in self.session.hooks:
+                hook.preview(participation)
         elif arrivals is None and fleet is not None:
             arrivals = SimulatedClock(fleet, self._processes, job.method.local.settings)
         self.arrivals = arrivals or ArrivalSource()
@@ -89,8 +92,9 @@ class Simulation:
         attackers: frozenset[int] = frozenset()  # the devices that are Byzantine in every round
         if not coordinator.devices.redraw:
             attackers = attackers.union(*byzantine)
+        self._whole_group = job.device_group()
         self._devices = SimulatedDevices(
-            group=job.device_group(),
+            group=self._whole_group,
             coordinator=coordinator,
             attackers=attackers,
             states={} if snapshot is None else snapshot.device_states(),
@@ -264,11 +268,14 @@ class Simulation:
                 self._models[tuple(process)] = model_id
 
     def _disconnect(self, departed: set[int]) -> None:
-        """End the processes whose devices are all banned, and stop their attacks."""
-        if not departed:
+        """End the processes whose devices are all banned, and stop their attacks.
+
+        In a replay, a process returns if its bans are lifted.
+        """
+        if not departed and self._processes is self._all_processes:
             return
-        remaining = [process for process in self._processes if not departed.issuperset(process)]
-        if len(remaining) == len(self._processes):
+        remaining = [process for process in self._all_processes if not departed.issuperset(process)]
+        if remaining == self._processes:
             return
         self._processes = remaining
 
@@ -277,10 +284,10 @@ class Simulation:
         banned_attackers = devices.attackers.difference(*self._processes)
         slots = [
             slot
-            for slot, device in enumerate(devices.group.devices)
+            for slot, device in enumerate(self._whole_group.devices)
             if device not in banned_attackers
         ]
-        devices.group = devices.group.select_slots(slots)
+        devices.group = self._whole_group.select_slots(slots)
 
 
 def _known_model(job: Job, session: Session) -> int | None:

@@ -13,7 +13,7 @@ from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.problems import rounding_bound
 from comlad.problems.datasets import weights_by_samples
-from comlad.rounds import COMMITMENT_BYTES, Audit, ServerState, needs_commitments
+from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, ServerState, needs_commitments
 from comlad_server.audit import (
     Auditor,
     Lookback,
@@ -130,6 +130,7 @@ class Audits(Feature):
             coordinator,
             rounds=self.experiment.rounds,
             start=start,
+            probe=ArithmeticProbe(self.experiment.problem, method.local),
             saved=saved.get(Auditor.name),
         )
         yield auditor

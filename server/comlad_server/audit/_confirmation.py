@@ -1,0 +1,144 @@
+"""Confirm that a mismatch is the device's fault, and not the server's, before anybody is banned.
+
+A match needs no confirmation, because a fault does not produce a device's bytes by accident. A
+mismatch counts only after these checks:
+
+1. The server recomputes the reply twice more. One match acquits the device.
+2. Before each repetition, the server recomputes a *reference gradient* of each of the reply's
+   subsets, and compares it with its own result from the start of this process.
+3. The server recomputes the reply from the rollback history, if that has it. A match acquits the
+   device, so a rollback never finds that the reply which caused a ban was correct.
+
+The run stops if a reference gradient has changed, or if the server has contradicted itself three
+times. Both conditions compare the server only with itself, so no device can cause them. They miss a
+lasting fault that is older than this process, for which `blames_server` is the last resort.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterable
+
+from comlad.config import format_ids
+from comlad.errors import Notice, RoundError, log_notice
+from comlad.rounds import ArithmeticProbe, Devices
+from comlad_server.audit._evidence import Case
+from comlad_server.audit._verifier import Verdict, Verifier
+
+logger = logging.getLogger(__name__)
+
+_REPETITIONS = 2
+# With faults this frequent, all recomputations of an honest reply may soon be wrong.
+_MAX_MISCOMPUTATIONS = 3
+_FIX = "check the server's hardware, libraries and data files, and then continue with --resume"
+
+
+class Confirmation:
+    """Verifies replies like a `Verifier`, but reports only the mismatches that it can confirm.
+
+    The constructor computes one gradient for each data subset.
+
+    Args:
+        verifier: Recomputes the replies.
+        probe: Computes the reference gradients.
+        miscomputations: The value of that attribute in a checkpoint.
+
+    Attributes:
+        miscomputations: How often the server has contradicted its own result in this run.
+        history_reproduces: Returns True if the rollback history shows that a reply is honest.
+    """
+
+    def __init__(
+        self, verifier: Verifier, probe: ArithmeticProbe, miscomputations: int = 0
+    ) -> None:
+        self.miscomputations = miscomputations
+        self.history_reproduces: Callable[[Case], bool] = lambda _: False
+        self._verifier = verifier
+        self._probe = probe
+        # A resumed run may be on a different machine, so neither value comes from a checkpoint.
+        self._references = [probe.fingerprint(subset) for subset in range(probe.local.device_count)]
+        self._stops_at = miscomputations + _MAX_MISCOMPUTATIONS
+
+    def verify(self, case: Case, scale: float) -> Verdict:
+        """Audit a reply as in `Verifier.verify`; raises RoundError if the server is faulty."""
+        verdict = self._verifier.verify(case, scale)
+        if not verdict.reason:
+            return verdict
+
+        subsets = case.assignment.task_subsets(self._probe.local.coding)[0].tolist()
+        for _ in range(_REPETITIONS):
+            self.check_server(subsets)
+            verdict = self._verifier.verify(case, scale)
+            if not verdict.reason:
+                self.note_miscomputation()
+                return verdict
+
+        if self.history_reproduces(case):
+            self.note_miscomputation()
+            return Verdict(scale)
+        return verdict
+
+    def check_server(self, subsets: Iterable[int]) -> None:
+        """Raise RoundError unless the server reproduces the reference gradients of the subsets."""
+        for subset in sorted(subsets):
+            reference = self._references[subset]
+            if self._probe.fingerprint(subset) == reference:
+                continue
+            if self._probe.fingerprint(subset) != reference:
+                raise _faulty_server(f"its gradient of data subset {subset} changed during the run")
+            self.note_miscomputation()
+
+    def note_miscomputation(self) -> None:
+        """Warn that two recomputations have disagreed; raises RoundError if that is frequent."""
+        self.miscomputations += 1
+        if self.miscomputations >= self._stops_at:
+            raise _faulty_server(f"its recomputations disagreed {_MAX_MISCOMPUTATIONS} times")
+        for notice in self.warnings():
+            log_notice(logger, notice)
+
+    def warnings(self) -> list[Notice]:
+        """The warning about the server's miscomputations, if there were any."""
+        if not self.miscomputations:
+            return []
+        times = "once" if self.miscomputations == 1 else f"{self.miscomputations} times"
+        return [
+            Notice(
+                "audit-miscomputed",
+                f"the server's own recomputations disagreed {times}, for which no device was "
+                "banned; check the server's hardware, which also computes the model",
+            )
+        ]
+
+
+def blames_server(failed: Collection[int], lost: Collection[int], devices: Devices) -> bool:
+    """Return True if so many devices have failed audits that the server is the likelier cause.
+
+    The first condition keeps f attackers from stopping a run. The second one lets audits catch any
+    minority of attackers, even if f is too low.
+
+    Args:
+        failed: The devices whose own replies have failed an audit.
+        lost: These devices, and the ones that share their certificates.
+        devices: The [devices] table.
+    """
+    return len(failed) > devices.tolerated and 2 * len(lost) > devices.member_count
+
+
+def suspected_server(
+    failed: Collection[int], cleared: Collection[int], devices: Devices
+) -> RoundError:
+    """The error for `blames_server`; `cleared` are the devices whose bans it has lifted."""
+    outcome = "Nobody is banned"
+    if cleared:
+        outcome += f"; restart devices {format_ids(cleared)}, whose earlier bans are lifted"
+    return RoundError(
+        f"the server may be faulty, because {len(failed)} of {devices.member_count} devices failed "
+        f"audits although f = {devices.tolerated}; {_FIX}. {outcome}. If so many devices really "
+        "attack, start a new run with a higher devices.tolerate",
+        code="server-fault",
+    )
+
+
+def _faulty_server(evidence: str) -> RoundError:
+    return RoundError(
+        f"the server is faulty: {evidence}, so it cannot audit anybody; {_FIX}",
+        code="server-fault",
+    )
