@@ -10,6 +10,7 @@ from comlad.rounds.stages import OverlappedStart
 from comlad.wire import parse_ready
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script._facts import FactReader
+from comlad_server.audit._confirmation import Confirmation
 from comlad_server.coordinator import Coordinator, TallyPolicy, events
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
@@ -60,6 +61,10 @@ def _ban_for_missing_state() -> _Patch:
         return original(coordinator, event, now)
 
     return patch.object(Coordinator, "handle", handle)
+
+
+def _unconfirmed_ban() -> _Patch:
+    return patch.object(Confirmation, "verify", lambda self, *given: self._verifier.verify(*given))
 
 
 def _uncapped_counts() -> _Patch:
@@ -160,6 +165,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
     "ban-for-missing-state": _ban_for_missing_state,
+    "unconfirmed-ban": _unconfirmed_ban,
     "uncapped-counts": _uncapped_counts,
     "unnoticed-skips": _unnoticed_skips,
     "count-in-ready": _count_in_ready,

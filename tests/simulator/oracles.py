@@ -74,6 +74,7 @@ class Oracles:
         members: Checks who counts in a round, and with which weight.
         facts: Checks what the scripts know about their run.
         subsets: Checks the subsets and the seeds of the scripts.
+        may_blame_server: A fault has made several of the server's recomputations wrong.
     """
 
     def __init__(self, scenario: Scenario, devices: Devices, trace: Trace) -> None:
@@ -83,6 +84,7 @@ class Oracles:
         self.facts = FactsOracle(partial(self._violate, "run facts"))
         self.subsets = TaskOracle(partial(self._violate, "script tasks"))
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
+        self.may_blame_server = False
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._devices = devices
         self._trace = trace
@@ -206,7 +208,9 @@ class Oracles:
 
     def server_failed(self, error: RoundError) -> None:
         """Judge an exit with status 1. The operator resumes the run unless this ends it."""
-        if error.code == "stopped":
+        if error.code == "server-fault" and not self.may_blame_server:
+            self._violate("promise 5", f"a healthy server suspects itself: {error}")
+        if error.code in ("stopped", "server-fault"):
             return
         if self._devices.waits_without_limit and "are back" in str(error):
             self._violate("promise 6", f"the run gave up instead of waiting: {error}")

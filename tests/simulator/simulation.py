@@ -16,6 +16,7 @@ import numpy as np
 from comlad import save_initial
 from comlad.experiment import read_experiment
 from comlad_server.setup import PreparedRun, prepare
+from simulator.auditor_faults import FaultyAuditor
 from simulator.bugs import BUGS
 from simulator.datasets import changing_datasets
 from simulator.faults import World, inject_faults
@@ -82,6 +83,7 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
     server = Server(prepared, disks / "server", oracles, trace)
     devices = [Device(site, server, disks / site.name, oracles, trace) for site in scenario.sites]
     world = World(Random(f"faults {scenario.tables['seed']}"), server, devices, oracles, trace)
+    auditor = FaultyAuditor(world)
 
     def on_exception(_: object, context: dict[str, Any]) -> None:
         # The garbage collector reports forgotten futures at times that no seed determines.
@@ -89,13 +91,13 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
             oracles.crashed("a callback", context["exception"])
 
     async def disturb_and_watch() -> None:
-        count = await inject_faults(world)
+        count = sum(await asyncio.gather(inject_faults(world), auditor.inject()))
         world.log(f"all {count} faults are repaired")
         oracles.faults_ended(count)
         await oracles.watch_progress()
 
     asyncio.get_running_loop().set_exception_handler(on_exception)
-    with server.without_sockets(), oracles.observing():
+    with server.without_sockets(), oracles.observing(), auditor.installed():
         for program in [server, *devices]:
             program.start()
         driver = asyncio.create_task(disturb_and_watch())

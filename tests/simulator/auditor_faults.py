@@ -1,0 +1,78 @@
+"""Faults in the server's audits: a few wrong recomputations, or only wrong ones for some time.
+
+They begin while a server process runs, and end with that process at the latest, because its
+operator resumes the run on a healthy machine.
+"""
+
+import asyncio
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+from comlad.rounds import ArithmeticProbe, Assignment, DeviceGroup, DeviceRound, run_devices
+from simulator.faults import World
+from simulator.machine import Process
+
+_SHARE_OF_AUDITED_RUNS = 0.5
+_RESTART_S = 10.0
+
+
+class FaultyAuditor:
+    """Makes the recomputations of audits wrong, in some of the audited runs."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._rng = Random(f"auditor faults {world.oracles.scenario.tables['seed']}")
+        self._process: Process | None = None  # the faulty server process
+        self._wrong_count = 0.0  # the number of further recomputations that are wrong
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Route the server's recomputations through this object during the block."""
+        is_wrong = self._is_wrong
+
+        class Probe(ArithmeticProbe):
+            def fingerprint(self, subset: int) -> bytes:
+                return b"wrong" if is_wrong() else super().fingerprint(subset)
+
+        def recompute(group: DeviceGroup, assignment: Assignment, states: Any) -> DeviceRound:
+            if is_wrong():
+                assignment = replace(assignment, model=assignment.model + 1)
+            return run_devices(group, assignment, states)
+
+        with (
+            patch("comlad_server.setup._features.audits.ArithmeticProbe", Probe),
+            patch("comlad_server.audit._verifier.run_devices", recompute),
+            patch("comlad_server.audit._rollback.run_devices", recompute),
+        ):
+            yield
+
+    async def inject(self) -> int:
+        """Inject at most one fault; return the number of faults once it is over."""
+        rng = self._rng
+        world = self._world
+        if "audit" not in world.oracles.scenario.tables or rng.random() >= _SHARE_OF_AUDITED_RUNS:
+            return 0
+        await world.oracles.next_events(rng.randint(1, 4), timeout_s=70)
+        if not world.server.listener.is_listening:
+            return 0
+
+        seconds = rng.choice([1, 20])
+        self._process = world.server.process
+        self._wrong_count = rng.choice([1, 1, 2, 3, math.inf, math.inf])
+        world.log(f"up to {self._wrong_count} recomputations are wrong within {seconds} s")
+        world.oracles.may_blame_server = self._wrong_count > 1
+        await asyncio.sleep(seconds)
+        self._wrong_count = 0
+        await asyncio.sleep(_RESTART_S)
+        return 1
+
+    def _is_wrong(self) -> bool:
+        if self._wrong_count == 0 or self._world.server.process is not self._process:
+            return False
+        self._wrong_count -= 1
+        return True
