@@ -39,7 +39,12 @@ from comlad.rounds import (
     state_digest,
 )
 from comlad.rounds.stages import model_checksum
-from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
+from comlad_server.audit._confirmation import (
+    Confirmation,
+    blames_server,
+    excess_warnings,
+    suspected_server,
+)
 from comlad_server.audit._debts import Debt, Debts
 from comlad_server.audit._draw import Draw
 from comlad_server.audit._evidence import Case, RawReplies, SentReply
@@ -420,7 +425,8 @@ class Auditor(RoundHook):
         return HookState(values, arrays)
 
     def warnings(self) -> list[Notice]:
-        return self.confirmation.warnings()
+        excess = excess_warnings(standing_bans(self.findings), self.coordinator.devices)
+        return [*self.confirmation.warnings(), *excess]
 
     def apply_findings(self, findings: Iterable[Finding]) -> None:
         """Ban devices, evict their cached updates, and extend the run, as the findings require.

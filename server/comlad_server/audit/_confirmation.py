@@ -22,6 +22,7 @@ from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import ArithmeticProbe, Devices
 from comlad_server.audit._evidence import Case
 from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.records import Finding
 
 logger = logging.getLogger(__name__)
 
@@ -122,6 +123,21 @@ def blames_server(failed: Collection[int], lost: Collection[int], devices: Devic
     return len(failed) > devices.tolerated and 2 * len(lost) > devices.member_count
 
 
+def excess_warnings(bans: Iterable[Finding], devices: Devices) -> list[Notice]:
+    """Warn if audits have caught more than f devices, but too few for `blames_server`."""
+    caught = sorted(ban.device for ban in bans if ban.kind != "key")
+    if len(caught) <= devices.tolerated:
+        return []
+    return [
+        Notice(
+            "audit-caught-more-than-f",
+            f"audits caught more devices than f = {devices.tolerated}: {format_ids(caught)}; to "
+            "rule out a faulty server, run comlad verify on a different machine",
+            devices=tuple(caught),
+        )
+    ]
+
+
 def suspected_server(
     failed: Collection[int], cleared: Collection[int], devices: Devices
 ) -> RoundError:
@@ -131,8 +147,7 @@ def suspected_server(
         outcome += f"; restart devices {format_ids(cleared)}, whose earlier bans are lifted"
     return RoundError(
         f"the server may be faulty, because {len(failed)} of {devices.member_count} devices failed "
-        f"audits although f = {devices.tolerated}; {_FIX}. {outcome}. If so many devices really "
-        "attack, start a new run with a higher devices.tolerate",
+        f"audits although f = {devices.tolerated}; {_FIX}. {outcome}",
         code="server-fault",
     )
 

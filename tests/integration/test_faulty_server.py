@@ -1,0 +1,136 @@
+"""A server whose audits miscompute leaves no honest device banned, and no certificate revoked."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import PATIENCE_S, SMALL, devices, free_address, serving, summary_in
+from support.expected_errors import raises
+from support.loopback import loopback_server
+from support.miscomputing import miscompute
+from support.notices import codes
+from support.parity import run_simulated
+
+from comlad.errors import RoundError
+from comlad.experiment import read_experiment
+from comlad.rounds import ArithmeticProbe
+from comlad_deploy.keys._authority import make_keys
+from comlad_lab.commands.verify import verify
+from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.records import Finding
+from comlad_server.security.admission import Peers
+from comlad_server.setup import prepare
+
+pytestmark = pytest.mark.integration
+
+SCRIPTS = Path(__file__).parents[1] / "scripts"
+HONEST: dict[str, Any] = SMALL | {
+    "devices": {"count": 5, "tolerate": 1, "deadline_s": PATIENCE_S},
+    "coding": {"tasks": "redrawn"},
+    "audit": {"per_round": 5, "closing": 1, "reassign": False},
+}
+FLIPPING = HONEST | {"problem": {"kind": f"{SCRIPTS}/faulty_problem.py:Center"}}
+
+
+def revoked(keys: Path) -> list[Path]:
+    return list(keys.glob("server/caught/*"))
+
+
+def banned(summary: dict[str, Any]) -> list[int]:
+    return [each["device"] for each in summary["audit"]["caught"] if each["out"]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_a_flipped_bit_revokes_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_lasting: bool
+) -> None:
+    keys = tmp_path / "keys"
+    make_keys(keys, 5, groups=["0-4"])
+    (device_keys,) = keys.glob("device*")
+    address = free_address()
+    healthy = run_simulated(prepare(read_experiment(FLIPPING)), tmp_path / "healthy")
+
+    with devices(address, None, keys=device_keys, options=["--code", SCRIPTS]):
+        with monkeypatch.context() as patch:
+            patch.setenv("FAULTY_CALLS", "30-1000000" if is_lasting else "30-30")
+            with serving(FLIPPING, tmp_path, listen=address, keys=keys) as server:
+                assert server.process.wait(PATIENCE_S) == int(is_lasting)
+        if is_lasting:
+            stopped = summary_in(server.out)
+            assert "--resume" in stopped["stopped"]
+            assert stopped["rounds"] > 0
+            with serving(FLIPPING, tmp_path, "--resume", listen=address, keys=keys) as server:
+                assert server.process.wait(PATIENCE_S) == 0
+
+    summary = summary_in(server.out)
+    assert not summary["audit"]["caught"]
+    assert not revoked(keys)
+    assert summary["model_sha256"] == healthy["model_sha256"]
+    assert ("audit-miscomputed" in codes(summary)) != is_lasting
+    assert list(verify(server.out, rounds=1))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("dies", [False, True])
+def test_restores_the_certificates_once_most_devices_have_failed(
+    tmp_path: Path, dies: bool
+) -> None:
+    keys = tmp_path / "keys"
+    make_keys(keys, 5)
+    announce = AuditEnforcement._announce
+
+    def announce_or_die(enforcement: AuditEnforcement, finding: Finding) -> None:
+        if dies and finding.kind == "cleared":
+            raise RoundError("died", code="server-fault")
+        announce(enforcement, finding)
+
+    with pytest.MonkeyPatch.context() as patch:
+        miscompute(patch, lambda _, __, subset: subset == 2)
+        patch.setattr(AuditEnforcement, "_announce", announce_or_die)
+        with loopback_server(HONEST, tmp_path, keys=keys) as server:
+            for device in range(5):
+                server.connect([device])
+            with raises("server-fault", error=RoundError):
+                server.finish()
+    assert len(revoked(keys)) == len(banned(server.summary())) == (2 if dies else 0)
+    if dies:  # as if it had saved only one of the two findings
+        shutil.rmtree(max(server.out.glob("audits/*-cleared")))
+
+    with loopback_server(HONEST, tmp_path, keys=keys, resume=True) as server:
+        with server.devices(*([device] for device in range(5))):
+            summary = server.finish()
+        last_round = server.rounds()[-1]
+
+    assert not revoked(keys)
+    assert not banned(summary)
+    assert not last_round.participation.excluded
+    assert sum(line.startswith("lifted later") for line in verify(server.out, rounds=1)) == 2
+
+
+def test_keeps_a_revocation_that_has_a_different_cause(tmp_path: Path) -> None:
+    make_keys(tmp_path, 1)
+    peers = Peers(tmp_path)
+    peers.revoke_caught(7, Finding(0, round=1, kind="wrong", reason="in an earlier run"))
+
+    peers.restore_caught(7, Finding(0, round=5, kind="wrong", reason="in this run"))
+
+    assert len(revoked(tmp_path)) == 1
+
+
+@pytest.mark.sampled
+def test_a_miscomputed_fingerprint_refuses_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    faults = [bytes(32)]
+
+    class Probe(ArithmeticProbe):
+        def fingerprint(self, subset: int) -> bytes:
+            return faults.pop() if faults else super().fingerprint(subset)
+
+    monkeypatch.setattr("comlad_server.connections._device_claims.ArithmeticProbe", Probe)
+
+    with loopback_server(FLIPPING, tmp_path) as server:
+        assert server.connect(range(5)).result(PATIENCE_S) == FLIPPING["rounds"]
+        server.finish()

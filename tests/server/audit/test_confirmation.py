@@ -1,0 +1,216 @@
+"""A faulty server bans no honest device, and attackers cannot make a server suspect itself."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import summary_in
+from support.expected_errors import raises
+from support.miscomputing import at_first, miscompute
+from support.notices import codes
+from support.parity import run_simulated
+from support.samples import small, with_estimator
+
+from comlad.errors import RoundError
+from comlad.rounds import ArithmeticProbe
+from comlad_lab.commands.verify import VerificationError, verify
+from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.engines.run import RunSettings, run_prepared
+from comlad_server.audit import Auditor, Verdict, Verifier
+from comlad_server.records import Finding, standing_bans
+from comlad_server.setup import PreparedRun
+
+RESUMING = RunSettings(checkpoint_every=100, resume=True)
+
+
+def audited(*assignments: str, attackers: tuple[int, ...] = (), **changes: Any) -> PreparedRun:
+    """Five devices with f = 1, whose replies are all audited."""
+    own = {
+        "rounds": 4,
+        "devices": {"count": 5, "tolerate": 1, "byzantine": list(attackers)},
+        "aggregator": {"before": [{"kind": "arc"}]},
+        "attack": {"kind": "sign-flip"} if attackers else None,
+        "audit": {"per_round": 5, "closing": 1},
+    }
+    return small(*assignments, **own | changes)
+
+
+def banned(summary: dict[str, Any]) -> list[int]:
+    return sorted(each["device"] for each in summary["audit"]["caught"] if each["out"])
+
+
+def run_rounds(simulation: Simulation, count: int) -> None:
+    for _ in range(count):
+        simulation.record(simulation.run_round())
+
+
+@pytest.mark.parametrize("wrong_count", [1, 2, 3])
+@pytest.mark.parametrize("kind", ["plain", "ef21", "byz-dm21"])
+def test_a_short_fault_only_causes_a_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, wrong_count: int
+) -> None:
+    """After three wrong recomputations, only the rollback history acquits the device."""
+    prepared = audited(**with_estimator(kind))
+    healthy = run_simulated(prepared, tmp_path / "healthy")
+    miscompute(monkeypatch, at_first(wrong_count, device=3, round=2))
+
+    summary = run_simulated(prepared, tmp_path / "faulty")
+
+    assert (summary["audit"], summary["model_sha256"]) == (
+        healthy["audit"],
+        healthy["model_sha256"],
+    )
+    assert set(codes(summary)) - set(codes(healthy)) == {"audit-miscomputed"}
+
+
+def test_a_miscomputed_lookback_bans_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    miscompute(monkeypatch, at_first(2, device=3, round=1), "_rollback")
+
+    summary = run_simulated(audited("audit.lookback=0", **with_estimator("momentum")), tmp_path)
+
+    assert not summary["audit"]["caught"]
+    assert "audit-miscomputed" in codes(summary)
+
+
+def test_a_miscomputed_search_discards_no_correct_round(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = audited(attackers=(3,), attack={"kind": "sign-flip", "schedule": {"rounds": [2]}})
+    miscompute(monkeypatch, at_first(1, device=3, round=0), "_rollback")
+
+    (rollback,) = run_simulated(prepared, tmp_path)["audit"]["rollbacks"]
+
+    assert rollback["restored"] == 2
+
+
+def test_frequent_miscomputations_stop_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    miscompute(monkeypatch, lambda _, round, __: round > 0, "_verifier")
+
+    with raises("server-fault", error=RoundError):
+        run_simulated(audited(), tmp_path)
+
+    assert not summary_in(tmp_path)["audit"]["caught"]
+
+
+@pytest.mark.parametrize("subsets", [range(5), [2]])
+def test_a_fault_that_begins_later_stops_the_run_and_keeps_earlier_bans(
+    monkeypatch: pytest.MonkeyPatch, subsets: Any
+) -> None:
+    simulation = Simulation(audited(attackers=(3,)))
+    run_rounds(simulation, 2)
+    miscompute(monkeypatch, lambda _, __, subset: subset in subsets)
+    fingerprint = ArithmeticProbe.fingerprint
+    monkeypatch.setattr(
+        ArithmeticProbe,
+        "fingerprint",
+        lambda probe, subset: b"wrong" if subset in subsets else fingerprint(probe, subset),
+    )
+
+    with raises("server-fault", error=RoundError):
+        run_rounds(simulation, 4)
+
+    assert list(simulation.session.coordinator.roster.banned) == [3]
+
+
+def test_resumes_to_the_same_model_after_every_audit_has_failed(tmp_path: Path) -> None:
+    prepared = audited("audit.per_round=1")
+    with pytest.MonkeyPatch.context() as patch, raises("server-fault", error=RoundError):
+        miscompute(patch, lambda _, round, __: round >= 2)
+        run_prepared(prepared, tmp_path / "out", RESUMING)
+    stopped = summary_in(tmp_path / "out")
+
+    resumed = run_prepared(prepared, tmp_path / "out", RESUMING)
+
+    assert (stopped["rounds"], stopped["audit"]["caught"]) == (2, [])
+    assert resumed.model_sha256 == run_simulated(prepared, tmp_path / "healthy")["model_sha256"]
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("keeps", ["true", "false"])
+@pytest.mark.parametrize("kind", ["plain", "byz-dm21"])
+def test_lifts_all_bans_once_most_devices_have_failed(
+    tmp_path: Path, kind: str, keeps: str
+) -> None:
+    """The server has always been wrong about one subset, so it cannot notice a change."""
+    changes = with_estimator(kind) | {"coding": {"tasks": "redrawn"}, "rounds": 8}
+    prepared = audited(f"audit.keep_replies={keeps}", "audit.reassign=false", **changes)
+    with pytest.MonkeyPatch.context() as patch, raises("server-fault", error=RoundError):
+        miscompute(patch, lambda _, __, subset: subset == 2)
+        run_prepared(prepared, tmp_path, RESUMING)
+    stopped = summary_in(tmp_path)
+
+    resumed = run_prepared(prepared, tmp_path, RESUMING).to_json()
+
+    assert [each["kind"] for each in stopped["audit"]["caught"]].count("cleared") == 2
+    assert banned(stopped) == banned(resumed) == []
+    assert resumed["accepted"] - stopped["accepted"] == 5 * (resumed["rounds"] - stopped["rounds"])
+    assert sum(line.startswith("lifted later") for line in verify(tmp_path, rounds=1)) == 2
+
+
+@pytest.mark.parametrize(
+    ("attackers", "tolerate"), [((0,), 0), ((0, 1), 0), ((0, 1), 1), ((0, 1), 2)]
+)
+def test_attackers_do_not_stop_the_run(
+    tmp_path: Path, attackers: tuple[int, ...], tolerate: int
+) -> None:
+    aggregator = {"kind": "mean"}
+    prepared = audited(f"devices.tolerate={tolerate}", attackers=attackers, aggregator=aggregator)
+
+    summary = run_simulated(prepared, tmp_path)
+
+    assert banned(summary) == list(attackers)
+    assert "audit-miscomputed" not in codes(summary)
+    assert ("audit-caught-more-than-f" in codes(summary)) == (len(attackers) > tolerate)
+
+
+def test_verify_exposes_the_false_bans_of_a_minority(tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        miscompute(patch, lambda device, _, __: device < 2)
+        summary = run_simulated(audited(), tmp_path)
+
+    assert "audit-caught-more-than-f" in codes(summary)
+    with pytest.raises(VerificationError, match="not confirmed"):
+        list(verify(tmp_path))
+
+
+def test_the_history_does_not_acquit_a_correct_reply_with_a_false_commitment() -> None:
+    simulation = Simulation(audited(**with_estimator("momentum")))
+    run_rounds(simulation, 2)
+    auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
+    case, _ = auditor.audit.verdicts[3]
+    forged = auditor.case_of(3, case.sent._replace(after=bytes(32)))
+    forged = forged.with_next_state(case.before or {})
+
+    assert auditor.confirmation.history_reproduces(case)
+    assert not auditor.confirmation.history_reproduces(forged)
+
+
+def test_the_history_does_not_acquit_a_rejected_reply(tmp_path: Path) -> None:
+    summary = run_simulated(audited(attackers=(3,), attack={"kind": "non-finite"}), tmp_path)
+
+    assert not summary["audit"]["rollbacks"][0]["found"]
+    assert banned(summary) == [3]
+
+
+def test_repeats_an_audit_without_a_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    faults = [Verdict(0.0, "wrong")]
+    original = Verifier.verify
+    monkeypatch.setattr(
+        Verifier, "verify", lambda *given: faults.pop() if faults else original(*given)
+    )
+
+    assert not banned(run_simulated(audited("audit.rollback=false"), tmp_path))
+
+
+def test_a_cleared_device_can_be_banned_again() -> None:
+    first = Finding(1, round=0, kind="wrong", reason="")
+    cleared = Finding(1, round=2, kind="cleared", reason="", out=False)
+    second = Finding(1, round=4, kind="wrong", reason="")
+
+    assert standing_bans([first, cleared, second]) == [second]
