@@ -131,6 +131,17 @@ class Objective(Protocol):
         """Raise ConfigError if a subset cannot train with this batch size (None: full batch)."""
         return
 
+    def data_digest(self, subset: int) -> bytes | str | None:
+        """Identify this host's copy of the data that f_k reads from outside of `Data`.
+
+        The server calls this method once for each subset. A device calls it whenever it connects,
+        but only for the subsets that it can be assigned, and is refused if a result differs.
+
+        Returns:
+            A hash of the subset's files, for example. None means that there is no such data.
+        """
+        return None
+
 
 @runtime_checkable
 class PredictingObjective(Protocol):

@@ -35,6 +35,7 @@ from comlad.rounds._commitments import (
     private_state,
     state_digest,
 )
+from comlad.rounds._data_digests import data_digests
 from comlad.rounds._device import DeviceGroup, DeviceRound, device_messages, run_devices
 from comlad.rounds._device_settings import SHORTEST_DEADLINE_S, Devices, draw_participants
 from comlad.rounds._evaluation import (
@@ -106,6 +107,7 @@ __all__ = [
     "UpdateCache",
     "array_digest",
     "byzantine_devices",
+    "data_digests",
     "default_target",
     "describe_build",
     "device_group",

@@ -50,6 +50,7 @@ class ReadyClaims(NamedTuple):
     script_version: str = ""
     wants_unused: bool = False
     has_local_tensors: bool = False
+    data_digests: tuple[int, ...] = ()
 
 
 def parse_request(data: bytes | memoryview, max_bytes: int) -> pb.TrainRequest:
@@ -176,6 +177,7 @@ def parse_ready(
         script_version=ready.script_version,
         wants_unused=ready.wants_unused,
         has_local_tensors=ready.has_local_tensors,
+        data_digests=tuple(ready.data_digests),
     )
 
 
@@ -246,6 +248,7 @@ def encode_ready(claims: ReadyClaims) -> bytes:
         script_version=claims.script_version,
         wants_unused=claims.wants_unused,
         has_local_tensors=claims.has_local_tensors,
+        data_digests=claims.data_digests,
     )
     envelope_bytes = 8  # room for the tag and length of Ready within the TrainRequest
     if ready.scales and ready.ByteSize() > MAX_JOIN_BYTES - envelope_bytes:

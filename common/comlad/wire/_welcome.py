@@ -99,6 +99,7 @@ class Welcome:
     run_id: str = UNRECORDED_RUN_ID
     run_name: str = ""
     script_settings: ScriptSettings = field(default_factory=ScriptSettings)
+    digest_subsets: tuple[int, ...] = ()
     token: bytes = field(default=b"", compare=False, repr=False)
 
     def group(
@@ -238,6 +239,10 @@ def decode_welcome(
     if message.overlap and (message.audited or message.HasField("privacy")):
         reason = "Welcome.overlap cannot be combined with audits or privacy"
         raise MessageError(reason, key="Welcome.overlap")
+    subsets = message.digest_subsets
+    if subsets and (len(set(subsets)) != len(subsets) or max(subsets) >= message.device_count):
+        reason = "Welcome.digest_subsets must list distinct, existing subsets"
+        raise MessageError(reason, key="Welcome.digest_subsets")
     check_run_id(message.run_id)
     require_size("Welcome.initial_key", len(message.initial_key), 0, _RANDOM_KEY_BYTES)
     require_size("Welcome.round_robin_key", len(message.round_robin_key), 0, _ROUND_ROBIN_KEY_BYTES)
@@ -277,6 +282,7 @@ def decode_welcome(
         run_id=message.run_id,
         run_name=message.run_name,
         script_settings=script_settings,
+        digest_subsets=tuple(message.digest_subsets),
     )
 
 

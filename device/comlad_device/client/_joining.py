@@ -1,5 +1,6 @@
 """Join a run: the device's side of the exchange of Welcome and Ready."""
 
+import asyncio
 import logging
 from dataclasses import replace
 
@@ -9,7 +10,7 @@ from comlad.config import format_ids
 from comlad.errors import Notice, log_notice
 from comlad.experiment import HeldOutEvaluator
 from comlad.problems.datasets import columns_without_scales
-from comlad.rounds import DeviceGroup
+from comlad.rounds import DeviceGroup, data_digests
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import DatasetDigest, Welcome, encode_ready, with_scaled_problem
 from comlad_device.client._attempt import Attempt
@@ -45,6 +46,7 @@ async def join_run(
     await attempt.attach_script(welcome, group)
 
     claims = run.claims(welcome, arrays, group.method.local, attempt.script)
+    claims = claims._replace(data_digests=await read_data_digests(welcome, group))
     await stream.write([encode_ready(claims)])
     ids = format_ids(welcome.devices)
     logger.info("joined as devices %s", ids, extra={"devices": list(welcome.devices)})
@@ -73,6 +75,15 @@ async def join_run(
         buffers=group.method.initial_buffers,
     )
     return Admission(run=run, welcome=welcome, claims=claims, group=group, decoder=decoder)
+
+
+async def read_data_digests(welcome: Welcome, group: DeviceGroup) -> tuple[int, ...]:
+    """The digests for Ready. They are never cached, because the host's files may have changed."""
+    if not welcome.digest_subsets:
+        return ()
+    objective = group.method.local.objective
+    digests = await asyncio.to_thread(data_digests, objective, welcome.digest_subsets)
+    return tuple(digests.get(subset, 0) for subset in welcome.digest_subsets)
 
 
 def _with_evaluator(group: DeviceGroup, welcome: Welcome, own_data: OwnData) -> DeviceGroup:

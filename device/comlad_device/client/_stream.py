@@ -13,7 +13,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join, encode_ready, parse_response, state_chunks
 from comlad_device.client._attempt import Attempt
 from comlad_device.client._joined_run import Admission
-from comlad_device.client._joining import join_run
+from comlad_device.client._joining import join_run, read_data_digests
 from comlad_device.client._trainer import Trainer
 from comlad_device.connection.pending_reply import Computed
 from comlad_device.connection.reconnect import Connector
@@ -100,6 +100,7 @@ class Stream:
             model_id=admission.run.model_id,
             resume=resume,
             script_version=self._attempt.script_version,
+            data_digests=await read_data_digests(admission.welcome, admission.group),
         )
         await self._call.write([encode_ready(claims)])
 

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 from comlad.algorithms.coding import DecodableCoding
 from comlad.algorithms.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
-from comlad.errors import MessageError
+from comlad.config import format_ids
+from comlad.errors import MessageError, Status
 from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.system.printable import printable
@@ -100,6 +101,24 @@ class Claims:
         builds = self._mismatched
         self._mismatched = {}
         return builds
+
+
+def check_data_digests(expected: Mapping[int, int], claimed: Sequence[int]) -> None:
+    """Raise MessageError unless a process has the server's data; `expected` is by subset."""
+    key = "Ready.data_digests"
+    if len(claimed) != len(expected):
+        reason = f"{key} has {len(claimed)} entries instead of {len(expected)}"
+        raise MessageError(reason, key=key, code="wrong-size")
+
+    pairs = zip(expected.items(), claimed, strict=True)
+    differing = [subset for (subset, digest), other in pairs if digest != other]
+    if differing:
+        noun = "subset" if len(differing) == 1 else "subsets"
+        reason = (
+            f"this host's data differs from the server's in {noun} {format_ids(differing)}; "
+            "give both the same files, and start the device again"
+        )
+        raise MessageError(reason, Status.FAILED_PRECONDITION, key=key, code="mismatch")
 
 
 class Fingerprints:

@@ -28,7 +28,7 @@ from comlad.wire import (
     starts_with_event,
 )
 from comlad_server.connections._datasets import DatasetCache
-from comlad_server.connections._device_claims import Fingerprints
+from comlad_server.connections._device_claims import Fingerprints, check_data_digests
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
@@ -320,6 +320,8 @@ class TrainingService:
     async def _admit(self, stream: Stream, claims: ReadyClaims) -> None:
         connections = self._connections
         devices = stream.devices
+        # First, because different data would also look like different arithmetic.
+        check_data_digests(self._prepared.data_digests_for(devices), claims.data_digests)
         event = await self._fingerprints.compare(devices, claims.arithmetic)
         is_match = event is not None and event["event"] == "arithmetic_match"
         if event and connections.claims.set_build(devices, event["build"], differs=not is_match):

@@ -59,6 +59,7 @@ def encode_welcome(
         token=token,
         resume=resume,
         run_id=run_id,
+        digest_subsets=prepared.data_digests_for(devices).keys(),
     )
     welcome.MergeFrom(shared_welcome(prepared) if shared is None else shared)
     return pb.TrainResponse(welcome=welcome).SerializeToString()

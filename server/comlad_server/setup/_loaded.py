@@ -2,13 +2,15 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 from comlad.algorithms.estimators import Vector
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.problems import Arrays, Data, Objective
-from comlad.rounds import ServerState
+from comlad.problems.datasets import is_on_devices
+from comlad.rounds import ServerState, data_digests
 from comlad_server.coordinator import Coordinator
 from comlad_server.records import JobSummary, Totals
 from comlad_server.rounds import HookState, RoundHook
@@ -70,6 +72,13 @@ class LoadedRun:
     def all_data(self) -> Data:
         """The data, including the devices' own samples if they are on this machine."""
         return replace(self.data, train=self.device_data or self.data.train)
+
+    @cached_property
+    def data_digests(self) -> Mapping[int, int]:
+        """The digest of each subset that the problem reads from files; raises ConfigError."""
+        if is_on_devices(self.experiment.problem):
+            return {}
+        return data_digests(self.objective, range(self.experiment.devices.count))
 
     @property
     def sizes(self) -> list[int]:

@@ -110,6 +110,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
 
     prepared = PreparedRun(experiment, data, objective, evaluation_objective)
     prepared.check_features()
+    _ = prepared.data_digests  # reads the files before the run, and fails early
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
     _check_monitored_metric(prepared, buffers)
     if prepared.validation_loss is not None:

@@ -228,6 +228,14 @@ class PreparedRun(LoadedRun):
         subsets = possible_subsets(self.experiment.coding, devices, count)
         return range(count) if len(subsets) == count else tuple(subsets.tolist())
 
+    def data_digests_for(self, devices: Sequence[int]) -> Mapping[int, int]:
+        """The `data_digests` of the subsets that may be assigned to these devices."""
+        digests = self.data_digests
+        if not digests or reassigns_subsets(self.experiment):
+            return digests
+        subsets = possible_subsets(self.experiment.coding, devices, self.experiment.devices.count)
+        return {subset: digests[subset] for subset in subsets.tolist() if subset in digests}
+
     def training_data(self, subsets: Sequence[int]) -> Arrays:
         """The training data of the subsets that `subsets_for` returned."""
         if len(subsets) == self.experiment.devices.count or not self.data.train:

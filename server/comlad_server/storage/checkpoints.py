@@ -16,7 +16,6 @@ import numpy as np
 from comlad.algorithms.optimizers import ENDED_SCHEDULE
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
-from comlad.problems import Data
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
@@ -151,7 +150,7 @@ class Checkpoints:
         self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
             "files": _file_digests(prepared.experiment),
-            "data_crc32": None if every == 0 else _training_data_crc32(prepared.data),
+            "data_crc32": None if every == 0 else _training_data_crc32(prepared),
         }
         self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
         self._last_saved_round = 0  # the round of the last checkpoint that this process has written
@@ -161,7 +160,7 @@ class Checkpoints:
         """Record the experiment with the feature scales that devices have reported."""
         self._run_identity["experiment"] = fixed_settings(prepared.experiment)
         # The scales also change the encoded validation samples.
-        self._run_identity["data_crc32"] = _training_data_crc32(prepared.data)
+        self._run_identity["data_crc32"] = _training_data_crc32(prepared)
 
     def due(self, rounds: int, at_the_end: bool = False) -> bool:
         """Return True if a checkpoint should be written after this many rounds.
@@ -260,7 +259,7 @@ def find_checkpoint(
     except ConfigError as error:
         message = f"checkpoint {path} {error}{older_checkpoint_hint(path, prepared.experiment)}"
         raise ConfigError(message, key=error.key, code=error.code) from error
-    if data_crc32 != _training_data_crc32(prepared.data):
+    if data_crc32 != _training_data_crc32(prepared):
         message = f"checkpoint {path} was written with different training data"
         if prepared.data.validation:
             message += " or validation samples"
@@ -308,8 +307,9 @@ def _file_digests(experiment: Experiment) -> dict[str, str]:
     return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
 
 
-def _training_data_crc32(data: Data) -> int:
-    checksum = 0
+def _training_data_crc32(prepared: PreparedRun) -> int:
+    data = prepared.data
+    checksum = zlib.crc32(np.array(list(prepared.data_digests.values()), "<u8").data)
     for arrays in (data.train, data.validation):  # both affect the model
         for name in sorted(arrays):
             checksum = zlib.crc32(np.ascontiguousarray(arrays[name]).data, checksum)

@@ -11,7 +11,7 @@ from comlad.algorithms.coding import CODINGS, Cyclic, DecodableCoding
 from comlad.config import error_context, require
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
-from comlad.problems import rounding_bound
+from comlad.problems import PROBLEMS, rounding_bound
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, ServerState, needs_commitments
 from comlad_server.audit import (
@@ -131,6 +131,7 @@ class Audits(Feature):
             rounds=self.experiment.rounds,
             start=start,
             probe=ArithmeticProbe(self.experiment.problem, method.local),
+            hint=self._ban_hint(),
             saved=saved.get(Auditor.name),
         )
         yield auditor
@@ -140,6 +141,15 @@ class Audits(Feature):
             yield rollback
             if auditor.has_commitments:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
+
+    def _ban_hint(self) -> str:
+        """Point to the data digest if a host's outdated files could look like an attack."""
+        if PROBLEMS.is_builtin(self.experiment.problem) or self.run.data_digests:
+            return ""
+        return (
+            "if the problem reads files on each host, this host's copy may be outdated; define "
+            "data_digest(subset) in the objective to refuse such a host when it joins"
+        )
 
     def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
         audit = run.totals.audit_summary(self.experiment.subsets_per_device)

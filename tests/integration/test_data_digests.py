@@ -1,0 +1,130 @@
+"""A host whose files differ from the server's is refused when it joins, instead of being banned."""
+
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.breaking_link import BreakingLink
+from support.cluster import PATIENCE_S, SMALL, devices, serving, summary_in
+from support.document_text import code_blocks, read_page
+from support.expected_errors import raises
+from support.loopback import loopback_server
+from support.parity import run_simulated
+
+from comlad.errors import MessageError
+from comlad.experiment import read_experiment
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.engines.run import RunSettings, run_prepared
+from comlad_server.connections._device_claims import check_data_digests
+from comlad_server.setup import prepare
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """An audited experiment with the problem of the plugin guide, whose host is `tmp_path`."""
+    blocks = code_blocks(read_page("docs/guides/plugins.md"), "python")
+    [code] = (block for block in blocks if "data_digest" in block)
+    (tmp_path / "sharded.py").write_text(code)
+    (tmp_path / "shards").mkdir()
+    for subset in range(4):
+        write_shard(tmp_path, subset, subset)
+    monkeypatch.chdir(tmp_path)
+
+    problem = {"kind": f"{tmp_path}/sharded.py:Sharded"}
+    return SMALL | {"problem": problem, "coding": {"tasks": "redrawn"}, "audit": {}}
+
+
+def write_shard(host: Path, subset: int, value: float) -> None:
+    np.save(host / f"shards/{subset}.npy", np.full((3, 10), float(value)))
+
+
+@pytest.mark.long
+def test_refuses_an_outdated_host_until_it_has_the_same_files(
+    tables: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = tmp_path / "host"
+    shutil.copytree(tmp_path / "shards", host / "shards")
+    write_shard(host, 2, -1)
+    options = ["--code", tmp_path]
+
+    with serving(tables, tmp_path) as server:
+        monkeypatch.chdir(host)
+        with devices(server.address, "0-3", options=options) as (outdated,):
+            _, errors = outdated.communicate(timeout=PATIENCE_S)
+        shutil.copy(tmp_path / "shards/2.npy", host / "shards")
+        with devices(server.address, "0-3", options=options):
+            assert server.process.wait(PATIENCE_S) == 0
+
+    assert outdated.returncode == 1
+    assert "differs from the server's in subset 2;" in errors
+    summary = summary_in(server.out)
+    assert (summary["accepted"], summary["audit"]["caught"]) == (40, [])
+
+
+@pytest.mark.long
+def test_checks_the_files_again_after_a_broken_connection(
+    tables: dict[str, Any], tmp_path: Path
+) -> None:
+    del tables["audit"]
+    with loopback_server(tables | {"rounds": 10**6}, tmp_path) as server:
+        link = BreakingLink(server.address, {})
+        client = server.connect(range(4), address=link.address)
+        server.wait_for_rounds(1)
+        write_shard(tmp_path, 1, -1)
+        link.break_now()
+
+        with pytest.raises(ServerRefusedError, match="in subset 1;"):
+            client.result(PATIENCE_S)
+        link.close()
+        server.stop()
+
+
+@pytest.mark.parametrize(("reassign", "subsets"), [(False, [1]), (True, [0, 1, 2, 3])])
+def test_a_host_needs_only_the_subsets_that_it_can_be_assigned(
+    tables: dict[str, Any], reassign: bool, subsets: list[int]
+) -> None:
+    tables |= {"coding": {"tasks": "fixed"}, "audit": {"reassign": reassign}}
+
+    assert list(prepare(read_experiment(tables)).data_digests_for([1])) == subsets
+
+
+def test_refuses_to_resume_after_the_data_of_the_server_has_changed(
+    tables: dict[str, Any], tmp_path: Path
+) -> None:
+    settings = RunSettings(checkpoint_every=100, resume=True)
+    run_prepared(prepare(read_experiment(tables)), tmp_path / "out", settings)
+    write_shard(tmp_path, 2, -1)
+
+    with raises("mismatch"):
+        run_prepared(prepare(read_experiment(tables | {"rounds": 12})), tmp_path / "out", settings)
+
+
+def test_names_a_subset_that_cannot_be_read(tables: dict[str, Any], tmp_path: Path) -> None:
+    (tmp_path / "shards/3.npy").unlink()
+
+    with raises("unreadable", "problem"):
+        prepare(read_experiment(tables))
+
+
+def test_rejects_a_wrong_number_of_digests() -> None:
+    with raises("wrong-size", "Ready.data_digests", MessageError):
+        check_data_digests({0: 1}, [])
+
+
+@pytest.mark.parametrize("has_digest", [True, False])
+def test_a_ban_points_to_the_digest_if_there_is_none(
+    tables: dict[str, Any], tmp_path: Path, has_digest: bool
+) -> None:
+    file = tmp_path / "sharded.py"
+    if not has_digest:
+        file.write_text(file.read_text().replace("data_digest", "unused"))
+    tables |= {"devices": {"count": 4, "byzantine": [3]}, "attack": {"kind": "sign-flip"}}
+
+    summary = run_simulated(prepare(read_experiment(tables)), tmp_path / "out")
+
+    (finding,) = summary["audit"]["caught"]
+    assert ("data_digest" in finding["reason"]) != has_digest
