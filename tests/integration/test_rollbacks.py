@@ -88,6 +88,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
     with pytest.MonkeyPatch.context() as patch, loopback_server(tables, tmp_path) as server:
         endless = repeat(RecomputedReply(0, 0, is_wrong=False))
         patch.setattr(Rollback, "recompute", lambda *_, **__: endless)
+        patch.setattr(Rollback, "reproduces", lambda *_: False)  # the check before the ban
         with server.devices([0, 2, 3, 4]):
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")

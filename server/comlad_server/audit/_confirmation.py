@@ -15,7 +15,8 @@ lasting fault that is older than this process, for which `blames_server` is the 
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
+from typing import Protocol
 
 from comlad.config import format_ids
 from comlad.errors import Notice, RoundError, log_notice
@@ -32,6 +33,13 @@ _MAX_MISCOMPUTATIONS = 3
 _FIX = "check the server's hardware, libraries and data files, and then continue with --resume"
 
 
+class ReplyHistory(Protocol):
+    """A second source of the inputs of earlier replies; see `Rollback`."""
+
+    def reproduces(self, case: Case) -> bool:
+        """Return True if the history shows that a reply is honest."""
+
+
 class Confirmation:
     """Verifies replies like a `Verifier`, but reports only the mismatches that it can confirm.
 
@@ -44,14 +52,14 @@ class Confirmation:
 
     Attributes:
         miscomputations: How often the server has contradicted its own result in this run.
-        history_reproduces: Returns True if the rollback history shows that a reply is honest.
+        history: The rollback history; None if the run has none.
     """
 
     def __init__(
         self, verifier: Verifier, probe: ArithmeticProbe, miscomputations: int = 0
     ) -> None:
         self.miscomputations = miscomputations
-        self.history_reproduces: Callable[[Case], bool] = lambda _: False
+        self.history: ReplyHistory | None = None
         self._verifier = verifier
         self._probe = probe
         # A resumed run may be on a different machine, so neither value comes from a checkpoint.
@@ -72,7 +80,7 @@ class Confirmation:
                 self.note_miscomputation()
                 return verdict
 
-        if self.history_reproduces(case):
+        if self.history is not None and self.history.reproduces(case):
             self.note_miscomputation()
             return Verdict(scale)
         return verdict

@@ -105,8 +105,8 @@ class Rollback(RoundHook):
         # In a replay, the recorded searches that a faulty server may have run, by round.
         self._doubtful_searches: dict[int, RollbackRecord] = {}
         auditor.rounds = max(auditor.rounds, auditor.planned_rounds + auditor.discarded_at_start)
-        rollback = weakref.proxy(self)  # a reference cycle would keep the history in memory
-        auditor.confirmation.history_reproduces = partial(Rollback._reproduces, rollback)
+        # A reference cycle would keep the history in memory.
+        auditor.confirmation.history = weakref.proxy(self)
 
     @property
     def has_just_searched(self) -> bool:
@@ -224,7 +224,7 @@ class Rollback(RoundHook):
             yield
         return Search(correct_count, None, subsets)
 
-    def _reproduces(self, case: Case) -> bool:
+    def reproduces(self, case: Case) -> bool:
         """Return True if the history has this reply, and an honest device would have sent it.
 
         A device with a private state must also have committed to the honest states. A reply that

@@ -53,7 +53,7 @@ def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> 
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Verifier, "verify", accuse)
-        patch.setattr(Rollback, "_reproduces", lambda *_: False)  # otherwise it is not banned
+        patch.setattr(Rollback, "reproduces", lambda *_: False)  # otherwise it is not banned
         run(tmp_path, "compressor.index=seeded", estimator={"kind": kind})
 
     with pytest.raises(VerificationError, match=r"not confirmed.*device 2"):

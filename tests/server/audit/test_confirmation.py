@@ -136,7 +136,7 @@ def test_lifts_all_bans_once_most_devices_have_failed(
     tmp_path: Path, kind: str, keeps: str
 ) -> None:
     """The server has always been wrong about one subset, so it cannot notice a change."""
-    changes = with_estimator(kind) | {"coding": {"tasks": "redrawn"}, "rounds": 8}
+    changes: dict[str, Any] = {**with_estimator(kind), "coding": {"tasks": "redrawn"}, "rounds": 8}
     prepared = audited(f"audit.keep_replies={keeps}", "audit.reassign=false", **changes)
     with pytest.MonkeyPatch.context() as patch, raises("server-fault", error=RoundError):
         miscompute(patch, lambda _, __, subset: subset == 2)
@@ -185,8 +185,10 @@ def test_the_history_does_not_acquit_a_correct_reply_with_a_false_commitment() -
     forged = auditor.case_of(3, case.sent._replace(after=bytes(32)))
     forged = forged.with_next_state(case.before or {})
 
-    assert auditor.confirmation.history_reproduces(case)
-    assert not auditor.confirmation.history_reproduces(forged)
+    history = auditor.confirmation.history
+    assert history is not None
+    assert history.reproduces(case)
+    assert not history.reproduces(forged)
 
 
 def test_the_history_does_not_acquit_a_rejected_reply(tmp_path: Path) -> None:
