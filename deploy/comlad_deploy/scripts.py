@@ -6,6 +6,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import cast
 
 from comlad.algorithms.estimators import Vector
@@ -17,7 +18,7 @@ from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.filters import program_search_path
 from comlad.system.watchdog import watchdog
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
-from comlad_device.script import RunFacts
+from comlad_device.script import RunFacts, ScriptNotes
 from comlad_server.events import event_notice
 from comlad_server.records import ScriptPeriod, describe_versions
 from comlad_server.setup import PreparedRun
@@ -96,6 +97,7 @@ def running_scripts(
     *,
     strict: bool = False,
     run: RunInfo | None = None,
+    state: Path | None = None,
 ) -> Iterator[None]:
     """Start the script of each device, if the experiment has one, and end them all afterwards.
 
@@ -103,6 +105,7 @@ def running_scripts(
         check_signals: Called while a script is awaited; it may raise an exception to end the run.
         strict: End the run if a script fails, even if enough devices remain.
         run: The run that the scripts join, with the facts of its last period (default: a new run).
+        state: The directory for the values that the scripts never undo (default: not saved).
 
     Raises:
         ScriptError: A script failed before the first round or after the last round. With `strict`,
@@ -130,6 +133,7 @@ def running_scripts(
             with _naming_device(device):
                 script.join_options()
                 key = device_key(experiment.seed, device)
+                script.notes = ScriptNotes(state, run.id, device)
                 script.welcome(stage, device, key, facts)
         stage.scripts.update(scripts)
         if warning := describe_versions(stage.script_versions(), experiment.devices):

@@ -103,7 +103,7 @@ class TestChangedSettings:
     @pytest.mark.long
     def test_a_device_replaces_a_script_that_keeps_the_old_value(self) -> None:
         address = free_address()
-        with site(address, *DEVICE, "--", *SCRIPT, "early") as device:
+        with site(address, *DEVICE, "--", *SCRIPT, "early", "accept") as device:
             stop_in_round_2(experiment(step=1), address)
             weight, summary = finish(experiment(step=10), address)
             assert device.wait(PATIENCE_S) == 0, device_log()
@@ -145,7 +145,7 @@ class TestChangedSettings:
         comlad.run(tables, out="out", progress=False)
 
         changes = {"rounds": 3, "script.step": 10}
-        with pytest.raises(ComladError, match="was computed from the old value"):
+        with pytest.raises(ComladError, match=r'accept_changes=\["script.step"\]'):
             comlad.run(tables, changes, out="out", resume=True, progress=False)
 
         resumed = comlad.run(tables, {"rounds": 3}, out="out", resume=True, progress=False)
@@ -155,7 +155,7 @@ class TestChangedSettings:
     @pytest.mark.parametrize("mode", ["loop", "early"])
     def test_a_replay_follows_the_recorded_values_or_refuses(self, mode: str) -> None:
         tables = experiment(rounds=2, step=1)
-        tables["devices"]["command"] = [*SCRIPT, mode]
+        tables["devices"]["command"] = [*SCRIPT, mode, "accept"]
         first = comlad.run(tables, out="out", progress=False)
         changes = {"rounds": 3, "script.step": 10}
         resumed = comlad.run(tables, changes, out="out", resume=True, progress=False)

@@ -48,7 +48,9 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @contextmanager
-def server_for(count: int = 1, rounds: int = 2, **changes: Any) -> Iterator[Server]:
+def server_for(
+    count: int = 1, rounds: int = 2, *, resume: bool = False, **changes: Any
+) -> Iterator[Server]:
     tables = {
         "name": "ranks",
         "rounds": rounds,
@@ -62,7 +64,8 @@ def server_for(count: int = 1, rounds: int = 2, **changes: Any) -> Iterator[Serv
         "script": {"steps": 3},
         "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
     }
-    with serving(tables | changes, Path.cwd()) as server:
+    options = ["--resume"] if resume else []
+    with serving(tables | changes, Path.cwd(), *options) as server:
         yield server
 
 
@@ -315,6 +318,47 @@ def test_each_rank_gets_its_own_state_back_unless_the_number_of_ranks_changes() 
     assert [outcome.value for outcome in same] == [[(1, 1), (2, 2)], [(1, 101), (2, 102)]]
     assert [outcome.value for outcome in grown] == [[(2, 0)], [(2, 100)], [(2, 200)]]
     assert summary["lost_states"]
+
+
+def _draw_and_spend(rank: int, accepted: list[str]) -> list[tuple[int, float]]:
+    init_process_group()
+    rng = np.random.default_rng(rank)
+    spent = {"rounds": 100 * rank}
+
+    seen = []
+    with comlad.join(
+        Network(),
+        keep_local=KEEP_LOCAL,
+        state={"rng": rng},
+        never_undo=spent,
+        accept_changes=accepted,
+    ) as run:
+        print(run.rounds)
+        for round in run:
+            spent["rounds"] += 1
+            seen.append((spent["rounds"], rng.random()))
+            if rank == 1 and round.number == 1:
+                round.skip()
+            else:
+                round.send(samples=24)
+    return seen
+
+
+def test_each_rank_moves_on_after_a_failed_round_and_must_accept_an_extension() -> None:
+    with server_for(rounds=2, resume=True) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        run_ranks(_draw_and_spend, [], variables=variables)
+        server.finish()
+    with server_for(rounds=4, resume=True) as server:
+        variables = {"COMLAD_SERVER": server.address, "COMLAD_DEVICE": "0"}
+        refused = run_ranks(_draw_and_spend, [], variables=variables)
+        accepted = run_ranks(_draw_and_spend, ["rounds"], variables=variables)
+        server.finish()
+
+    assert all('accept_changes=["rounds"]' in error for error in errors_of(refused))
+    for rank, outcome in enumerate(accepted):
+        draws = np.random.default_rng(rank).random(4)
+        assert outcome.value == [(100 * rank + 3, draws[2]), (100 * rank + 4, draws[3])]
 
 
 def _add_one_in_shards(rank: int) -> tuple[list[float], int]:

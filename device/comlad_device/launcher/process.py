@@ -27,6 +27,7 @@ from comlad_device.script import (
     Readings,
     RunFacts,
     ScriptChannel,
+    ScriptNotes,
     SnapshotVersions,
     failure_in,
     failure_of_exit,
@@ -93,6 +94,7 @@ class ScriptProcess:
         # The number of the latest round, and the digests of the model and state that it began with.
         self._task: tuple[int, bytes, bytes] | None = None
         self.snapshots = SnapshotVersions()  # replaced in `welcome`
+        self.notes = ScriptNotes()  # to save them, replace this before `welcome`
         self._result: ScriptResult | None = None  # None while the script is training
         self._has_replied = False  # false if the script left before it completed `_result`
         self.has_final_model = False  # true after `finish`, unless the script had left
@@ -158,7 +160,7 @@ class ScriptProcess:
         if self._channel is not None and self._can_pass_files:
             with suppress(OSError):  # `_read` notices that the script has left
                 self._channel.share(objective.dimension, objective.layout.dtype)
-        self._send_with_facts("welcome", **fields, device=device)
+        self._send_with_facts("welcome", *self.notes.vectors(), **fields, device=device)
         ready = self._expect()
         self.initial = ready.vectors[0]
         self.has_local_tensors = ready.fields["has_local_tensors"]
@@ -432,10 +434,16 @@ class ScriptProcess:
                     self._is_outdated = True
                     if self._process is not None:  # a fresh script will replace it
                         self.reports.close()
-                self._inbox.put(message)
+                if message.event == "note":
+                    self.notes.save(message.fields["name"], message.vectors[0])
+                else:
+                    self._inbox.put(message)
                 message = self._channel.receive()
             reason = message.fields["reason"]
             self._report_end(failure_in(message.fields))
+        except ConfigError as error:  # no update may follow a note that was not saved
+            reason = str(error)
+            self._report_end(Failure(FailureReason.EXCEPTION, reason))
         except (EOFError, OSError):
             if self._channel is not None:  # otherwise `_watch` reports it
                 self._report_end(failure_of_exit(self._exit_status(), has_joined=True))

@@ -15,6 +15,7 @@ from comlad_device.script._failures import FailureReports, failure_in, failure_o
 from comlad_device.script._guards import FROZEN_LOGGER
 from comlad_device.script._initial import save_initial
 from comlad_device.script._inspection import LoggedWarning, TensorEntry, TensorKind
+from comlad_device.script._notes import ScriptNotes
 from comlad_device.script._run import Round, Run, join
 from comlad_device.script._snapshots import SnapshotVersions
 
@@ -30,6 +31,7 @@ __all__ = [
     "Run",
     "RunFacts",
     "ScriptChannel",
+    "ScriptNotes",
     "SnapshotVersions",
     "TensorEntry",
     "TensorKind",

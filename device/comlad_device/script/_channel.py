@@ -19,7 +19,8 @@ model into it, and the script replaces that model with its change. Only the side
 the latest of these messages may use it. Without a shared vector, all vectors use the channel.
 
 A script with state sends a "snapshot" after each update. The device may send "restore" before a
-round or the final model; see `_snapshots.py`.
+round or the final model; see `_snapshots.py`. The script may also send a "note" at any time, and
+"welcome" returns the latest notes to it; see `_notes.py`.
 
 With error feedback, the model of a round is not the global one. If the script is to evaluate the
 global model, the device first sends "evaluate" with that model, and waits for "loaded".

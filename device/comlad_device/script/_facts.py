@@ -5,10 +5,11 @@ A resumed run may have a different number of rounds, a different number of devic
 built something from an old value, such as an optimizer or a schedule. Each read is therefore
 recorded, and an update is sent only if the script last saw the current value of every fact that it
 has ever read. Code before the loop cannot run again, so a change of a fact that it has read needs a
-fresh script. `_settings.py` keeps that script's restored state from bringing the old value back.
+fresh script. `_settings.py` decides whether that script may continue from its saved state.
 """
 
 import json
+from ast import literal_eval
 from collections.abc import Iterator, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ Readings = dict[str, str]
 
 _CONFIG_KEYS = "the list of keys in run.config"
 _UNSET = "unset"
+_EXPERIMENT_KEYS = {"run.rounds": "rounds", "run.device_count": "devices.count"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +56,16 @@ class RunFacts:
                 changes[name] = f"{name} has changed from {old[:60]} to {new[:60]}"
         return changes
 
+    def changes_by_experiment_key(self, seen: Readings) -> dict[str, str]:
+        """Like `changes_since`, but with keys such as "script.rate" instead of names."""
+        values = dict(seen)
+        if _CONFIG_KEYS in values:  # a script that has listed the keys has seen which are unset
+            listed = json.loads(values.pop(_CONFIG_KEYS))
+            for key in self.config:
+                if key not in listed:
+                    values[_setting_name(key)] = _UNSET
+        return {_experiment_key(name): text for name, text in self.changes_since(values).items()}
+
 
 class FactReader:
     """Gives a script the current facts, and records the values that it has seen.
@@ -70,14 +82,11 @@ class FactReader:
         self.seen_before_loop: Readings = {}
         self._current = facts.readings()
         self._is_in_loop = False
-        self._read_in_loop: set[str] = set()
 
     def read(self, name: str) -> RunFacts:
         """Record that the script reads a fact, and return the current facts."""
         self.seen[name] = self._current.get(name, _UNSET)
-        if self._is_in_loop:
-            self._read_in_loop.add(name)
-        else:
+        if not self._is_in_loop:
             self.seen_before_loop[name] = self.seen[name]
         return self.facts
 
@@ -86,6 +95,11 @@ class FactReader:
         self._is_in_loop = True
         self.facts = facts
         self._current = facts.readings()
+
+    @property
+    def needs_fresh_script(self) -> bool:
+        """True if a fact that the script read before its loop has changed."""
+        return bool(self.facts.changes_since(self.seen_before_loop))
 
     def outdated_reason(self) -> str | None:
         """Explain why the script must not send its update; None if it may."""
@@ -98,9 +112,6 @@ class FactReader:
         else:
             return None
         return f"{', and '.join(changes.values())}, but {problem}; {fix}"
-
-    def has_read_in_loop(self, name: str) -> bool:
-        return name in self._read_in_loop
 
 
 class RunConfig(Mapping[str, Any]):
@@ -140,6 +151,18 @@ class _MissingSettingError(KeyError):
 
 def _setting_name(key: str) -> str:
     return f"run.config[{key!r}]"
+
+
+def is_experiment_key(key: object) -> bool:
+    """Return True for the key that a fact has in the experiment file."""
+    return key in _EXPERIMENT_KEYS.values() or str(key).startswith("script.")
+
+
+def _experiment_key(name: str) -> str:
+    if name in _EXPERIMENT_KEYS:
+        return _EXPERIMENT_KEYS[name]
+    (key,) = literal_eval(name.removeprefix("run.config"))
+    return f"script.{key}"
 
 
 def _describe_missing(key: str, config: Mapping[str, Any]) -> str:

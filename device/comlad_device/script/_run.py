@@ -2,7 +2,7 @@
 
 import logging
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, MutableMapping
 from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any, NoReturn, Self
@@ -22,9 +22,8 @@ from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
 from comlad_device.script._launch import check_all_ranks_joined, find_communicator
 from comlad_device.script._scores import Evaluate, Scores
-from comlad_device.script._snapshots import SnapshotSender
-from comlad_device.script._state import ScriptState
 from comlad_device.script._subsets import SubsetReader
+from comlad_device.script._undo import StateKeeper
 from comlad_device.script._version import script_version
 from comlad_device.script.model import ModelTensors
 
@@ -50,6 +49,8 @@ def join(
     keep_local: Iterable[str] = (),
     buffers: Iterable[str] | None = None,
     state: Any = None,
+    never_undo: MutableMapping[str, Any] | None = None,
+    accept_changes: Iterable[str] = (),
     version: str | None = None,
     share_errors: bool = False,
     server: str | None = None,
@@ -87,7 +88,16 @@ def join(
             optimizer, "steps": 0}. It may contain objects with `state_dict` and `load_state_dict`,
             random generators, arrays, numbers, and dicts and lists of these. comlad saves it and
             the `keep_local` tensors on this site. Each round starts from their values at the end
-            of the last round whose update the server has accepted, even after a restart.
+            of the last round whose update the server has accepted, even after a restart; see
+            `Round.restored`. Only random generators and data loaders move on after a round that
+            has failed, so that they do not draw the same batch again.
+        never_undo: A dict like `state` for the values that must never return to an earlier round,
+            such as a privacy accountant and the generator of its noise. comlad saves them before
+            an update leaves, and restores them only when a restarted script begins its loop.
+        accept_changes: The values that may differ from those with which the saved state began,
+            although the script reads them before its loop: "rounds", "devices.count", or
+            "script.KEY" for `run.config["KEY"]`. The state is restored unchanged, so the loop must
+            set anything in it that depends on these values, such as a learning rate.
         version: The version of the script, such as "1.4" or a commit hash. The server warns if the
             devices' versions differ. The default is a digest of the script's source and of the
             local modules that it imports. A notebook has no default.
@@ -101,7 +111,7 @@ def join(
 
     Raises:
         ConfigError: The model does not match the server's, a pattern matches no tensor, or
-            `state` contains an unsupported value.
+            `state` contains an unsupported value or a privacy accountant.
         ComladError: The server cannot be reached or refuses the device. Iterating over the run and
             `Round.send` raise this too.
     """
@@ -116,7 +126,16 @@ def join(
         "version": script_version(version),
         "share_errors": bool(share_errors),
     }
-    return Run(model, patterns, options, evaluate=evaluate, buffers=buffer_patterns, state=state)
+    return Run(
+        model,
+        patterns,
+        options,
+        evaluate=evaluate,
+        buffers=buffer_patterns,
+        state=state,
+        never_undo=never_undo,
+        accept_changes=_as_list(accept_changes),
+    )
 
 
 def _as_list(patterns: Iterable[str]) -> list[str]:
@@ -127,7 +146,8 @@ class Run:
     """A device's participation in a run: a context manager, and an iterator over its rounds.
 
     `config`, `rounds` and `device_count` can change when the server resumes the run, so read them
-    only inside the loop. `Round.send` refuses an update that may depend on an outdated value.
+    only inside the loop. comlad refuses an update that may depend on an outdated value, and a saved
+    state that may do so; see `accept_changes` of `comlad.join`.
 
     Attributes:
         id: The run's random id, as 32 hexadecimal digits. A resumed run keeps its id.
@@ -147,6 +167,8 @@ class Run:
         evaluate: Evaluate | None = None,
         buffers: list[str] | None = None,
         state: Any = None,
+        never_undo: MutableMapping[str, Any] | None = None,
+        accept_changes: Iterable[str] = (),
     ) -> None:
         self._model = model
         self._keep_local = keep_local
@@ -162,11 +184,19 @@ class Run:
         try:
             self._scores = Scores(model, keep_local, evaluate)
             tensors = ModelTensors(model, keep_local, buffers)
-            self._state = ScriptState(model, keep_local, state)
-            self._snapshots = SnapshotSender(self._communicator, self._state)
+            self._state = StateKeeper(
+                self._communicator,
+                model,
+                keep_local=keep_local,
+                state=state,
+                never_undo=never_undo,
+                accept_changes=list(accept_changes),
+                warn=self._warn,
+            )
             self._communicator.connect(self._cleanup)
             self._communicator.send("join", **options)
-            welcome = self._receive_welcome(tensors, state)
+            message = self._receive_welcome(tensors, state)
+            welcome = message.fields
             self.device: int = welcome["device"]
             self._facts = FactReader(RunFacts(**welcome["facts"]))
             self.id: str = self._facts.facts.id
@@ -176,7 +206,7 @@ class Run:
             self._is_weighted = welcome["weighs"]
             self._subsets = SubsetReader(self._communicator, is_coded=welcome["is_coded"])
             self._guards = Guards(self._communicator, self._layout)
-            self._send_ready(tensors)
+            self._send_ready(tensors, state_signature=self._state.welcome(message))
         except BaseException as error:
             self._close(error)
             raise
@@ -196,15 +226,15 @@ class Run:
         """The number of devices in the run, which is also the number of data subsets."""
         return self._facts.read("run.device_count").device_count
 
-    def _receive_welcome(self, tensors: ModelTensors, state: Any) -> dict[str, Any]:
+    def _receive_welcome(self, tensors: ModelTensors, state: Any) -> Message:
         message = self._communicator.receive()
         if message.event == "inspect":
             self._inspection = Inspection(self._communicator, state)
             self._inspection.send_inventory(tensors, message.fields["initial"])
             message = self._communicator.receive()
-        return message.fields
+        return message
 
-    def _send_ready(self, tensors: ModelTensors) -> None:
+    def _send_ready(self, tensors: ModelTensors, state_signature: str) -> None:
         """Check the model against the server's layout, and send its weights to the device."""
         layout = self._layout
         tensors.check(layout)
@@ -220,7 +250,7 @@ class Run:
             weights,
             has_local_tensors=bool(tensors.local),
             evaluates=self._scores.has_function,
-            state_signature=self._snapshots.signature(),
+            state_signature=state_signature,
         )
 
     def _warn(self, notice: Notice, logger: logging.Logger = logger) -> None:
@@ -238,11 +268,12 @@ class Run:
         if self._has_final_model:
             raise StopIteration
 
-        self._state.begin(self._facts.seen_before_loop)
-        message = self._snapshots.next_task()
+        self._state.begin_loop(self._facts.seen_before_loop)
+        earlier_facts = self._facts.facts
+        message = self._state.next_task()
         while message.event == "score":
             self._score(message)
-            message = self._snapshots.next_task()
+            message = self._state.next_task()
         if message.event == "evaluate":
             self._evaluate_global_model(message)
             message = self._communicator.receive()
@@ -251,6 +282,12 @@ class Run:
             self._warn(_NO_FINAL_MODEL)
             self._scores.loaded(is_global=False)
             self._end_loop()
+
+        is_restored = False
+        if message.event == "round":
+            if self._facts.facts != earlier_facts:
+                self._require_current_setup()
+            is_restored = self._state.begin_round(message.fields["number"], self._facts.facts)
 
         weights, buffers = message.vectors
         is_global = message.fields["is_global"]
@@ -270,9 +307,20 @@ class Run:
         self._guards.begin_round(tensors, start)
         if self._inspection is not None:
             self._inspection.begin_round(message.fields["number"], message.fields["varied"])
-        self._round = Round(self, message.fields, start)
+        self._round = Round(self, message.fields, start, restored=is_restored)
         self._buffers = buffers
         return self._round
+
+    def _require_current_setup(self) -> None:
+        """Leave the run before training if any rank has read an outdated fact before its loop."""
+        reason = self._facts.outdated_reason() if self._facts.needs_fresh_script else None
+        self._leave_if_outdated(reason)
+
+    def _leave_if_outdated(self, own_reason: str | None) -> None:
+        for reason in self._communicator.exchange(own_reason):
+            if reason is not None:
+                self._communicator.send("outdated", reason=reason)
+                raise ComladError(reason, code="mismatch")
 
     def _evaluate_global_model(self, message: Message) -> None:
         """Evaluate the global model, before a round that starts from a different model."""
@@ -287,7 +335,7 @@ class Run:
         self._scores.put_back(message.fields["metrics"])
         self._scores.evaluate(is_leader=self._communicator.is_leader)
         self._communicator.send("reply", metrics=self._scores.take())
-        self._snapshots.is_due = message.fields["needs_snapshot"]
+        self._state.is_snapshot_due = message.fields["needs_snapshot"]
 
     def _end_loop(self) -> NoReturn:
         self._has_final_model = True
@@ -341,7 +389,9 @@ class Run:
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         try:
             if error is None:  # a `break` has ended the loop body early
-                self._snapshots.send_if_due()
+                self._state.end_body()
+            elif isinstance(error, Exception) and not isinstance(error, ComladError):
+                self._state.script_raised()
         finally:
             self._close(error)
 
@@ -382,15 +432,18 @@ class Round:
         seed: A seed from 0 to 2³¹ − 1 that depends on the experiment's seed, the device and the
             round's number. It is the same on all ranks, and if the round is repeated. The server
             knows it, so it must never determine the noise or the batches of private training.
+        restored: True if comlad has just restored `state`, after a restart or to undo a round.
+            Iterators over the restored objects, and values taken from them, must then be renewed.
         is_open: True until `send` or `skip` is called.
     """
 
-    def __init__(self, run: Run, task: Mapping[str, Any], start: Array) -> None:
+    def __init__(self, run: Run, task: Mapping[str, Any], start: Array, *, restored: bool) -> None:
         self._run = run
         self._start: Array | None = start  # None once `send` has begun to overwrite it
         self._subsets: list[int] = task["subsets"]
         self.number: int = task["number"]
         self.seed: int = task["seed"]
+        self.restored = restored
         self.is_open = True
 
     @property
@@ -431,8 +484,8 @@ class Round:
         if not self._agree_to_end(skip_reason):
             return
 
-        self._require_current_facts()
         run = self._run
+        run._leave_if_outdated(run._facts.outdated_reason())
         layout = run._layout
         check_all_ranks_joined(run._communicator)
         run._subsets.require_seen(self._subsets)
@@ -451,7 +504,7 @@ class Round:
 
         name = run._communicator.decide(lambda: _first_non_finite(layout, change, buffers))
         if name is not None:
-            problem = f"tensor {name!r} contains NaN or infinity; try a smaller learning rate"
+            problem = f"tensor {name!r} contains NaN or infinity; {run._state.non_finite_advice()}"
             self._skip(Failure(FailureReason.NON_FINITE, problem))
             return
         run._communicator.check_replicas(tensors)
@@ -460,7 +513,7 @@ class Round:
         if warning := run._guards.frozen_warning(tensors):
             self._warn(warning, frozen_logger)
         self._reply(change, buffers, samples=count)
-        run._snapshots.is_due = True
+        run._state.is_snapshot_due = True
 
     def skip(self, reason: str = "") -> None:
         """End the round without an update; the server does not wait for one.
@@ -488,6 +541,7 @@ class Round:
             self._warn(
                 Notice("update-skipped", f"{failure.text}; the run continues without this update")
             )
+        self._run._state.round_failed()
         self._reply(failure=failure)
 
     def _reply(self, *vectors: Array, **fields: Any) -> None:
@@ -511,16 +565,6 @@ class Round:
             hint,
         )
         return int(samples)
-
-    def _require_current_facts(self) -> None:
-        """Leave the run if any rank may have trained with an outdated fact."""
-        run = self._run
-        for reason in run._communicator.exchange(run._facts.outdated_reason()):
-            if reason is not None:
-                run._communicator.send("outdated", reason=reason)
-                raise ComladError(reason, code="mismatch")
-        if run._state.conflict is not None:  # a fresh script would restore the same state
-            run._state.conflict.check(run._facts)
 
     def _require_open(self, method: str) -> None:
         if not self.is_open:

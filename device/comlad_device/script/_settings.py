@@ -1,25 +1,21 @@
-"""Keep a restored state from undoing a change of [script] or of the number of rounds.
+"""Refuse a restored state that may contain the old value of a changed fact.
 
 A script may copy a fact into its state before the loop, such as a learning rate into its optimizer.
-If the run resumes with a different value, the saved state still contains the old one. Each snapshot
-therefore records its *origin*: the facts that the script read before its loop, and its *settings*,
-which are the plain values in its state when the loop started.
+If the run resumes with a different value, the saved state still reflects the old one, and only the
+script knows how. Each snapshot therefore records its *origin*: the facts that the script read
+before its loop, and its *settings*, which are the plain values in its state when the loop started.
 
-If a fact and a setting both differ from the origin, these rules apply:
-
-- If training has left the setting unchanged, it gets the new value.
-- Otherwise, as with a decayed learning rate, only the script can know the right value. It must read
-  the changed facts inside its loop, or its update is refused.
+If one of these facts has changed, the script must name it in `accept_changes`. The settings only
+serve to tell the user which new values the restored state replaces.
 """
 
-import logging
-from collections.abc import Collection, Iterator, Mapping, MutableMapping
+import json
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
-from comlad.errors import ComladError, Notice, join_names, log_notice
-from comlad_device.script._facts import FactReader, Readings
-
-logger = logging.getLogger("comlad")
+from comlad.errors import ComladError, ConfigError, Notice
+from comlad_device.script._anchors import Anchors, contents_of, has_state_dict, is_object
+from comlad_device.script._facts import Readings, RunFacts, is_experiment_key
 
 
 class Origin(NamedTuple):
@@ -29,98 +25,98 @@ class Origin(NamedTuple):
     settings: dict[str, Any]  # by path, such as "state['optimizer']['param_groups'][0]['lr']"
 
 
-class Slot(NamedTuple):
-    """The place of a setting in a dict or a list."""
+class AcceptedChanges:
+    """The argument `accept_changes` of `comlad.join`.
 
-    container: Any
-    key: Any
+    Raises:
+        ConfigError: A name is not the key of a fact in the experiment.
+    """
 
-    @property
-    def value(self) -> Any:
-        return self.container[self.key]
+    def __init__(self, keys: Collection[str]) -> None:
+        for key in keys:
+            if not is_experiment_key(key):
+                message = (
+                    f"accept_changes contains {key!r}; name each value as the experiment does: "
+                    '"rounds", "devices.count", or "script.KEY" for run.config["KEY"]'
+                )
+                raise ConfigError(message, key="accept_changes", code="unknown-name")
+        self._keys = keys
+
+    def continued(self, saved: Origin, own: Origin, facts: RunFacts) -> Origin:
+        """Return the origin with which a restored state continues.
+
+        Args:
+            saved: The origin of the restored state.
+            own: The origin of this process's initial state.
+            facts: The current facts.
+
+        Raises:
+            ComladError: A fact has changed since `saved`, and the script has not accepted that.
+        """
+        changes = facts.changes_by_experiment_key(saved.facts)
+        refused = {key: text for key, text in changes.items() if key not in self._keys}
+        if refused:
+            raise ComladError(self._describe_refusal(refused, saved, own), code="mismatch")
+
+        outdated = facts.changes_since(saved.facts)
+        unchanged = {name: value for name, value in saved.facts.items() if name not in outdated}
+        return Origin(unchanged | own.facts, own.settings if changes else saved.settings)
+
+    def _describe_refusal(self, refused: Mapping[str, str], saved: Origin, own: Origin) -> str:
+        problem = (
+            f"{', and '.join(refused.values())}, but the script read the old value before its "
+            "loop, so its saved state may depend on it"
+        )
+        if replaced := _replaced_settings(saved, own):
+            examples = (f"{path} = {saved.settings[path]}" for path in replaced[:3])
+            problem += f" (the state began with {', '.join(examples)})"
+        argument = f"accept_changes={json.dumps([*self._keys, *refused])}"
+        return (
+            f"{problem}. To continue with this state, pass {argument} to comlad.join. comlad never "
+            "adjusts the state, so a restored optimizer or scheduler keeps its old schedule: if "
+            "the learning rate depends on the value, also compute it from round.number at the "
+            "start of every round. Otherwise, resume with the old value"
+        )
 
 
-class Conflict(NamedTuple):
-    """Changed facts, and the paths of the restored settings that may contain their old values."""
-
-    facts: list[str]
-    paths: list[str]
-
-    def check(self, reader: FactReader) -> None:
-        """Raise ComladError unless the script has read each of the facts inside its loop."""
-        unread = [name for name in self.facts if not reader.has_read_in_loop(name)]
-        if unread:
-            problem = (
-                f"{join_names(unread)} has changed, but the restored {join_names(self.paths)} "
-                "was computed from the old value"
-            )
-            fix = (
-                "apply the value inside the loop, resume with the old value, or begin a new run "
-                "with --start-from"
-            )
-            raise ComladError(f"{problem}; {fix}", code="mismatch")
+def replaced_setting_warnings(saved: Origin, own: Origin) -> list[Notice]:
+    """Name the settings of this process that a restored state has replaced."""
+    return [
+        Notice(
+            "setting-replaced-by-state",
+            f"the script now sets {path} to {own.settings[path]} instead of "
+            f"{saved.settings[path]}, but the restored state replaces this value; to change it "
+            "during a run, set it inside the loop",
+        )
+        for path in _replaced_settings(saved, own)
+    ]
 
 
-def find_slots(path: str, contents: Any, skipped_ids: Collection[int]) -> dict[str, Slot]:
-    """The settings in nested containers by path, except in the objects with these ids."""
+def _replaced_settings(saved: Origin, own: Origin) -> list[str]:
+    return [path for path, new in own.settings.items() if saved.settings.get(path, new) != new]
 
-    def visit(path: str, container: Any) -> Iterator[tuple[str, Slot]]:
+
+def find_settings(anchors: Anchors, skipped: Collection[str] = ()) -> dict[str, Any]:
+    """The plain values in a state by path, except in random generators and `skipped` anchors."""
+    anchor_ids = {id(anchor) for anchor in anchors.by_path.values()}
+
+    def visit(path: str, container: Any) -> Iterator[tuple[str, Any]]:
         if not isinstance(container, Mapping | list | tuple):
             return
-        is_writable = isinstance(container, MutableMapping | list)
         keys = container if isinstance(container, Mapping) else range(len(container))
         for key in keys:
             child = container[key]
-            if is_writable and _is_setting(child):
-                yield f"{path}[{key!r}]", Slot(container, key)
-            elif id(child) not in skipped_ids:
+            if _is_setting(child):
+                yield f"{path}[{key!r}]", child
+            elif id(child) not in anchor_ids:
                 yield from visit(f"{path}[{key!r}]", child)
 
-    return dict(visit(path, contents))
-
-
-def reconcile(
-    saved: Origin, own: Origin, slots: Mapping[str, Slot]
-) -> tuple[Origin, Conflict | None]:
-    """Write this script's new settings into a snapshot that is about to be restored.
-
-    Args:
-        saved: The origin of the snapshot.
-        own: The origin of this script's state.
-        slots: The settings in the snapshot.
-
-    Returns:
-        The origin of the restored state, and the settings that could not be changed, if any.
-    """
-    changed_facts = [name for name, new in own.facts.items() if saved.facts.get(name, new) != new]
-    changed = {
-        path: new for path, new in own.settings.items() if saved.settings.get(path, new) != new
-    }
-    if not changed_facts:  # the script was edited, or its initial state is random
-        for path, new in changed.items():
-            notice = Notice(
-                "setting-replaced-by-state",
-                f"comlad: the script now sets {path} to {new} instead of {saved.settings[path]}, "
-                "but the restored state replaces this value; to change it during a run, set it "
-                "inside the loop",
-            )
-            log_notice(logger, notice)
-        return Origin(own.facts, saved.settings), None
-
-    conflicting_paths = []
-    for path, new in changed.items():
-        old = saved.settings[path]
-        if path in slots and slots[path].value == old:
-            container, key = slots[path]
-            container[key] = new
-            notice = Notice(
-                "restored-setting-changed",
-                f"comlad: changing the restored {path} from {old} to {new}",
-            )
-            log_notice(logger, notice)
-        else:
-            conflicting_paths.append(path)
-    return own, Conflict(changed_facts, conflicting_paths) if conflicting_paths else None
+    settings: dict[str, Any] = {}
+    for path, anchor in anchors.by_path.items():
+        is_container = isinstance(anchor, Mapping | list) and not is_object(anchor)
+        if path not in skipped and (is_container or has_state_dict(anchor)):
+            settings.update(visit(path, contents_of(anchor)))
+    return settings
 
 
 def _is_setting(value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Pass snapshots of a script's state over the channel: the script's end, and the device's end.
+"""The device's end of a script's snapshots. `_undo.py` is the script's end.
 
 The device keeps each snapshot as part of its own state, next to the estimator's vectors. Snapshots
 are therefore saved and rolled back by the same rule: a device continues from its state after the
@@ -17,63 +17,18 @@ import numpy as np
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.tensors import Array
 from comlad_device.script._channel import Message
-from comlad_device.script._communicator import Communicator
-from comlad_device.script._state import ScriptState
 
 _INITIAL_VERSION = b""
 
 
-class SnapshotSender:
-    """The script's end. Each rank has its own snapshot.
-
-    Attributes:
-        is_due: True from the moment that the script sends an update until its snapshot follows.
-    """
-
-    def __init__(self, communicator: Communicator, state: ScriptState) -> None:
-        self._communicator = communicator
-        self._state = state
-        self._has_state = False  # on any rank; known after `signature`
-        self.is_due = False
-
-    def signature(self) -> str:
-        """The signature of the state of all ranks; empty if the script has no state."""
-        signatures = self._communicator.exchange(self._state.signature)
-        self._has_state = any(signatures)
-        if not self._has_state:
-            return ""
-        return sha256(repr(signatures).encode()).hexdigest()[:16]
-
-    def send_if_due(self) -> None:
-        """Send the snapshot that belongs to the latest update."""
-        if self.is_due and self._has_state:
-            snapshots = self._communicator.gather(self._state.capture())
-            vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
-            self._communicator.send("snapshot", *vectors)
-        self.is_due = False
-
-    def next_task(self) -> Message:
-        """End the previous round, and return the device's next message once the state fits it."""
-        self.send_if_due()
-        message = self._communicator.receive()
-        if message.event != "restore":
-            return message
-
-        snapshot = None
-        if not message.fields["initial"]:
-            snapshot = self._communicator.scatter([vector.tobytes() for vector in message.vectors])
-        self._state.restore(snapshot)
-        return self._communicator.receive()
-
-
 class SnapshotVersions:
-    """The device's end, which knows the snapshot that the script holds, and the one that it needs.
+    """Knows the snapshot that the script holds, and the one that it needs.
 
     In a device's state, the snapshot of rank r is the vector "script-SIGNATURE-r". The vector
     "script-SIGNATURE-version" is a digest of all ranks' snapshots.
 
     Args:
-        signature: See `SnapshotSender.signature`.
+        signature: See `StateKeeper.welcome`.
 
     Attributes:
         wanted: The vectors of the snapshot to continue from; empty for the initial state.

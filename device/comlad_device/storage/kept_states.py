@@ -25,8 +25,14 @@ from comlad.rounds import (
     needs_commitments,
 )
 from comlad.wire import Welcome
+from comlad_device.script import ScriptNotes
 from comlad_device.storage._needs import resource_warnings
-from comlad_device.storage.state_files import StateFiles, open_state_files, saves_every_round
+from comlad_device.storage.state_files import (
+    StateFiles,
+    open_state_files,
+    saves_every_round,
+    state_root,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -40,10 +46,12 @@ class KeptStates:
 
     Attributes:
         history: The states after the latest rounds, and those of the server's checkpoints.
+        script_notes: The values that a script saves outside the history, which are never undone.
     """
 
     def __init__(self, option: Path | Literal["auto"] | None, *, may_defer: bool = False) -> None:
         self.history = StateHistory()
+        self.script_notes = ScriptNotes()
         self._checkpoints: Collection[int] = ()  # the rounds from which the server can resume
         self._option = option
         self._may_defer = may_defer
@@ -64,6 +72,7 @@ class KeptStates:
         """Discard the states of an earlier run."""
         self.close()
         self.forget()
+        self.script_notes = ScriptNotes(state_root(self._option), run.run_id, run.devices[0])
         self._defers = self._may_defer and not saves_every_round(run)
         self._committed = None
         if run.audited and needs_commitments(run.device_state):

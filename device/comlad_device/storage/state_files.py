@@ -89,11 +89,24 @@ def open_state_files(
     if not saves_every_round(run):
         return None
     try:
-        root = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
-        return StateFiles(Path(root, "comlad"), owner)
+        return StateFiles(_default_root(), owner)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
         log_notice(logger, _not_saved(error))
         return None
+
+
+def state_root(option: Path | Literal["auto"] | None) -> Path | None:
+    """The directory that --state selects; None if there is none."""
+    if option != "auto":
+        return option
+    try:
+        return _default_root()
+    except RuntimeError:  # there is no home directory, about which `open_state_files` warns
+        return None
+
+
+def _default_root() -> Path:
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
 
 
 def saves_every_round(run: Welcome) -> bool:

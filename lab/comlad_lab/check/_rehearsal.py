@@ -20,7 +20,7 @@ from comlad.rounds import draw_tasks
 from comlad.rounds.stages import ScriptResult
 from comlad.wire import RUN_ID_BYTES
 from comlad_device.launcher.process import ScriptError
-from comlad_device.script import LoggedWarning, RunFacts, TensorEntry
+from comlad_device.script import LoggedWarning, RunFacts, ScriptNotes, TensorEntry
 from comlad_lab.check._session import Checksums, InspectedScript, RoundInput, started_script
 from comlad_lab.check._setup import Setup
 from comlad_lab.check._tracer import Survival, Tracer
@@ -100,6 +100,7 @@ class Rehearsal:
         # A restart repeats the second half of the rounds, from the state after the first half.
         self._restart_round = (setup.rounds + 1) // 2
         self._saved_state: StateVectors = {}
+        self._saved_notes = ScriptNotes()
         self._repeated_inputs: list[RoundInput] = []
         self._expected_changes: list[Array | None] = []
         self._first_generators: Checksums = {}  # of the uninterrupted script
@@ -152,6 +153,7 @@ class Rehearsal:
             state = result.state
             if number < self._restart_round:
                 self._saved_state = state
+                self._saved_notes = script.notes.in_memory()
             else:
                 self._repeated_inputs.append(task)
                 self._expected_changes.append(result.change)
@@ -191,6 +193,7 @@ class Rehearsal:
         changes = []
         state = self._saved_state
         with started_script(self._setup, verbose=self._verbose) as script:
+            script.notes = self._saved_notes.in_memory()
             script.inspect(None)
             script.admit(prepared, self._facts)
             for task in self._repeated_inputs:

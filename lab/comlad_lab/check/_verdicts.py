@@ -101,6 +101,7 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
     fix = (
         "Pass everything that carries over between rounds, such as optimizers, schedulers, "
         'counters and random generators, as in comlad.join(model, state={"optimizer": optimizer})'
+        ". Renew any iterator over these objects when round.restored is true"
     )
 
     is_systematic = _is_systematic(observations.restart)

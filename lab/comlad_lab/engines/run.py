@@ -239,10 +239,11 @@ def _run_simulated(
     resume = settings.resume
     overwrite = settings.overwrite
     run = identify_run(out, experiment, resumed, resume=resume, overwrite=overwrite)
+    state = state_directory(experiment, out) if saves_checkpoints else None
     with (
         ExitStack() as dashboard_stack,  # exits last, when signals are no longer deferred
         defer_interrupts() as check,  # raises if a signal has arrived
-        running_scripts(prepared, check, strict=settings.strict, run=run),
+        running_scripts(prepared, check, strict=settings.strict, run=run, state=state),
         closing_attack(experiment.attack),
         Results(out, experiment, resumed, resume, overwrite=overwrite, run=run) as results,
     ):

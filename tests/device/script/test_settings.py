@@ -1,83 +1,98 @@
-"""A restored state does not undo a setting that has changed on --resume."""
+"""A saved state is refused if a value from before the loop has changed, unless that is accepted."""
 
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import pytest
-from scripts.stateful_script import Schedule
+from support.expected_errors import raises
+from support.notices import codes
+from support.script_state import FACTS, Script
 
 from comlad.errors import ComladError
 from comlad_device.script._facts import FactReader, RunConfig, RunFacts
-from comlad_device.script._state import ScriptState
+
+Read = Callable[[FactReader], object]
+CHANGES: list[tuple[Read, dict[str, Any], str]] = [
+    (lambda reader: reader.read("run.rounds"), {"rounds": 20}, "rounds"),
+    (lambda reader: reader.read("run.device_count"), {"device_count": 3}, "devices.count"),
+    (lambda reader: RunConfig(reader)["rate"], {"config": {"rate": 2}}, "script.rate"),
+    (lambda reader: dict(RunConfig(reader)), {"config": {"rate": 1, "new": 2}}, "script.new"),
+]
 
 
-class Script:
-    """A script that has copied its rate into its state before the loop."""
-
-    def __init__(self, rate: float) -> None:
-        facts = RunFacts("0" * 32, "run", rounds=4, device_count=2, config={"rate": rate})
-        self.reader = FactReader(facts)
-        self.config = RunConfig(self.reader)
-        self.schedule = Schedule()
-        self.schedule.rate = self.config["rate"]
-        self.values: dict[str, Any] = {
-            "schedule": self.schedule,
-            "groups": [{"betas": (rate, 0.5)}],
-            "steps": 0,
-            "rng": np.random.default_rng(),
-        }
-        self.state = ScriptState({"w": np.zeros(2)}, [], self.values)
-        self.state.begin(self.reader.seen_before_loop)
-        self.reader.update(facts)
+def started(read: Read, facts: RunFacts, earlier: Script | None = None, **options: Any) -> Script:
+    reader = FactReader(facts)
+    read(reader)
+    state = {"rate": facts.config["rate"]}
+    return Script(state, earlier, facts=facts, seen=reader.seen_before_loop, **options)
 
 
-def test_a_constant_setting_gets_the_new_value_and_the_progress_is_kept() -> None:
-    script = Script(rate=1.0)
-    script.values["steps"] = 7
-
-    for rate in (2.0, 2.0, 3.0):
-        snapshot = script.state.capture()
-        draw = script.values["rng"].random()
-        script = Script(rate)
-        script.state.restore(snapshot)
-
-        assert script.schedule.rate == rate
-        assert script.values["groups"] == [{"betas": (rate, 0.5)}]
-        assert script.values["steps"] == 7
-        assert script.values["rng"].random() == draw
-        assert script.state.conflict is None
+def after_one_round(read: Read) -> Script:
+    script = started(read, FACTS)
+    script.begin(0)
+    script.update()
+    return script
 
 
-def test_a_decayed_setting_is_refused_unless_the_loop_reads_the_new_value() -> None:
-    first, second = Script(rate=1.0), Script(rate=2.0)
-    first.schedule.step()
+@pytest.mark.parametrize(("read", "change", "key"), CHANGES)
+class TestChangedValue:
+    def test_is_refused_even_if_a_different_value_is_accepted(
+        self, read: Read, change: Any, key: str
+    ) -> None:
+        facts = replace(FACTS, **change)
+        script = started(read, facts, after_one_round(read), accept_changes=["script.x"])
 
-    second.state.restore(first.state.capture())
+        with pytest.raises(ComladError, match=rf'accept_changes=\["script.x", "{key}"\]'):
+            script.begin(1)
 
-    assert second.state.conflict is not None
-    with pytest.raises(ComladError, match=r"restored state\['schedule'\]\['rate'\] was computed"):
-        second.state.conflict.check(second.reader)
-    second.schedule.rate = second.config["rate"]
-    second.state.conflict.check(second.reader)
+    def test_is_refused_even_if_the_script_no_longer_reads_it(
+        self, read: Read, change: Any, key: str
+    ) -> None:
+        script = started(lambda _: None, replace(FACTS, **change), after_one_round(read))
+
+        with pytest.raises(ComladError, match=key):
+            script.begin(1)
+
+    def test_is_accepted_for_good_and_leaves_the_state_unchanged(
+        self, read: Read, change: Any, key: str
+    ) -> None:
+        facts = replace(FACTS, **change)
+        accepting = started(read, facts, after_one_round(read), accept_changes=[key])
+        accepting.begin(1)
+        accepting.update()
+
+        later = started(read, facts, accepting)
+        later.begin(2)
+        later.update()
+
+        assert later.state == {"rate": 1}
+        assert not later.warnings
+        with raises("mismatch", error=ComladError):  # a further change needs its own acceptance
+            started(read, FACTS, later).begin(3)
+
+    def test_needs_no_acceptance_if_it_was_not_read_before_the_loop(
+        self, read: Read, change: Any, key: str
+    ) -> None:
+        script = started(read, replace(FACTS, **change), after_one_round(lambda _: None))
+
+        assert script.begin(1), key
 
 
-@pytest.mark.torch
-def test_a_pytorch_optimizer_keeps_its_momentum_and_gets_the_new_learning_rate() -> None:
-    import torch
+def test_refuses_an_unknown_name() -> None:
+    with raises("unknown-name", "accept_changes"):
+        Script({}, accept_changes=["run.rounds"])
 
-    def begun(rate: float) -> tuple[Any, ScriptState]:
-        model = torch.nn.Linear(1, 1, bias=False)
-        optimizer = torch.optim.SGD(model.parameters(), lr=rate, momentum=0.9)
-        state = ScriptState(model, [], {"optimizer": optimizer})
-        state.begin(facts={"run.config['rate']": str(rate)})
-        model(torch.ones(1)).backward()
-        return optimizer, state
 
-    first, first_state = begun(0.1)
-    first.step()
-    second, second_state = begun(0.2)
+def test_warns_once_if_the_saved_state_replaces_a_new_setting() -> None:
+    first = Script({"rate": 0.05})
+    first.begin(0)
+    first.update()
+    edited = Script({"rate": 0.5}, first)
 
-    second_state.restore(first_state.capture())
+    for round in (1, 2):
+        edited.begin(round)
+        edited.update(is_accepted=False)
 
-    assert second.param_groups[0]["lr"] == 0.2
-    assert second.state_dict()["state"][0]["momentum_buffer"].item() == 1
+    assert codes(edited.warnings) == ["setting-replaced-by-state"]
+    assert "sets state['rate'] to 0.5 instead of 0.05" in edited.warnings[0].text

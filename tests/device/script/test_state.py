@@ -121,18 +121,6 @@ def test_refuses_an_object_that_is_created_in_the_loop() -> None:
         script_state.capture()
 
 
-def test_warns_once_if_the_saved_state_replaces_a_new_setting(caplog: Any) -> None:
-    snapshot = begun({"schedule": Schedule()}).capture()
-    schedule = Schedule()
-    schedule.rate = 0.5
-    script_state = begun({"schedule": schedule})
-
-    script_state.restore(snapshot)
-    script_state.restore(snapshot)
-
-    assert caplog.text.count("sets state['schedule']['rate'] to 0.5 instead of 0.05") == 1
-
-
 @pytest.mark.torch
 @pytest.mark.parametrize("saved_steps", [0, 2])
 def test_pytorch_training_repeats_exactly_after_each_restoration(saved_steps: int) -> None:

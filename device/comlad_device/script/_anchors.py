@@ -1,0 +1,273 @@
+"""Save the values that a script passes to `comlad.join`, and restore them in place.
+
+A restored script must behave as if it had never stopped, even if it reaches its state through other
+variables. The containers, arrays and objects that an argument holds when the loop starts therefore
+keep their identity, and only their contents are restored. We call them *anchors*. Anything that the
+script stores in them later is saved by value.
+
+Saved values are pickles. They stay on the site, and never come from the network.
+"""
+
+import io
+import pickle
+import random
+import sys
+from collections.abc import (
+    Iterable,
+    Iterator,
+    Mapping,
+    MutableMapping,
+    MutableSequence,
+    MutableSet,
+)
+from numbers import Number
+from typing import Any
+
+import numpy as np
+
+from comlad.arrays.tensors import is_torch
+from comlad.errors import ConfigError, describe_exception
+
+_CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
+_CONSTANTS = (Number, str, bytes, np.generic, type(None))
+
+
+class Anchors:
+    """The anchors in one argument of `comlad.join`. All methods may raise ConfigError.
+
+    Args:
+        name: The name of the argument, with which every path begins.
+        root: Its value, or None.
+        mismatch_fix: The advice for saved values that do not fit the script's objects.
+
+    Attributes:
+        by_path: The anchors, by paths such as "state['optimizer']".
+    """
+
+    def __init__(self, name: str, root: Any, *, mismatch_fix: str) -> None:
+        self._name = name
+        self._root = root
+        self._mismatch_fix = mismatch_fix
+        if root is not None and not (_is_anchor(root) or isinstance(root, tuple)):
+            problem = f"{name} must be a dict, but is a {type(root).__name__}"
+            raise self.error(f"{problem}; pass {name}={{'name': value}}")
+        self.by_path = _find_anchors(name, root)
+
+    def refresh(self) -> None:
+        """Include the values that the script has added between `comlad.join` and its loop."""
+        self.by_path = _find_anchors(self._name, self._root)
+
+    def require_no_new_objects(self) -> None:
+        """Refuse an object that the script has added inside its loop."""
+        anchor_ids = {id(anchor) for anchor in self.by_path.values()}
+        for path, value in _find_anchors(self._name, self._root).items():
+            if is_object(value) and id(value) not in anchor_ids:
+                problem = f"{path} was created inside the loop, so a restart cannot restore it"
+                raise self.error(f"{problem}; create it before the loop, or leave it out")
+
+    def contents(self) -> dict[str, Any]:
+        """The contents of each anchor. They may share memory with it until they are pickled."""
+        return {path: contents_of(anchor) for path, anchor in self.by_path.items()}
+
+    def restore(self, contents: Mapping[str, Any], paths: Iterable[str]) -> None:
+        """Give the anchors at these paths their saved contents."""
+        # Objects come last, because their states may refer to the other anchors.
+        for path in sorted(paths, key=lambda path: is_object(self.by_path.get(path))):
+            try:
+                set_contents(self.by_path[path], contents[path])
+            except Exception as error:
+                problem = f"the saved state does not fit {path} ({describe_exception(error)})"
+                raise self.error(f"{problem}; {self._mismatch_fix}") from error
+
+    def pickled(self, value: Any) -> bytes:
+        """Pickle a value, which may refer to the anchors."""
+        file = io.BytesIO()
+        try:
+            _Pickler(file, self.by_path).dump(value)
+        except (pickle.PicklingError, AttributeError, TypeError) as error:
+            problem = f"cannot save {self._name} ({describe_exception(error)})"
+            fix = "state_dict() must return values that pickle supports"
+            raise self.error(f"{problem}; {fix}") from error
+        return file.getvalue()
+
+    def unpickled(self, data: bytes) -> Any:
+        """Read a result of `pickled`, which may come from an earlier process."""
+        try:
+            return _Unpickler(data, self.by_path).load()
+        except Exception as error:
+            problem = f"cannot read the saved {self._name} ({describe_exception(error)})"
+            raise self.error(f"{problem}; {self._mismatch_fix}") from error
+
+    def error(self, message: str) -> ConfigError:
+        """An error about this argument."""
+        return ConfigError(message, key=self._name, code="wrong-type")
+
+
+class _Pickler(pickle.Pickler):
+    """Writes an anchor's path in place of the anchor."""
+
+    def __init__(self, file: io.BytesIO, anchors: Mapping[str, Any]) -> None:
+        super().__init__(file, pickle.HIGHEST_PROTOCOL)
+        self._paths = {id(anchor): path for path, anchor in anchors.items()}
+
+    def persistent_id(self, value: Any) -> str | None:
+        return self._paths.get(id(value))
+
+
+class _Unpickler(pickle.Unpickler):
+    """Replaces each path that `_Pickler` has written by this process's anchor."""
+
+    def __init__(self, data: bytes, anchors: Mapping[str, Any]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._anchors = anchors
+
+    def persistent_load(self, path: str) -> Any:
+        return self._anchors[path]
+
+
+def _find_anchors(name: str, root: Any) -> dict[str, Any]:
+    """The mutable parts of a state by path; raises ConfigError for an unsupported value."""
+    anchors: dict[str, Any] = {}
+    seen: set[int] = set()
+
+    def visit(path: str, value: Any) -> None:
+        if isinstance(value, _CONSTANTS) or id(value) in seen:
+            return
+        if _is_anchor(value):
+            seen.add(id(value))
+            anchors[path] = value
+        if is_object(value) or is_array(value):
+            return
+
+        if not isinstance(value, (*_CONTAINERS, Mapping, tuple)):
+            raise _unsupported(name, path, value)
+        for child_path, child in _children(path, value):
+            visit(child_path, child)
+
+    visit(name, root)
+    return anchors
+
+
+def _children(path: str, container: Any) -> Iterator[tuple[str, Any]]:
+    entries = container.items() if isinstance(container, Mapping) else enumerate(container)
+    for key, child in entries:
+        yield f"{path}[{key!r}]", child
+
+
+def contents_of(anchor: Any) -> Any:
+    if has_state_dict(anchor):
+        contents = anchor.state_dict()
+        return dict(contents) if contents is anchor else contents
+    if isinstance(anchor, np.random.Generator):
+        return anchor.bit_generator.state
+    if isinstance(anchor, random.Random):
+        return anchor.getstate()
+    if is_object(anchor):
+        return anchor.get_state()
+    if is_array(anchor):
+        return copy_of(anchor)
+    return dict(anchor) if isinstance(anchor, Mapping) else list(anchor)
+
+
+def set_contents(anchor: Any, contents: Any) -> None:
+    if has_state_dict(anchor):
+        _load_state_dict(anchor, contents)
+    elif isinstance(anchor, np.random.Generator):
+        anchor.bit_generator.state = contents
+    elif isinstance(anchor, random.Random):
+        anchor.setstate(contents)
+    elif is_object(anchor):
+        anchor.set_state(contents)
+    elif is_torch(anchor):
+        shard_of(anchor).copy_(contents)
+    elif isinstance(anchor, np.ndarray):
+        anchor[...] = contents
+    else:
+        anchor.clear()
+        add_all = anchor.extend if isinstance(anchor, MutableSequence) else anchor.update
+        add_all(contents)
+
+
+def _load_state_dict(anchor: Any, contents: Any) -> None:
+    """Restore an object. An optimizer keeps its parameter groups, to which scripts often refer."""
+    groups = list(getattr(anchor, "param_groups", ()))
+    anchor.load_state_dict(contents)
+    for index, group in enumerate(groups):
+        restored = dict(anchor.param_groups[index])
+        group.clear()
+        group.update(restored)
+        anchor.param_groups[index] = group
+
+
+def copy_of(array: Any) -> Any:
+    """A copy in main memory of an array, or of this rank's part of a tensor."""
+    if is_torch(array):
+        return shard_of(array).to("cpu", copy=True)
+    return array.copy() if isinstance(array, np.ndarray) else array
+
+
+def shard_of(array: Any) -> Any:
+    """The part of a tensor that this rank holds, without gradients; it shares its memory."""
+    if not is_torch(array):
+        return array
+    tensor = array.detach()
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def format_of(value: Any) -> str:
+    if is_array(value):
+        return f"{value.dtype} {tuple(value.shape)}"
+    return type(value).__name__
+
+
+def _is_anchor(value: Any) -> bool:
+    return isinstance(value, _CONTAINERS) or is_object(value) or is_writable_array(value)
+
+
+def has_state_dict(value: Any) -> bool:
+    return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
+
+
+def is_object(value: Any) -> bool:
+    """Return True for a value that provides its own state, such as an optimizer or a generator."""
+    has_accessors = hasattr(value, "get_state") and hasattr(value, "set_state")
+    is_generator = has_accessors or isinstance(value, np.random.Generator | random.Random)
+    return is_generator or has_state_dict(value)
+
+
+def is_random_generator(value: Any) -> bool:
+    """Return True for a random generator of Python, numpy or PyTorch."""
+    is_standard = isinstance(value, np.random.Generator | np.random.RandomState | random.Random)
+    return is_standard or is_torch_generator(value)
+
+
+def is_torch_generator(value: Any) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
+
+
+def is_data_loader(value: Any) -> bool:
+    """Return True for an iterable with `state_dict`, such as torchdata's `StatefulDataLoader`."""
+    is_iterable = hasattr(value, "__iter__") or hasattr(value, "__next__")
+    is_collection = isinstance(value, _CONTAINERS) or hasattr(value, "parameters")  # a module
+    return has_state_dict(value) and is_iterable and not is_collection
+
+
+def is_array(value: Any) -> bool:
+    """Return True for a tensor, a numpy array, or an immutable array such as JAX's."""
+    return is_torch(value) or isinstance(value, np.ndarray) or hasattr(value, "__array_namespace__")
+
+
+def is_writable_array(value: Any) -> bool:
+    return is_torch(value) or (isinstance(value, np.ndarray) and value.flags.writeable)
+
+
+def _unsupported(name: str, path: str, value: Any) -> ConfigError:
+    kind = type(value).__name__
+    fix = (
+        "use arrays, numbers, dicts and lists, or give it the methods state_dict and "
+        "load_state_dict"
+    )
+    if kind == "PrivacyEngine":
+        fix = 'pass only its accountant, as never_undo={"accountant": engine.accountant}'
+    message = f"{path} is a {kind}, which comlad cannot restore; {fix}"
+    return ConfigError(message, key=name, code="wrong-type")

@@ -1,0 +1,91 @@
+"""The argument `never_undo` of `comlad.join`, and the objects that belong there.
+
+An update spends privacy even if the server discards it. An accountant in `state` would forget these
+steps, and a generator in `state` would add the same noise to different updates, so that their
+difference has no noise at all. comlad refuses both where it can recognize them.
+"""
+
+from collections.abc import MutableMapping
+from typing import Any
+
+from comlad.errors import ConfigError
+from comlad_device.script._anchors import Anchors, has_state_dict, is_torch_generator
+
+_MISMATCH_FIX = "undo the change to the script, or begin a new run"
+_PRIVACY_FIX = (
+    "move the accountant and the generators of the noise and the batches from state= to "
+    'never_undo=, as in comlad.join(model, never_undo={"accountant": engine.accountant, '
+    '"noise": generator})'
+)
+
+
+class NeverUndone:
+    """The values that one process of a script saves, but never rolls back.
+
+    Raises:
+        ConfigError: `values` is not a dict, or contains a value that cannot be saved.
+    """
+
+    def __init__(self, values: Any) -> None:
+        if values is not None and not isinstance(values, MutableMapping):
+            problem = f"never_undo must be a dict, but is a {type(values).__name__}"
+            message = f"{problem}; pass never_undo={{'name': value}}"
+            raise ConfigError(message, key="never_undo", code="wrong-type")
+        self._values = {} if values is None else values
+        self._anchors = Anchors("never_undo", self._values, mismatch_fix=_MISMATCH_FIX)
+        self.capture()  # fail now, and not after the first round
+
+    def begin(self, saved: bytes | None, state: Anchors) -> None:
+        """Continue from a result of `capture`, if any. New entries keep their initial values."""
+        self._anchors.refresh()
+        state_paths = {id(anchor): path for path, anchor in state.by_path.items()}
+        for path, anchor in self._anchors.by_path.items():
+            if id(anchor) in state_paths:
+                problem = f"{path} is also {state_paths[id(anchor)]}, which is undone"
+                raise self._anchors.error(f"{problem}; remove it from state=")
+        if saved is None:
+            return
+
+        initial = dict(self._values)
+        contents = self._anchors.unpickled(saved)
+        self._anchors.restore(contents, paths=contents)
+        for key, value in initial.items():
+            self._values.setdefault(key, value)
+
+    def capture(self) -> bytes:
+        self._anchors.require_no_new_objects()
+        return self._anchors.pickled(self._anchors.contents())
+
+
+def refuse_privacy_in(state: Anchors, model: Any) -> None:
+    """Raise ConfigError if undoing a round would rewind an accountant or the noise of Opacus."""
+    for path, anchor in state.by_path.items():
+        if _contains_accountant(anchor):
+            problem = (
+                f"{path} holds a privacy accountant, which must count every round, but state= is "
+                "undone if the server does not use an update"
+            )
+        elif is_torch_generator(anchor) and _is_trained_by_opacus(model):
+            problem = (
+                f"{path} is a random generator of a script that uses Opacus, and state= is undone "
+                "if the server does not use an update, so the same noise could be sent twice"
+            )
+        else:
+            continue
+        raise ConfigError(f"{problem}; {_PRIVACY_FIX}", key="state", code="conflict")
+
+
+def _contains_accountant(anchor: Any) -> bool:
+    """Return True for an accountant, or for an object that probably saves one with its state."""
+    if not has_state_dict(anchor):
+        return False
+    for value in (anchor, *getattr(anchor, "__dict__", {}).values()):
+        if any(kind.__name__.endswith("Accountant") for kind in type(value).__mro__):
+            return True
+    return False
+
+
+def _is_trained_by_opacus(model: Any) -> bool:
+    """Opacus's optimizers add the attribute `summed_grad` to the parameters that they train."""
+    parameters = model.parameters() if hasattr(model, "parameters") else ()
+    return any(hasattr(parameter, "summed_grad") for parameter in parameters)

@@ -1,0 +1,220 @@
+"""The script's end of saving, restoring and undoing its state.
+
+The rule is: **a round whose update the server does not use is undone, except for `never_undo`, and
+except that a round that has failed does not get its random numbers and batches back.**
+
+- `_snapshots.py` returns the script to the snapshot of its last accepted update.
+- `_never_undo.py` and `_failed_rounds.py` implement the two exceptions.
+- `_settings.py` and `_references.py` check that the script can continue from a restored state.
+"""
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+
+from comlad.errors import Notice
+from comlad_device.script._channel import Message
+from comlad_device.script._communicator import Communicator
+from comlad_device.script._facts import Readings, RunFacts
+from comlad_device.script._failed_rounds import POSITION_FIX, FailedRounds, find_counters
+from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
+from comlad_device.script._notes import NEVER_UNDO, NoteSender
+from comlad_device.script._references import StaleReferences
+from comlad_device.script._settings import AcceptedChanges, replaced_setting_warnings
+from comlad_device.script._state import ScriptState
+
+
+class StateKeeper:
+    """Follows the rounds of one process of a script. All ranks must call its methods.
+
+    Args:
+        communicator: Connects the ranks to the device.
+        model: The argument of `comlad.join`, like the following ones.
+        warn: Logs a warning.
+
+    Attributes:
+        is_snapshot_due: True from the moment that the script sends an update until its snapshot
+            follows.
+
+    Raises:
+        ConfigError: An argument contains a value that cannot be saved, or must not be undone.
+    """
+
+    def __init__(
+        self,
+        communicator: Communicator,
+        model: Any,
+        *,
+        keep_local: list[str],
+        state: Any,
+        never_undo: Any,
+        accept_changes: Collection[str],
+        warn: Callable[[Notice], None],
+    ) -> None:
+        if state is None and never_undo is not None:
+            state = {}  # an update must wait for the end of the loop body, as it does with a state
+        self._communicator = communicator
+        self._model = model
+        self._warn = warn
+        self._state = ScriptState(model, keep_local, state)
+        self._never_undone = NeverUndone(never_undo)
+        self._accepted = AcceptedChanges(accept_changes)
+        self._references = StaleReferences(self._state.anchors)
+        refuse_privacy_in(self._state.anchors, model)
+
+        self._has_never_undo = never_undo is not None  # on any rank, after `welcome`
+        self._signature = ""  # of all ranks; empty if none has a state
+        self._has_begun = False
+        self._has_compared_settings = False
+        self._round: int | None = None  # the latest one
+        self._is_in_body = False
+        self._has_failed = False  # true from the failure of a round until the next round
+        self._is_restored = False  # true from a restoration until the next round
+        self._undone_counters: list[str] = []  # by the latest restoration, after a failure
+        self.is_snapshot_due = False
+
+    def welcome(self, message: Message) -> str:
+        """Take the saved notes, and return the signature of the state; empty if there is none."""
+        ranks = self._communicator.exchange((self._state.signature, self._has_never_undo))
+        signatures = [signature for signature, _ in ranks]
+        self._has_never_undo = any(has_never_undo for _, has_never_undo in ranks)
+        if any(signatures):
+            self._signature = sha256(repr(signatures).encode()).hexdigest()[:16]
+
+        self._notes = NoteSender(self._communicator, message.vectors)
+        self._failures = FailedRounds(self._state, self._notes, self._signature)
+        return self._signature
+
+    def begin_loop(self, facts: Readings) -> None:
+        """Take the initial state, and restore `never_undo`. Only the first call has an effect.
+
+        Args:
+            facts: The facts about the run that the script has read so far.
+        """
+        if self._has_begun:
+            return
+        self._has_begun = True
+        self._state.begin(facts)
+        refuse_privacy_in(self._state.anchors, self._model)
+        if self._has_never_undo:
+            self._never_undone.begin(self._notes.take(NEVER_UNDO), self._state.anchors)
+
+    def next_task(self) -> Message:
+        """End the previous round, and return the device's next message once the state fits it."""
+        self.end_body()
+        message = self._communicator.receive()
+        if message.event != "restore":
+            return message
+
+        snapshot = None
+        if not message.fields["initial"]:
+            snapshot = self._communicator.scatter([vector.tobytes() for vector in message.vectors])
+        self._restore(snapshot)
+        return self._communicator.receive()
+
+    def begin_round(self, round: int, facts: RunFacts) -> bool:
+        """Return True if the state has been restored for this round.
+
+        Raises:
+            ComladError: The script must not train from this state.
+        """
+        if self._is_restored:
+            self._check_origin(facts)
+        if positions := self._failures.begin_round(round):
+            self._move_to(self._state.anchors.unpickled(positions))
+        self._failures.require_progress(self._undone_counters)
+
+        is_restored = self._is_restored
+        self._round = round
+        self._is_in_body = True
+        self._has_failed = False
+        self._is_restored = False
+        self._undone_counters = []
+        return is_restored
+
+    def end_body(self) -> None:
+        """Save `never_undo`, and then send the snapshot that releases the latest update, if any."""
+        was_in_body = self._is_in_body
+        is_snapshot_due = self.is_snapshot_due
+        self._is_in_body = False
+        self.is_snapshot_due = False
+        if not self._signature or not (was_in_body or is_snapshot_due):
+            return
+
+        self._save_never_undo()
+        refuse_privacy_in(self._state.anchors, self._model)  # the loop may have set Opacus up
+        for warning in self._references.end_round():
+            self._warn(warning)
+        if is_snapshot_due:
+            snapshots = self._communicator.gather(self._state.capture(self._round))
+            vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
+            self._communicator.send("snapshot", *vectors)
+
+    def non_finite_advice(self) -> str:
+        """The advice for an update that contains NaN or infinity, before `round_failed`."""
+        if not self._signature:
+            return "try a smaller learning rate"
+        if not self._failures.count:
+            return "check this round's data, or try a smaller learning rate"
+        count = self._failures.count + 1
+        return f"{count} rounds in a row have failed from the same saved state; {POSITION_FIX}"
+
+    def round_failed(self, *, has_raised: bool = False) -> None:
+        """Save the values that survive a failed round. Call this before the server is told."""
+        if not self._signature:
+            return
+        assert self._round is not None
+        self._has_failed = True
+        self._save_never_undo()
+        self._failures.add(self._round, has_raised=has_raised)
+
+    def script_raised(self) -> None:
+        """Treat an exception in the loop body as a failed round, and explain a repeated one."""
+        # The other ranks may not have raised, so they cannot be asked for their parts of a note.
+        if not self._is_in_body or self._has_failed or self._communicator.size > 1:
+            return
+        with suppress(Exception):  # the script's own exception matters more
+            self.round_failed(has_raised=True)
+        if self._failures.count > 1:
+            notice = Notice(
+                "failure-repeats-from-state",
+                f"the script has failed {self._failures.count} times from the same saved state. "
+                "Its next start continues after the failed round's random numbers and batches, "
+                f"but everything else in state= is undone; {POSITION_FIX}",
+            )
+            self._warn(notice)
+
+    def _restore(self, snapshot: bytes | None) -> None:
+        anchors = self._state.anchors
+        counters = find_counters(anchors) if self._has_failed else {}
+        with self._references.restoring():
+            self._state.restore(snapshot)
+        self._is_restored = True
+
+        if counters:
+            restored = find_counters(anchors)
+            self._undone_counters = [
+                path for path, value in counters.items() if restored.get(path) != value
+            ]
+
+    def _move_to(self, positions: dict[str, Any]) -> None:
+        if positions:
+            with self._references.restoring():
+                self._state.anchors.restore(positions, paths=positions)
+            self._is_restored = True
+
+    def _check_origin(self, facts: RunFacts) -> None:
+        saved = self._state.origin
+        own = self._state.own_origin
+        self._state.origin = self._accepted.continued(saved, own, facts)
+        if not self._has_compared_settings:
+            self._has_compared_settings = True
+            for warning in replaced_setting_warnings(saved, own):
+                self._warn(warning)
+
+    def _save_never_undo(self) -> None:
+        if self._has_never_undo:
+            self._notes.send(NEVER_UNDO, self._never_undone.capture())
