@@ -9,6 +9,7 @@ from unittest.mock import patch
 from comlad.rounds.stages import OverlappedStart
 from comlad.wire import parse_ready
 from comlad_device.launcher.process import ScriptProcess
+from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.coordinator import Coordinator, TallyPolicy, events
@@ -110,6 +111,10 @@ def _state_not_restored() -> _Patch:
     return patch.object(ScriptProcess, "_restore_state", lambda _: None)
 
 
+def _never_undo_not_saved() -> _Patch:
+    return patch.object(ScriptNotes, "save", lambda *_: None)
+
+
 def _result_of_older_settings() -> _Patch:
     """A device resends its script's cached result, although [script] has changed."""
     return patch.object(
@@ -176,6 +181,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "first-count-stays": _first_count_stays,
     "retired-update-stays-cached": _retired_update_stays_cached,
     "state-not-restored": _state_not_restored,
+    "never-undo-not-saved": _never_undo_not_saved,
     "result-of-older-settings": _result_of_older_settings,
     "outdated-script-continues": _outdated_script_continues,
     "script-enters-next-run": _script_enters_next_run,

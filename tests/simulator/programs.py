@@ -36,6 +36,7 @@ from comlad_device.script import RunFacts
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, RunConfig
 from comlad_device.script._failures import FailureReports
+from comlad_device.script._notes import NEVER_UNDO
 from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
@@ -397,6 +398,7 @@ class _Script(ScriptProcess):
             self._reader = FactReader(RunFacts(**fields["facts"]))
             shift = RunConfig(self._reader)["shift"] if site.reads_early else 0
             self.known_facts = Facts(self._reader.facts.id, shift)
+            self._spent_rounds = int(vectors[0].tobytes() or 0)
             signature = "digest" if site.keeps_state else ""
             ready = {"has_local_tensors": False, "evaluates": False, "state_signature": signature}
             self._answers.append(Message("ready", ready, [self.trained_from]))
@@ -419,6 +421,7 @@ class _Script(ScriptProcess):
         self.state_before = self.state
         if site.keeps_state:
             self.state = state_after(self.state, round, model)
+            self._spend()
         if round in site.skips:
             self._answers.append(Message("reply", {"metrics": {}, "failure": ["skipped", ""]}))
             return
@@ -438,6 +441,14 @@ class _Script(ScriptProcess):
         self._answers.append(Message("reply", reply, [(model - optimum) / 2, buffers]))
         if site.keeps_state:
             self._answers.append(Message("snapshot", {}, [np.frombuffer(self.state, np.uint8)]))
+
+    def _spend(self) -> None:
+        """Count a round in `never_undo`."""
+        self._spent_rounds += 1
+        self.notes.save(NEVER_UNDO, np.frombuffer(b"%d" % self._spent_rounds, np.uint8))
+        if self._site.is_honest and is_alive():
+            device = self._site.devices[0]
+            self._oracles.states.spent(self.known_facts.run_id, device, self._spent_rounds)
 
     def _receive(self) -> Message | None:
         return self._answers.popleft()

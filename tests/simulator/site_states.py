@@ -2,6 +2,9 @@
 
 A simulated script's state is a digest of all rounds that it has trained, so any lost, stale or
 repeated round changes it. The oracle follows the server's decisions, and knows no device's history.
+
+A script's `never_undo` is the number of rounds that it has trained. It must grow with every update,
+whichever updates the server has used.
 """
 
 from collections import defaultdict
@@ -33,6 +36,7 @@ class StateOracle:
         self._steps = defaultdict[tuple[int, bytes], dict[bytes, bytes]](dict)
         self._before_round: dict[int, _States] = {0: {}}
         self._with_model = defaultdict[bytes, list[_States]](list)
+        self._spent: dict[tuple[str, int], int] = {}  # by run id and device
         self._may_lose: set[int] = set()
         self._reported: set[int] = set()
 
@@ -46,6 +50,12 @@ class StateOracle:
 
     def trained(self, device: int, update: bytes, before: bytes, after: bytes) -> None:
         self._steps[device, update][before] = after
+
+    def spent(self, run_id: str, device: int, rounds: int) -> None:
+        """Check the count in a script's `never_undo` at the end of a round."""
+        if rounds <= self._spent.get((run_id, device), 0) and device not in self._may_lose:
+            self._violate(f"device {device}'s never_undo has returned to {rounds - 1} rounds")
+        self._spent[run_id, device] = rounds
 
     def closed(self, round: int, accepted: Mapping[int, bytes], model: bytes) -> None:
         """Advance the states of the devices whose updates a round has accepted."""
