@@ -39,7 +39,12 @@ def main():
     # Create the optimizer before the first forward pass, which replaces the sharded parameters.
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
-    with comlad.join(model, evaluate=evaluate, state={"optimizer": optimizer}) as run:  # comlad
+    with comlad.join(  # comlad
+        model,
+        evaluate=evaluate,
+        state={"optimizer": optimizer},
+        accept_changes=["devices.count"],  # the optimizer stays valid if a site is added
+    ) as run:  # comlad
         own = slice(run.device, 1500, run.device_count)  # comlad
         dataset = TensorDataset(images[own], labels[own])
         sampler = DistributedSampler(dataset)

@@ -47,7 +47,13 @@ def main():
         return {"accuracy": (predictions == labels[1500:]).float().mean()}
 
     # Join with the plain model. Opacus's wrapper shares its parameters, but renames them.
-    with comlad.join(model, evaluate=evaluate) as run:  # comlad
+    with comlad.join(  # comlad
+        model,
+        evaluate=evaluate,
+        # The spent budget survives restarts. The generators are seeded anew at each start.
+        never_undo={"accountant": engine.accountant},
+        accept_changes=["devices.count"],  # the budget stays spent if a site is added
+    ) as run:  # comlad
         train_set = train_set[run.device :: run.device_count]  # comlad
         private_model, optimizer, loader = engine.make_private(
             module=model,

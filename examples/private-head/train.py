@@ -39,8 +39,13 @@ def main():
         predictions = model(images[1500:]).argmax(1)
         return {"accuracy": (predictions == labels[1500:]).float().mean()}
 
-    state = {"optimizer": optimizer}  # survives restarts, as the head does
-    with comlad.join(model, evaluate=evaluate, keep_local=["head.*"], state=state) as run:  # comlad
+    with comlad.join(  # comlad
+        model,
+        evaluate=evaluate,
+        keep_local=["head.*"],
+        state={"optimizer": optimizer},  # survives restarts, as the head does
+        accept_changes=["devices.count"],  # both stay valid if a site is added
+    ) as run:  # comlad
         train_set = train_set[run.device :: run.device_count]  # comlad
         loader = DataLoader(train_set, batch_size=16, shuffle=True)
         for round in run:  # comlad

@@ -93,7 +93,12 @@ def main():
     def score(model):
         return evaluate(model, test_loader)
 
-    with comlad.join(model, evaluate=score, state={"optimizer": optimizer}) as run:  # comlad
+    with comlad.join(  # comlad
+        model,
+        evaluate=score,
+        state={"optimizer": optimizer},
+        accept_changes=["devices.count"],  # the optimizer stays valid if a site is added
+    ) as run:  # comlad
         train_set = Subset(train_set, range(run.device, len(train_set), run.device_count))  # comlad
         loader = DataLoader(train_set, batch_size=32, shuffle=True, num_workers=2)
         for round in run:  # comlad
