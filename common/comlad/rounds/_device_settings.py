@@ -82,8 +82,9 @@ class Devices(Validated):
             work. With "wait", the start and the final model also wait without limit for the devices
             in `always_await`, or for all devices if `quorum` requires all.
         repeats: The number of times that "repeat" may extend a round before the run is stopped.
-            If a script has skipped the round and at most f other devices are missing, the round is
-            skipped instead.
+            Without `per_round`, the count starts again whenever a missing device computes or
+            transfers data. If a script has skipped the round and at most f other devices are
+            missing, the round is skipped instead.
         missing: How a missing device is counted. "slow" assumes that it is honest, so f stays the
             same, and a round needs more than 2f updates. "fault" assumes that it is Byzantine, and
             lowers f; during an outage, attackers can then train the model alone.

@@ -11,6 +11,10 @@ If a round has too few updates at its deadline, [devices] too_few decides whethe
 round, pause it without limit, skip it, or end the run. A round is not skipped before its deadline,
 because attackers could otherwise use up all rounds with invalid replies. The exception is a round
 that the devices' training scripts have declined.
+
+A device that declines may be an attacker, so it must not end the wait for a device that the round
+needs. That wait has no limit while the device works. The server cannot tell this case from an
+honest script that declines while an attacker pretends to work, so it waits in both cases.
 """
 
 import math
@@ -223,7 +227,7 @@ class RoundWait:
         """Return True if the round may close without waiting for its deadline."""
         cohort = self._cohort
         if too_few is not None:
-            return not self.awaited and self._policy.is_declined(cohort)
+            return not self.awaited and self._is_lost_to_declines
         if not self.awaited or now >= self._budget_end:
             return True
         if self._settings.grace_factor is None:
@@ -283,13 +287,15 @@ class RoundWait:
             overdue = self._mark_late(now)
             if late := sorted(cohort.unanswered):
                 actions.append(DeadlineMissed(cohort.round, late, now - self.opened_at, overdue))
-        if too_few is None or self._is_skipped(now):
+        if too_few is None:
+            return [*actions, MayClose()]
+
+        if self._is_anyone_active(now) and not self._settings.skips_rounds:
+            self._repeats_left = self._settings.repeats  # only deadlines without progress count
+        if self._is_skipped(now):
             return [*actions, MayClose()]
 
         reason = f"round {cohort.round}: {too_few.reason}"
-        ends_in_skip = self._settings.skips_rounds or self._policy.may_be_held_up(cohort)
-        if self._is_anyone_active(now) and not ends_in_skip:
-            self._repeats_left = self._settings.repeats  # only deadlines without progress count
         may_extend = self._settings.too_few != "stop" and self._repeats_left > 0
         if not may_extend or not missing:
             if missing:
@@ -298,6 +304,12 @@ class RoundWait:
                 )
             return [*actions, Stop(RoundError(reason, code=too_few.code))]
 
+        if declined := sorted(cohort.with_status(ReplyStatus.DECLINED)):
+            reason += (
+                f"; some scripts ({join_names(declined)}) have skipped the round; to skip such "
+                'rounds without waiting, set [devices] too_few = "skip"'
+            )
+            missing = sorted(cohort.unanswered)
         actions.append(Extended(cohort.round, missing, reason, self._repeats_left))
         self._repeats_left -= 1
         self._extend(now)
@@ -317,14 +329,26 @@ class RoundWait:
         Otherwise a silent attacker could waste every round that also draws a slow honest device.
         """
         settings = self._settings
-        if self._policy.is_declined(self._cohort):
+        if self._is_lost_to_declines:
             return True
         if not settings.skips_rounds:
-            return self._policy.may_be_held_up(self._cohort) and not self._repeats_left
+            return self._policy.ends_in_skip(self._cohort) and not self._repeats_left
 
         allows_extension = settings.too_few == "repeat" and settings.deadline_s is None
         is_extended = allows_extension and self._repeats_left > 0 and self._is_anyone_active(now)
         return not is_extended
+
+    @property
+    def _is_lost_to_declines(self) -> bool:
+        """True if scripts have declined the round, and the replies in progress cannot save it."""
+        cohort = self._cohort
+        if not self._policy.is_declined(cohort):
+            return False
+        exchanges = self._exchanges
+        owing = {
+            each for each in cohort.unanswered if exchanges.connected.get(each) in exchanges.owed
+        }
+        return not owing or not self._policy.would_suffice(cohort, owing)
 
     def _mark_late(self, now: float) -> list[Process]:
         """Note that the awaited devices missed the deadline, so later rounds need not await them.

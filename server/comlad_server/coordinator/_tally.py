@@ -9,7 +9,7 @@ A *shortfall* is a reason why the updates do not suffice. The methods with that 
 their requirement is met.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -89,7 +89,7 @@ class TallyPolicy:
         counts = self._counts_of(cohort)
         # A round that may not be skipped closes only once it has its quorum. Do not check that
         # again, because a run may be replayed with a different quorum.
-        is_skippable = self.may_skip(cohort) or self.may_be_held_up(cohort)
+        is_skippable = self.may_skip(cohort) or self.ends_in_skip(cohort)
         if is_skippable or counts.accepted == 0:
             too_few = self._quorum_shortfall(counts) or self._always_await_shortfall(cohort)
             if too_few:
@@ -133,17 +133,26 @@ class TallyPolicy:
             return True
         return declined_count > self.devices.tolerated and not self.devices.waits_without_limit
 
-    def may_be_held_up(self, cohort: Cohort) -> bool:
-        """Return True if a device has declined, and all other missing devices may be attackers.
+    def ends_in_skip(self, cohort: Cohort) -> bool:
+        """Return True if a round is skipped instead of stopping the run once its repeats are over.
 
-        Such a round is skipped once its repeats are used up. Otherwise attackers could keep it open
-        forever, or stop the run at this round after every resume.
+        That requires an honest explanation: a script has declined, and all other missing devices
+        may be attackers. They could otherwise stop the run at this round after every resume.
         """
         declined_count = len(cohort.with_status(ReplyStatus.DECLINED))
         if declined_count == 0 or self.devices.too_few in ("stop", "wait"):
             return False
         silent_count = len(cohort.missing) - declined_count
-        return silent_count <= self.devices.tolerated
+        return silent_count <= self.devices.tolerated or self.is_declined(cohort)
+
+    def would_suffice(self, cohort: Cohort, devices: Set[int]) -> bool:
+        """Return True if the number of updates would suffice once these missing devices reply."""
+        counts = self._counts_of(cohort)
+        hoped_for = counts._replace(
+            accepted=counts.accepted + len(devices),
+            counted=len(cohort.counted | devices),
+        )
+        return self._unweighted_shortfall(hoped_for) is None
 
     def can_draw(self, available_count: int, excluded_count: int) -> bool:
         """Return True if a draw from the available devices gives enough updates if all reply."""

@@ -1,6 +1,7 @@
 """When a round closes, is extended or skipped, or ends the run."""
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -415,16 +416,13 @@ class TestTooFewReplies:
         assert len(driver.actions(events.Extended)) == 2
         driver.too_few()
 
-    @pytest.mark.parametrize("computes", [False, True])
-    def test_an_attacker_cannot_hold_up_a_round_that_a_script_declines(
-        self, computes: bool
-    ) -> None:
+    def test_a_silent_attacker_cannot_hold_up_a_round_that_a_script_declines(self) -> None:
         driver = Driver(count=4, tolerate=1, repeats=2).open()
         driver.reply(0, 1)
         driver.decline(2)
 
         for _ in range(3):
-            driver.work(3, 200, computes=computes)
+            driver.work(3, 200)
 
         assert driver.actions(events.MayClose)
         assert len(driver.actions(events.Extended)) == 2
@@ -471,6 +469,91 @@ class TestTooFewReplies:
         driver.error()
 
         assert driver.now == 7
+
+
+def computes_undisturbed(driver: Driver, device: int, seconds: int) -> bool:
+    """Let a device compute; return False if the round closes or the run stops in the meantime."""
+    for _ in range(seconds // 10):
+        if driver.wait(10) is not None:
+            return False
+        driver.handle(events.Working((device,)))
+    return True
+
+
+# Ways in which device 3 can withhold its update.
+WITHHOLDING: dict[str, Callable[[Driver], object]] = {
+    "declines": lambda driver: driver.decline(3),
+    "is silent": lambda driver: None,
+    "leaves": lambda driver: driver.leave(3),
+    "replies without an update": lambda driver: driver.handle(events.Replied([(3,)])),
+}
+
+
+class TestNeededSlowDevice:
+    """Devices 0 and 1 reply at once, device 2 is slow, and device 3 sends no update."""
+
+    def opened(self, count: int = 4, **keys: Any) -> Driver:
+        driver = Driver(count, tolerate=1, **keys).open()
+        driver.reply(0, 1)
+        return driver
+
+    @pytest.mark.parametrize("attack", WITHHOLDING)
+    @pytest.mark.parametrize(
+        ("keys", "seconds"),
+        [({}, 780), ({}, 3 * 3600), ({"repeats": 1}, 780), ({"deadline_s": 15.0}, 780)],
+    )
+    def test_is_awaited_while_it_computes(
+        self, attack: str, keys: dict[str, Any], seconds: int
+    ) -> None:
+        driver = self.opened(**keys)
+        WITHHOLDING[attack](driver)
+
+        assert computes_undisturbed(driver, 2, seconds)
+        driver.reply(2)
+
+        assert driver.proceeds_at() <= seconds + SILENCE_S
+        assert driver.tally().devices == (0, 1, 2)
+
+    @pytest.mark.parametrize("keys", [{}, {"deadline_s": 4.0}])
+    def test_is_awaited_even_if_an_honest_script_declines_too(self, keys: dict[str, Any]) -> None:
+        driver = self.opened(count=5, **keys)
+        driver.decline(3, 4)
+
+        assert computes_undisturbed(driver, 2, 780)
+        driver.reply(2)
+
+        assert driver.proceeds_at() == 780
+        assert driver.tally().devices == (0, 1, 2)
+
+    def test_is_not_awaited_if_its_update_could_not_save_the_round(self) -> None:
+        driver = Driver(4, tolerate=1).open()
+        driver.reply(0)
+        driver.decline(1, 3)
+
+        assert not computes_undisturbed(driver, 2, 780)
+        driver.too_few()
+
+    def test_is_given_up_ten_minutes_after_its_last_sign_of_work(self) -> None:
+        driver = self.opened()
+        driver.decline(3)
+        computes_undisturbed(driver, 2, 780)
+
+        assert 780 + 600 <= driver.proceeds_at() <= 780 + 720
+        driver.too_few()
+
+    def test_is_named_with_a_setting_that_ends_the_wait(self) -> None:
+        driver = self.opened()
+        driver.decline(3)
+        computes_undisturbed(driver, 2, 100)
+        notice = driver.actions(events.Extended)[-1]
+        assert notice.devices == [2]
+        assert 'too_few = "skip"' in notice.reason
+
+        driver = self.opened(too_few="skip")
+        driver.decline(3)
+
+        assert not computes_undisturbed(driver, 2, 100)
+        driver.too_few()
 
 
 def test_attackers_cannot_train_alone_while_the_honest_host_is_offline() -> None:
