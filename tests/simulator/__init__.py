@@ -4,9 +4,9 @@ The real server and the real device clients run in one thread, on a virtual cloc
 network. One seed determines the experiment, the attackers and the faults, so a failure replays
 exactly. Read the modules in this order:
 
-- `scenario`: the experiment and the sites of a seed;
-- `faults` and `attackers`: the accidents and the misuses of the protocol;
-- `oracles`: the promises, as checks;
+- `scenario` and `methods`: the experiment and the sites of a seed;
+- `faults`, `endings` and `attackers`: the accidents and the misuses of the protocol;
+- `oracles` and `limits`: the promises and their stated limits, as checks;
 - `simulation`: one run, from the first fault to the verdict;
 - `programs`, `network` and `machine`: the simulated world;
 - `bugs`: known bugs that can be put back, to test the simulator itself.

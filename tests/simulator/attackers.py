@@ -69,7 +69,12 @@ async def _work_forever(attacker: Attacker, call: Call, message: bytes) -> None:
 
 
 async def _decline(attacker: Attacker, call: Call, message: bytes) -> None:
-    await call.send(DECLINED)
+    """Decline as a script does, or omit the Declined, or claim to be working afterwards."""
+    manner = attacker.rng.choices(["proper", "unannounced", "working"], weights=[6, 1, 1])[0]
+    if manner != "unannounced":
+        await call.send(DECLINED)
+    if manner == "working":
+        await _work_forever(attacker, call, message)
     request = pb.TrainRequest.FromString(message)
     if request.HasField("reply"):
         del request.reply.parts[:]
@@ -99,7 +104,8 @@ async def _send_twice(attacker: Attacker, call: Call, message: bytes) -> None:
 async def _send_invalid_reply(attacker: Attacker, call: Call, message: bytes) -> None:
     request = pb.TrainRequest.FromString(message)
     for part in request.reply.parts:
-        part.values += b"!"
+        not_a_number = b"\xff" * len(part.values)
+        part.values = attacker.rng.choice([part.values + b"!", not_a_number])
     await call.send(request.SerializeToString() if request.HasField("reply") else message[:-1])
 
 

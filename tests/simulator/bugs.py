@@ -106,6 +106,17 @@ def _slow_site_dropped() -> _Patch:
     return patch.object(RoundWait, "_has_no_limit", lambda *_: False)
 
 
+def _decline_ends_wait() -> _Patch:
+    """Once a script has declined a round, the work of the other devices uses up its repeats."""
+    original = RoundWait._is_anyone_active
+
+    def is_anyone_active(wait: RoundWait, now: float) -> bool:
+        may_be_held_up = wait._policy.ends_in_skip(wait._cohort) and not wait._settings.skips_rounds
+        return original(wait, now) and not may_be_held_up
+
+    return patch.object(RoundWait, "_is_anyone_active", is_anyone_active)
+
+
 def _state_not_restored() -> _Patch:
     """A script continues with whatever state it has, whichever round the server sends."""
     return patch.object(ScriptProcess, "_restore_state", lambda _: None)
@@ -178,6 +189,7 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "unreported-delay": _unreported_delay,
     "endless-final-wait": _endless_final_wait,
     "slow-site-dropped": _slow_site_dropped,
+    "decline-ends-wait": _decline_ends_wait,
     "first-count-stays": _first_count_stays,
     "retired-update-stays-cached": _retired_update_stays_cached,
     "state-not-restored": _state_not_restored,

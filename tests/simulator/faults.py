@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass, field, replace
 from random import Random
 
+from comlad.errors import ConfigError
 from comlad.rounds.stages import ScriptSettings
 from simulator.machine import now
 from simulator.network import TIMEOUT_S
@@ -123,7 +124,8 @@ async def _crash_device(world: World) -> None:
 async def _queue_site(world: World) -> None:
     """End a site's job. The next job waits in a queue for longer than a round is repeated."""
     device = world.rng.choice(world.devices)
-    seconds = 900.0 if world.oracles.scenario.devices.get("too_few") == "wait" else 100.0
+    waits = world.oracles.scenario.devices.get("too_few") == "wait"
+    seconds = 900.0 if waits or world.rng.random() < 0.25 else 100.0
     world.log(f"queue {device.name} for {seconds} s")
     device.crash(seconds)
     await asyncio.sleep(seconds)
@@ -141,11 +143,11 @@ async def _replace_host(world: World) -> None:
 
 
 async def _crash_server(world: World) -> None:
-    seconds = min(world.draw_seconds(), 5.0)  # a longer outage only adds attempts to connect
+    seconds = world.draw_seconds()
     loses_power = world.rng.random() < 0.15
     world.log(f"{'power off' if loses_power else 'kill'} the server for {seconds} s")
     world.server.crash(seconds, loses_power=loses_power)
-    await asyncio.sleep(TIMEOUT_S if loses_power else seconds)
+    await asyncio.sleep(max(seconds, TIMEOUT_S) if loses_power else seconds)
 
 
 async def _terminate_server(world: World) -> None:
@@ -167,8 +169,7 @@ async def _change_settings(world: World) -> None:
 async def _replace_run(world: World) -> None:
     """Kill the server, and start the same experiment as a new run in a different directory."""
     server = world.server
-    # A new run waits for all devices, so a banned device that has exited would block it.
-    if not server.process.is_alive or "audit" in world.oracles.scenario.tables:
+    if not server.process.is_alive:
         return
     name = f"run from {now()}"
     seconds = min(world.draw_seconds(), 5.0)
@@ -185,10 +186,12 @@ async def _change_members(world: World) -> None:
     if not world.oracles.scenario.uses_scripts:
         return
     before = world.server.devices
-    # Without a replacement, enough sites must remain for the progress that the run had promised.
+    # Without a replacement, enough sites usually remain for the progress that was promised.
     requires_all = before.quorum == before.member_count
     quorum = 0 if requires_all else before.quorum or 0
     needed = max(3 * before.tolerated + 1, 2, before.per_round or 0, quorum + before.tolerated)
+    if rng.random() < 0.2:
+        needed = max(2 * before.tolerated + 1, 2, before.per_round or 0, quorum)
     adds = before.member_count <= needed or rng.random() < 0.5
     if world.oracles.scenario.codes_scripts:  # the number of subsets cannot change
         if before.member_count <= needed:
@@ -203,10 +206,13 @@ async def _change_members(world: World) -> None:
     new_quorum = count - len(retired) if requires_all else before.quorum
     if before.per_round and requires_all:
         new_quorum = before.quorum
+    try:
+        world.server.change_experiment(
+            devices=replace(before, count=count, retired=retired, quorum=new_quorum)
+        )
+    except ConfigError:  # for example, too few devices would remain for Krum
+        return
     world.log(f"set devices.count = {count} and retired = {list(retired)} for the next start")
-    world.server.change_experiment(
-        devices=replace(before, count=count, retired=retired, quorum=new_quorum)
-    )
 
     if adds:
         site = draw_new_site(rng, before.count, world.oracles.scenario)

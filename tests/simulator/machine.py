@@ -43,6 +43,11 @@ class Process:
         self.is_alive = True
         self.tasks: dict[asyncio.Task[Any], None] = {}  # an ordered set
 
+    @property
+    def is_current(self) -> bool:
+        """True in the code of this process."""
+        return _PROCESS.get() is self
+
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
         context = copy_context()
         context.run(_PROCESS.set, self)

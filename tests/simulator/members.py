@@ -39,6 +39,10 @@ class MemberOracle:
             return not self._retired.isdisjoint(site.devices)
         return "does not exist" in str(error) and site.devices[0] >= self._first_count
 
+    def skips_any(self, device: int, rounds: range) -> bool:
+        """Return True if a device's script calls `round.skip()` in one of these rounds."""
+        return any(round in rounds for round in self._sites[device].skips)
+
     def stepped(self, round: int, tally: Tally) -> None:
         if retired := self._retired.intersection(tally.devices):
             self._violate(f"the retired devices {sorted(retired)} count in round {round}")

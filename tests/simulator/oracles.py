@@ -24,16 +24,18 @@ from unittest.mock import patch
 import numpy as np
 from support.notices import codes
 
+from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Vector
 from comlad.errors import RoundError
 from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import ScriptError
-from comlad_server.coordinator import Coordinator, ReplyStatus, Tally
+from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
 from comlad_server.records import RoundRecord
 from comlad_server.rounds import Replies
 from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.run_file import RUN_FILE
+from simulator.limits import honest_devices_suffice, wait_for_needed_device_s
 from simulator.machine import is_alive, now
 from simulator.members import MemberOracle
 from simulator.overlap import StartOracle
@@ -63,6 +65,7 @@ class _Round:
     tally: Tally | None = None
     replies: dict[int, bytes] = field(default_factory=dict)  # the accepted values, by device id
     honest_replied_at: float = 0.0  # the time of the last accepted honest reply
+    feigned_at: float = -math.inf  # when an attacker last claimed to be computing
 
 
 class Oracles:
@@ -92,8 +95,8 @@ class Oracles:
         self._honest = set(range(devices.count)) - self._attackers
         honest_sites = [site for site in scenario.sites if site.is_honest]
         self._honest_s = max(scenario.reply_s(site) for site in honest_sites)
-        self._declined_rounds = {round for site in honest_sites for round in site.skips}
         self._calm_from = math.inf
+        self._late_fault_calm_from = 0.0  # for a fault that `faults_ended` does not count
         self._changed = asyncio.Event()
 
         # The history of the run. A resumed server overwrites the rounds that it repeats.
@@ -117,11 +120,24 @@ class Oracles:
         self._is_training = False  # the latest round is open
         self._delay_s = 0.0  # the time that calm rounds have waited only for attackers
         self._warning_codes: list[str] = []
+        self._awaited_at_first_start: list[int] = []  # according to the log
 
     # The simulation reports these facts.
 
     def faults_ended(self, count: int) -> None:
         self._calm_from = now() + _RECONNECT_S + self._honest_s if count else 0.0
+        self._calm_from = max(self._calm_from, self._late_fault_calm_from)
+
+    def fault_ends_at(self, time: float) -> None:
+        """Note a fault that may strike after `faults_ended`."""
+        self._late_fault_calm_from = time + _RECONNECT_S + self._honest_s
+        self._calm_from = max(self._calm_from, self._late_fault_calm_from)
+
+    @property
+    def has_closed_last_round(self) -> bool:
+        if self._round is None or self._is_training:
+            return False
+        return bool(self._round.number + 1 >= self.scenario.tables["rounds"])
 
     def may_lose_state(self, site: Site) -> None:
         self.states.may_lose(site.devices)
@@ -137,8 +153,10 @@ class Oracles:
             if task not in self._tasks:
                 self._violate("assignment", f"device {device} has subsets or a mask of its own")
 
-    def device_computed(self, device: int, update: bytes, model: Vector) -> None:
-        self._bases[device, update].add(model.tobytes())
+    def device_computed(self, device: int, payload: Payload, model: Vector) -> None:
+        self._bases[device, bytes(payload.value_bytes)].add(model.tobytes())
+        if self.scenario.overlaps:
+            self._starts.computed(device, payload, len(model))
 
     def device_finished(self, site: Site) -> None:
         self._gone.update(site.devices)
@@ -167,6 +185,7 @@ class Oracles:
         self._is_training = False
         self._delay_s = 0.0
         self._warning_codes = []
+        self._awaited_at_first_start = []
 
     def server_logged(self, event: Mapping[str, Any]) -> None:
         kind = event["event"]
@@ -186,6 +205,8 @@ class Oracles:
             self._read_facts()
         elif kind == "warning":
             self._warning_codes.append(event["code"])
+        elif kind == "waiting" and "a first start waits for all" in event.get("advice", ""):
+            self._awaited_at_first_start = event["devices"]
         elif kind in ("started", "delivering", "checkpoint"):
             self._notify()
         elif kind == "finished" and self._round is not None:
@@ -204,6 +225,8 @@ class Oracles:
 
     def server_succeeded(self, summary: Mapping[str, Any]) -> None:
         self._check_training_took_place(summary)
+        if problem := _incomplete_results(self._directory):
+            self._violate("promise 4", problem)
         self._finish()
 
     def server_failed(self, error: RoundError) -> None:
@@ -215,7 +238,7 @@ class Oracles:
         if self._devices.waits_without_limit and "are back" in str(error):
             self._violate("promise 6", f"the run gave up instead of waiting: {error}")
         if self._round is not None and self._round.is_calm and self._is_training:
-            if self._must_progress and self._round.number not in self._declined_rounds:
+            if self._must_progress and not self._may_stop_run(self._round):
                 self._violate("promise 5", f"the run stopped without a fault: {error}")
             self._finish()
         elif not self._is_training:  # too many rounds were skipped, which each round has checked
@@ -233,7 +256,7 @@ class Oracles:
         limit_s = 3 * self._round_limit_s + 600  # an audit, a start and an ending take time too
         while (due := self._progress_expected_from + limit_s) > now():
             await asyncio.sleep(due - now())
-        if self._must_progress:
+        if self._must_progress and not self._may_wait_forever:
             self._violate("promise 5", f"no round has closed for {limit_s:.0f} s without faults")
         self._finish()
 
@@ -291,7 +314,10 @@ class Oracles:
                 self.subsets.accepted(device, bytes(values))
                 self._round.honest_replied_at = now()
 
-    def _handled(self, _: Any, coordinator: Coordinator, *__: Any) -> None:
+    def _handled(self, _: Any, coordinator: Coordinator, event: Any, *__: Any) -> None:
+        is_feigned = isinstance(event, events.Working) and event.process[0] in self._attackers
+        if is_feigned and self._round is not None:
+            self._round.feigned_at = now()
         if banned := self._honest.intersection(coordinator.roster.excluded):
             self._violate("promise 3", f"the honest devices {sorted(banned)} are excluded")
         if problem := _broken_invariant(coordinator):
@@ -345,7 +371,8 @@ class Oracles:
         if tally.f < worst:
             self._violate("promise 1", f"f = {tally.f}, but {f} attackers could hold {worst}")
         actual = sum(weights.get(device, 0) for device in self._attackers)
-        if actual > tally.f:
+        is_unlucky_draw = len(self._attackers & weights.keys()) > self._devices.tolerated_per_round
+        if actual > tally.f and not is_unlucky_draw:
             self._violate("promise 1", f"attackers hold {actual}, but the aggregator expects less")
 
     def _check_base_models(self, number: int, tally: Tally) -> None:
@@ -386,7 +413,46 @@ class Oracles:
 
     @property
     def _must_progress(self) -> bool:
-        return self.scenario.must_progress and not self._may_be_suspended and not self._gone
+        return self._honest_suffice() and not self._may_be_suspended and not self._gone
+
+    def _honest_suffice(self, skipping_count: int = 0) -> bool:
+        return honest_devices_suffice(
+            self._devices,
+            self._attackers,
+            uses_krum=self.scenario.uses_krum,
+            skipping_count=skipping_count,
+        )
+
+    def _needs_skipped_update(self, round: _Round) -> bool:
+        """Return True if honest scripts have skipped a round, and the rest may not suffice."""
+        skipping = self._skipping(round)
+        if not skipping:
+            return False
+        is_weighted = self.scenario.tables["problem"].get("weights") == "samples"
+        return is_weighted or not self._honest_suffice(len(skipping))
+
+    def _may_give_up_slow_site(self, round: _Round) -> bool:
+        """Return True if the settings limit the wait for a needed site, and the limit is over."""
+        limit_s = wait_for_needed_device_s(self._devices)
+        # A slow site may first have to finish an earlier round.
+        return 2 * self._honest_s > limit_s and now() - round.opened_at >= limit_s
+
+    def _may_stop_run(self, round: _Round) -> bool:
+        """Return True if the settings allow a calm round to stop the run."""
+        stops_on_request = self._devices.too_few == "stop" and self._needs_skipped_update(round)
+        return stops_on_request or self._may_give_up_slow_site(round)
+
+    @property
+    def _may_wait_forever(self) -> bool:
+        """True in the cases in which the threat model lets attackers block a run."""
+        round = self._round
+        if round is None:
+            awaited = self._awaited_at_first_start
+            return bool(awaited) and self._attackers.issuperset(awaited)
+        if not (self._is_training and self._attackers and self._needs_skipped_update(round)):
+            return False
+        is_feigning = now() - round.feigned_at < _SILENCE_S and not self._devices.skips_rounds
+        return is_feigning or self._devices.waits_without_limit
 
     @property
     def _progress_expected_from(self) -> float:
@@ -413,17 +479,22 @@ class Oracles:
         transfer_s = 64 * self.scenario.dimension / self._devices.min_bytes_per_s
         return (1 + _COMPUTATION_FACTOR) * honest_s + transfer_s + _SILENCE_S + _SLACK_S
 
+    @property
+    def _audit_s(self) -> float:
+        """The longest time for which an audit waits for the state of an attacker."""
+        return 2 * (self._devices.deadline_s or self._patience_s) + _SLACK_S
+
     def _check_step(self, round: _Round, skipped: str | None) -> None:
         """Promise 5: attackers cannot make the server skip a round."""
         devices = self._devices
-        may_lack_cache = devices.per_round and devices.max_staleness
-        if skipped and not may_lack_cache and not self._is_declined(round):
+        if not skipped or self._needs_skipped_update(round):
+            return
+        lacks_cache = devices.per_round and "have a cached update" in skipped
+        if not lacks_cache and not self._may_give_up_slow_site(round):
             self._violate("promise 5", f"a round was skipped without a fault: {skipped}")
 
     def _check_delay(self, round: _Round) -> None:
         """Promise 5: attackers delay a round only by the stated limit."""
-        if "audit" in self.scenario.tables:  # the round also waits for the previous audit
-            return
         seconds = now() - round.opened_at
         limit_s = self._round_limit_s
         if round.has_lagging_attacker and self._devices.deadline_s is None:
@@ -431,7 +502,9 @@ class Oracles:
         if (factor := self._devices.wait_budget) is not None and not self._is_declined(round):
             others_s = round.opened_at - self._started_at - self._delay_s + 2 * self._honest_s
             limit_s = min(limit_s, 2 * self._honest_s + factor * others_s + _SLACK_S)
-        if seconds > limit_s and not self._is_declined(round):
+        if "audit" in self.scenario.tables:
+            limit_s += self._audit_s
+        if seconds > limit_s and not self._needs_skipped_update(round):
             self._violate("promise 5", f"a round took {seconds:.0f} s, not at most {limit_s:.0f} s")
         if self._honest <= round.replies.keys() and not self._is_declined(round):
             self._delay_s += now() - round.honest_replied_at
@@ -440,12 +513,13 @@ class Oracles:
         """Promise 6: a round waits for every device if f = 0, and otherwise for listed ones."""
         devices = self._devices
         awaited = set(devices.always_await)
-        asks_for_speed = devices.deadline_s or devices.max_staleness or devices.wait_budget
+        asks_for_speed = devices.deadline_s or devices.grace_factor or devices.wait_budget
         if devices.tolerated == 0 and not asks_for_speed:
             awaited = self._honest
         if participants is not None:
             awaited = awaited.intersection(participants)
-        if (dropped := awaited - round.replies.keys()) and not self._is_declined(round):
+        dropped = awaited - round.replies.keys() - self._skipping(round)
+        if dropped and not self._needs_skipped_update(round):
             self._violate("promise 6", f"the round did not wait for devices {sorted(dropped)}")
 
     def _check_nobody_was_left_out(
@@ -457,7 +531,7 @@ class Oracles:
             return
         if skipped and not self._attackers and not devices.per_round:
             self._violate("promise 6", f"a round was skipped instead of waiting: {skipped}")
-        needed = set(devices.indispensable) - self._may_be_suspended
+        needed = (self._honest & devices.indispensable) - self._may_be_suspended
         if participants is not None:
             needed.intersection_update(participants)
         if not skipped and (dropped := needed - round.replies.keys()):
@@ -471,14 +545,22 @@ class Oracles:
             self._violate("promise 5", f"no warning explains a delay of {self._delay_s:.0f} s")
 
         seconds = now() - self._progressed_at
-        is_checked = last_round.is_calm and "audit" not in self.scenario.tables
-        if is_checked and seconds > self._patience_s + _SILENCE_S:
+        limit_s = self._patience_s + _SILENCE_S
+        if "audit" in self.scenario.tables:
+            limit_s += self._audit_s
+        awaits_attacker = not self._attackers.isdisjoint(self._devices.always_await)
+        awaits_attacker |= not self._attackers.isdisjoint(self._devices.indispensable)
+        if last_round.is_calm and seconds > limit_s and not awaits_attacker:
             self._violate("promise 5", f"the run ended {seconds:.0f} s after its last round")
 
     def _is_declined(self, round: _Round) -> bool:
         """Return True if an honest script has skipped a round whose update this one could use."""
+        return bool(self._skipping(round))
+
+    def _skipping(self, round: _Round) -> set[int]:
+        """The honest devices that have skipped a round whose update this one could use."""
         rounds = range(round.number - self._devices.max_staleness, round.number + 1)
-        return not self._declined_rounds.isdisjoint(rounds)
+        return {device for device in self._honest if self.members.skips_any(device, rounds)}
 
     def _notify(self) -> None:
         self._changed.set()
@@ -498,6 +580,16 @@ def _describe(tally: Tally | None) -> str:
     assert tally is not None
     weights = "" if tally.weights is None else f", weights {tally.weights.tolist()}"
     return f"devices {list(tally.devices)}, f = {tally.f}{weights}"
+
+
+def _incomplete_results(directory: Path) -> str | None:
+    """Describe a gap in the files of a finished run, if there is one."""
+    rounds = json.loads((directory / "summary.json").read_bytes())["rounds"]
+    lines = (directory / "rounds.jsonl").read_bytes().splitlines()
+    recorded = [json.loads(line)["round"] for line in lines]
+    if recorded != list(range(rounds)):
+        return f"the summary has {rounds} rounds, but rounds.jsonl has the rounds {recorded}"
+    return None
 
 
 def _observed(method: Any, observer: Any) -> Any:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 
+from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Vector
 from simulator.scenario import Scenario
 
@@ -15,19 +16,25 @@ class StartOracle:
     """Checks the models from which honest devices have computed their accepted updates.
 
     Args:
-        scenario: Its run must send float64 values without compression.
+        scenario: Its model must have float64 values.
         violate: Called with the description of a violation.
     """
 
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._violate = violate
-        self._sends_increments = scenario.tables["estimator"]["kind"] in ("ef21", "byz-dm21")
+        self._sends_increments = scenario.estimator in ("ef21", "byz-dm21")
         self._rate = scenario.tables.get("step", {}).get("learning_rate", 1.0)
+        self._vectors: dict[tuple[int, bytes], Vector] = {}  # by device id and update
         self._used: dict[int, Mapping[int, bytes]] = {}  # the replies in each round's step
         self._may_lose: set[int] = set()
 
     def may_lose(self, devices: Collection[int]) -> None:
         self._may_lose.update(devices)
+
+    def computed(self, device: int, payload: Payload, dimension: int) -> None:
+        vector = np.empty(dimension)
+        payload.write_to(vector)
+        self._vectors[device, bytes(payload.value_bytes)] = vector
 
     def closed(self, round: int, used: Mapping[int, bytes]) -> None:
         self._used[round] = used
@@ -50,4 +57,4 @@ class StartOracle:
     def _decoded(self, round: int, device: int) -> Vector:
         first = 0 if self._sends_increments else round
         replies = [self._used[each].get(device) for each in range(first, round + 1)]
-        return np.asarray(sum(np.frombuffer(reply) for reply in replies if reply is not None))
+        return np.asarray(sum(self._vectors[device, reply] for reply in replies if reply))

@@ -7,7 +7,7 @@ they were at that moment, whatever the cleanup code of the killed process writes
 import asyncio
 import shutil
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
@@ -121,13 +121,18 @@ class Program:
 
 
 class Server(Program):
-    """`comlad-server --resume`."""
+    """`comlad-server --resume`.
+
+    Attributes:
+        after_event: Called after each event in the server's log.
+    """
 
     def __init__(
         self, prepared: PreparedRun, directory: Path, oracles: Oracles, trace: Trace
     ) -> None:
         super().__init__("server", directory, oracles, trace)
         self.listener = Listener(self.process)
+        self.after_event: Callable[[], None] = lambda: None
         self._prepared = prepared
         self._stop: asyncio.Future[str] = asyncio.Future()
 
@@ -191,6 +196,7 @@ class Server(Program):
         if is_alive():
             self._trace.add_event(event)
             self._oracles.server_logged(event)
+            self.after_event()
 
     def _disconnect(self, peers_notice_s: float) -> None:
         self.listener.crash(peers_notice_s)
@@ -227,6 +233,8 @@ class Device(Program):
     async def connect(self) -> Connection | None:
         """Try once to open a connection."""
         attacker = self._attacker
+        while self.site.stays_away:
+            await asyncio.sleep(3600)
         if attacker is not None and attacker.wants_to_stay_away:
             while self._server.has_checkpoint:  # a first start may wait for everybody
                 await asyncio.sleep(60)
@@ -240,7 +248,7 @@ class Device(Program):
     async def _run(self) -> bool:
         site = self.site
         scenario = self._oracles.scenario
-        has_estimator = scenario.tables["estimator"]["kind"] != "plain"
+        has_estimator = scenario.estimator != "plain"
         has_state = site.keeps_state or has_estimator or scenario.overlaps
         scripts = _Launcher(site, self._oracles)
         options = _Options(
@@ -348,7 +356,12 @@ class _Trainer(Trainer):
                 continue
             update = bytes(payload.value_bytes)
             model = script.trained_from if isinstance(script, _Script) else models[slot]
-            self.oracles.device_computed(device, update, model)
+            # Error feedback may move the start away from the model that the server has sent.
+            base = batch.of_device(slot).model
+            estimator = group.method.estimator
+            if np.array_equal(model, estimator.start_model(base, states[slot])):
+                model = base
+            self.oracles.device_computed(device, payload, model)
             if not isinstance(script, _Script):
                 continue
             self.oracles.facts.trained(device, update, script.known_facts)

@@ -1,11 +1,11 @@
 """Draw the experiment and the sites of a seed. Models are tiny and runs are short, for speed."""
 
 from dataclasses import dataclass, replace
-from pathlib import Path
 from random import Random
 from typing import Any
 
 from simulator.attackers import TACTICS
+from simulator.methods import VALIDATION_LOSS, draw_method, is_accepted
 
 _Table = dict[str, Any]
 
@@ -15,7 +15,8 @@ _MIN_MASKED_DIMENSION = 32  # a smaller model is shorter than a few changes to i
 _LARGE_DIMENSION = 9000
 _HONEST_SAMPLES = 300
 _NNM_AND_TRIMMED_MEAN = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
-_VALIDATION_FILE = Path(__file__).with_name("validation.py")
+# Longer than the default repeats of a round last.
+VERY_SLOW_S = 780.0
 
 
 @dataclass(frozen=True)
@@ -30,6 +31,7 @@ class Site:
         keeps_state: Its script passes `state=`.
         reads_early: Its script reads `run.config` only before its loop.
         keeps_running: It runs with --keep-running.
+        stays_away: The attacker never connects, not even for a first start.
     """
 
     devices: tuple[int, ...]
@@ -44,6 +46,7 @@ class Site:
     keeps_state: bool = False
     reads_early: bool = False
     keeps_running: bool = False
+    stays_away: bool = False
 
     def samples_in(self, round: int) -> int:
         return self.samples[round % len(self.samples)]
@@ -77,7 +80,7 @@ class Scenario:
 
     @property
     def overlaps(self) -> bool:
-        return "overlap" in self.devices
+        return "overlap" in self.devices or self.tables.get("preset") == "streaming-diloco"
 
     @property
     def codes_scripts(self) -> bool:
@@ -89,13 +92,13 @@ class Scenario:
         return {device for site in self.sites if not site.is_honest for device in site.devices}
 
     @property
-    def must_progress(self) -> bool:
-        """True if the honest devices alone suffice for every round, as promise 5 requires."""
-        devices = self.devices
-        f = devices["tolerate"]
-        uses_krum = self.tables.get("aggregator") == {"kind": "krum"}
-        needed = 2 * f + 3 if uses_krum else 2 * f + 1
-        return bool(devices.get("per_round", devices["count"]) - f >= needed)
+    def uses_krum(self) -> bool:
+        return bool(self.tables.get("aggregator") == {"kind": "krum"})
+
+    @property
+    def estimator(self) -> str | None:
+        """The kind of the estimator; None if a preset chooses it."""
+        return str(self.tables["estimator"]["kind"]) if "estimator" in self.tables else None
 
     def reply_s(self, site: Site) -> float:
         """An upper bound on the time that a site needs for a round without faults."""
@@ -137,16 +140,19 @@ def draw_scenario(seed: int) -> Scenario:
     if devices["tolerate"] and rng.random() < 0.15:
         devices["always_await"] = [rng.choice(honest)]
 
+    tables, dimension = draw_method(seed, tables, dimension)
+    tables = _draw_risky_setting(Random(f"risky setting {seed}"), tables, dimension, attackers)
+
     groups = _draw_groups(rng, honest, uses_scripts) + _draw_groups(rng, attackers, uses_scripts)
     sites = [_draw_site(rng, group, group[0] in attackers, tables) for group in sorted(groups)]
+    sites = _draw_hard_case(Random(f"hard case {seed}"), sites, tables)
     return Scenario(tables, tuple(sites), dimension, checkpoint_every=rng.choice([1, 2, 3]))
 
 
 def draw_new_site(rng: Random, device: int, scenario: Scenario) -> Site:
     """An honest site that joins in the middle of a run; no slower than the slowest honest site."""
     template = rng.choice([site for site in scenario.sites if site.is_honest])
-    # Only an always-awaited template may be slower than the run's deadline.
-    return replace(template, devices=(device,), compute_s=min(template.compute_s, 0.7), skips=())
+    return replace(template, devices=(device,))
 
 
 def _draw_devices(rng: Random) -> _Table:
@@ -170,9 +176,9 @@ def _draw_devices(rng: Random) -> _Table:
         devices["too_few"] = rng.choice(["skip", "stop"])
     elif rng.random() < 0.15:
         devices["too_few"] = "wait"
-        if f == 0 and "per_round" not in devices:  # an attacker could hold up such a run forever
+        if f == 0 and "per_round" not in devices:  # for f > 0, see `_draw_risky_setting`
             devices["quorum"] = count
-    if "per_round" not in devices and rng.random() < 0.5:  # a sampled round needs its repeats
+    if "per_round" not in devices and rng.random() < 0.5:  # see `_draw_risky_setting`
         devices["repeats"] = rng.randint(1, 2)
     return devices
 
@@ -244,7 +250,7 @@ def _draw_validation(rng: Random, tables: _Table) -> None:
     )
     if is_possible and rng.random() < 0.25:
         tables["aggregator"] = {"kind": "validated-weights"}
-        tables["problem"]["validation"] = f"{_VALIDATION_FILE}:distance_from_one"
+        tables["problem"]["validation"] = VALIDATION_LOSS
 
 
 def _draw_default_defense(rng: Random, tables: _Table) -> None:
@@ -280,6 +286,53 @@ def _draw_shared_mask(rng: Random, tables: _Table) -> None:
     problem["dimension"] = max(problem["dimension"], _MIN_MASKED_DIMENSION)
 
 
+def _draw_risky_setting(
+    rng: Random, tables: _Table, dimension: int, attackers: list[int]
+) -> _Table:
+    """In some experiments, add a setting under which the threat model promises less progress."""
+    devices = tables["devices"]
+    drawn_count = devices.get("per_round", devices["count"])
+    settings: list[_Table] = [
+        {"quorum": drawn_count},
+        {"quorum": drawn_count, "too_few": "wait"},
+        {"always_await": attackers[:1]},
+        {"per_round": rng.randint(1, devices["count"] - 1)},
+        {"per_round": drawn_count, "repeats": rng.randint(1, 2)},
+        {"repeats": 0},
+        {"wait_budget": 1.0},
+        {"grace": 1.5},
+    ]
+    if rng.random() >= 0.15:
+        return tables
+    variant = tables | {"devices": devices | rng.choice(settings)}
+    return variant if is_accepted(variant, dimension) else tables
+
+
+def _draw_hard_case(rng: Random, sites: list[Site], tables: _Table) -> list[Site]:
+    """In some experiments, make rounds depend on a site that is very slow, skips or is absent.
+
+    The server cannot tell the first two cases apart: one site declines, and another one works.
+    """
+    honest = rng.choice([site for site in sites if site.is_honest])
+    attackers = [site for site in sites if not site.is_honest]
+    uses_scripts = tables["problem"]["kind"] == "external"
+    changed: dict[Site, Site] = {}
+
+    share = rng.random()
+    if share < (0.05 if uses_scripts else 0.015):
+        changed[honest] = replace(honest, compute_s=VERY_SLOW_S)
+        tactic = rng.choice(["decline", "decline", "decline", "silence", "vanish"])
+        changed |= {site: replace(site, tactics=(tactic,)) for site in attackers}
+    elif share < 0.1 and uses_scripts:
+        skips = rng.sample(range(tables["rounds"]), rng.randint(1, 2))
+        changed[honest] = replace(honest, skips=tuple(skips))
+        tactic = rng.choice(["endless working", "silence", "decline"])
+        changed |= {site: replace(site, tactics=(tactic,)) for site in attackers}
+    elif share > 0.98:
+        changed = {site: replace(site, stays_away=True) for site in attackers}
+    return [changed.get(site, site) for site in sites]
+
+
 def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tuple[int, ...]]:
     """Divide devices among processes. A script has a process of its own."""
     groups: list[tuple[int, ...]] = []
@@ -294,14 +347,9 @@ def _draw_groups(rng: Random, devices: list[int], uses_scripts: bool) -> list[tu
 def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _Table) -> Site:
     devices = tables["devices"]
     compute_s = rng.choice([0.0, 0.0, 0.1, 0.7])
-    # Some settings ask the server to give up on slow sites, even if a round needs them.
-    is_impatient = "deadline_s" in devices or devices.get("too_few") in ("skip", "stop")
-    if tables["problem"]["kind"] == "external" and "repeats" in devices:
-        is_impatient = True  # if an attacker declines, the wait ends with the repeats
     is_awaited = not set(group).isdisjoint(devices.get("always_await", ()))
     slow_share = 0.2 if is_awaited or devices["tolerate"] == 0 else 0.03
-    is_fully_awaited = set(group) <= set(devices.get("always_await", ()))
-    if (is_fully_awaited or not is_impatient) and rng.random() < slow_share:
+    if rng.random() < slow_share:
         compute_s = rng.choice([15.0, 90.0])
 
     samples: tuple[int, ...] = (0,)
@@ -310,9 +358,7 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         drawn = rng.choices(factors, k=rng.choice([1, 2, 6]))
         samples = tuple(int(_HONEST_SAMPLES * factor) for factor in drawn)
     skips: tuple[int, ...] = ()
-    # Without a limit, a silent attacker could hold up a round that an honest script has skipped.
-    may_skip = devices.get("too_few") != "wait" or devices["tolerate"] == 0
-    if tables["problem"]["kind"] == "external" and may_skip and rng.random() < 0.05:
+    if tables["problem"]["kind"] == "external" and rng.random() < 0.05:
         skips = (rng.randrange(tables["rounds"]),)
 
     tactics = rng.sample(sorted(TACTICS), rng.randint(1, 3)) if is_attacker else []

@@ -5,25 +5,23 @@ import logging
 import os
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
-import numpy as np
-
-from comlad import save_initial
-from comlad.experiment import read_experiment
-from comlad_server.setup import PreparedRun, prepare
 from simulator.auditor_faults import FaultyAuditor
 from simulator.bugs import BUGS
 from simulator.datasets import changing_datasets
+from simulator.endings import crash_after_last_round
 from simulator.faults import World, inject_faults
 from simulator.machine import StuckError, is_alive, virtual_machine
+from simulator.methods import prepare_in
 from simulator.oracles import Oracles
 from simulator.programs import Device, Server
-from simulator.scenario import Scenario, draw_scenario
+from simulator.scenario import VERY_SLOW_S, Scenario, draw_scenario
 from simulator.trace import Trace
 
 # A file system in memory, where there is one.
@@ -65,6 +63,7 @@ def _simulate(seed: int) -> Result:
         TemporaryDirectory(dir=_DISKS) as disks,
         _without_logs(),
         changing_datasets(seed),
+        _with_fewer_measurements(scenario),
         virtual_machine(seed) as loop,
     ):
         try:
@@ -78,7 +77,7 @@ def _simulate(seed: int) -> Result:
 
 
 async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
-    prepared = _prepare(scenario, disks)
+    prepared = prepare_in(disks, scenario.tables, scenario.dimension)
     oracles = Oracles(scenario, prepared.experiment.devices, trace)
     server = Server(prepared, disks / "server", oracles, trace)
     devices = [Device(site, server, disks / site.name, oracles, trace) for site in scenario.sites]
@@ -97,7 +96,8 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
         await oracles.watch_progress()
 
     asyncio.get_running_loop().set_exception_handler(on_exception)
-    with server.without_sockets(), oracles.observing(), auditor.installed():
+    ending = crash_after_last_round(scenario.tables["seed"], world)
+    with server.without_sockets(), oracles.observing(), auditor.installed(), ending:
         for program in [server, *devices]:
             program.start()
         driver = asyncio.create_task(disturb_and_watch())
@@ -113,13 +113,11 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
     return oracles.verdict.result()
 
 
-def _prepare(scenario: Scenario, disks: Path) -> PreparedRun:
-    tables = dict(scenario.tables)
-    if scenario.uses_scripts:
-        initial = disks / tables["problem"]["initial"]
-        save_initial({"weight": np.zeros(scenario.dimension)}, initial)
-        tables["problem"] = tables["problem"] | {"initial": str(initial)}
-    return prepare(read_experiment(tables))
+def _with_fewer_measurements(scenario: Scenario) -> AbstractContextManager[object]:
+    """Measure transfers less often than once a second if rounds take hours of virtual time."""
+    if max(site.compute_s for site in scenario.sites) < VERY_SLOW_S:
+        return nullcontext()
+    return patch("comlad_server.event_loop._waiting._MEASUREMENT_INTERVAL_S", 10.0)
 
 
 async def _cancel_other_tasks() -> None:

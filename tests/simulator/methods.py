@@ -1,0 +1,125 @@
+"""Draw a preset, a compressor and an aggregator for an experiment.
+
+Presets and compressors come from their registries, so a new one is simulated without a change here.
+A draw lists its variants of the experiment, and the first one that comlad accepts is used. Only
+comlad's own refusals thus limit the combinations.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import numpy as np
+
+from comlad import save_initial
+from comlad.algorithms.compression import COMPRESSORS
+from comlad.errors import ConfigError
+from comlad.experiment import read_experiment
+from comlad.experiment._presets import PRESETS
+from comlad_server.setup import PreparedRun, prepare
+
+Tables = dict[str, Any]
+
+VALIDATION_LOSS = f"{Path(__file__).with_name('validation.py')}:distance_from_one"
+# The oracles identify an update by its bytes, so a compressed update needs several values.
+_MIN_COMPRESSED_DIMENSION = 256
+_REQUIRED_KEYS: dict[str, Tables] = {
+    "qsgd": {"levels": 64},
+    "random-sparsification": {"keep": 0.75},
+    "round-robin": {"keep": 0.25},
+    "top-k": {"keep": 0.25},
+}
+_PRESET_TABLES = ("preset", "aggregator", "estimator", "compressor", "step", "downlink")
+_CLASSES = 2
+_SAMPLES = 40
+
+
+def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]:
+    """Vary the method of some experiments; return the tables and the dimension of the model."""
+    rng = Random(f"method {seed}")
+    draws = [None, _with_preset, _with_compressor, _with_different_aggregator]
+    (draw,) = rng.choices(draws, weights=[50, 22, 15, 13])
+    if draw is None:
+        return tables, dimension
+
+    new_dimension = dimension
+    if draw is not _with_different_aggregator:
+        new_dimension = max(dimension, _MIN_COMPRESSED_DIMENSION)
+    resized = dict(tables)
+    if "dimension" in tables["problem"]:
+        resized["problem"] = tables["problem"] | {"dimension": new_dimension}
+
+    for variant in draw(rng, resized):
+        if is_accepted(variant, new_dimension):
+            return variant, new_dimension
+    return tables, dimension
+
+
+def is_accepted(tables: Tables, dimension: int) -> bool:
+    """Return True if a server would start with this experiment."""
+    with TemporaryDirectory() as directory:
+        try:
+            prepare_in(Path(directory), tables, dimension)
+        except ConfigError:
+            return False
+    return True
+
+
+def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
+    """Write the files that an experiment names into a directory, and prepare its run."""
+    problem = dict(tables["problem"])
+    if "initial" in problem:
+        problem["initial"] = str(directory / problem["initial"])
+        save_initial({"weight": np.zeros(dimension)}, problem["initial"])
+    if "data" in problem:
+        rng = np.random.default_rng(tables["seed"])
+        for key in ("data", "validation"):
+            problem[key] = str(directory / problem[key])
+            features = rng.normal(size=(_SAMPLES, dimension // _CLASSES - 1))
+            np.savez(problem[key], x=features, y=np.arange(_SAMPLES) % _CLASSES)
+    return prepare(read_experiment(tables | {"problem": problem}))
+
+
+def _with_preset(rng: Random, tables: Tables) -> Iterator[Tables]:
+    """A preset with its defaults, and then with the keys that some presets require."""
+    variant = _without(tables, *_PRESET_TABLES) | {"preset": rng.choice(list(PRESETS.builtin))}
+    problem = _without(tables["problem"], "validation")
+    if problem["kind"] == "external":
+        validated = problem | {"validation": VALIDATION_LOSS}
+    else:
+        variant["local"] = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}}
+        validated = {"kind": "softmax-regression", "data": "data.npz", "validation": "held.npz"}
+
+    # Streaming switches on overlap, which excludes audits and some ways to choose devices.
+    simple = _without(variant, "audit", "coding")
+    simple["devices"] = _without(tables["devices"], "per_round", "max_staleness", "overlap")
+    for each in (variant, simple):
+        yield each | {"problem": problem}
+        yield each | {"problem": validated}
+        yield each | {"problem": problem, "aggregator": {"kind": "median"}}
+
+
+def _with_compressor(rng: Random, tables: Tables) -> Iterator[Tables]:
+    """A compressor with the experiment's estimator, or else with one that accepts it."""
+    kind = rng.choice(list(COMPRESSORS.builtin))
+    variant = tables | {"compressor": {"kind": kind, **_REQUIRED_KEYS.get(kind, {})}}
+    yield variant
+    for estimator in rng.sample(["ef21", "ef14", "plain"], 3):
+        yield variant | {"estimator": {"kind": estimator}}
+    yield variant | {"estimator": {"kind": "plain", "biased": True}}
+
+
+def _with_different_aggregator(rng: Random, tables: Tables) -> Iterator[Tables]:
+    """The default aggregator, or one that ignores f or needs many devices."""
+    variant = _without(tables, "aggregator", "preset")  # fedavg would require a named aggregator
+    variant["problem"] = _without(tables["problem"], "validation")
+    variant.setdefault("step", {"learning_rate": 1.0})
+    if kind := rng.choice([None, None, None, "mean", "krum"]):
+        yield variant | {"aggregator": {"kind": kind}}
+    yield variant
+
+
+def _without(table: Tables, *keys: str) -> Tables:
+    return {key: value for key, value in table.items() if key not in keys}

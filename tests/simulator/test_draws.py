@@ -1,0 +1,82 @@
+"""The simulator draws the cases that it claims to cover."""
+
+import pytest
+
+from comlad.algorithms.compression import COMPRESSORS
+from comlad.experiment._presets import PRESETS
+from simulator.endings import may_crash_after_last_round
+from simulator.scenario import Scenario, draw_scenario
+from simulator.simulation import simulate
+
+pytestmark = pytest.mark.long
+
+_SEEDS = range(500)
+
+
+@pytest.fixture(scope="module")
+def scenarios() -> list[Scenario]:
+    return [draw_scenario(seed) for seed in _SEEDS]
+
+
+@pytest.fixture(params=["scripts", "built-in problems"])
+def of_one_kind(request: pytest.FixtureRequest, scenarios: list[Scenario]) -> list[Scenario]:
+    return [each for each in scenarios if each.uses_scripts == (request.param == "scripts")]
+
+
+def test_draws_every_preset_with_its_own_method(of_one_kind: list[Scenario]) -> None:
+    presets = {each.tables["preset"] for each in of_one_kind if each.estimator is None}
+
+    assert presets == PRESETS.builtin.keys()
+
+
+def test_draws_every_compressor(scenarios: list[Scenario]) -> None:
+    compressed = [each for each in scenarios if "compressor" in each.tables]
+
+    assert {each.tables["compressor"]["kind"] for each in compressed} == COMPRESSORS.builtin.keys()
+    assert {each.uses_scripts for each in compressed} == {False, True}
+
+
+def test_draws_the_default_aggregator_with_and_without_attackers(
+    of_one_kind: list[Scenario],
+) -> None:
+    defaults = [each for each in of_one_kind if not each.tables.keys() & {"aggregator", "preset"}]
+
+    cases = {(each.devices["tolerate"] > 0, bool(each.attackers)) for each in defaults}
+
+    assert cases == {(False, False), (True, False), (True, True)}
+
+
+def test_draws_honest_sites_that_need_more_than_ten_minutes(of_one_kind: list[Scenario]) -> None:
+    attacked = [each for each in of_one_kind if each.attackers]
+
+    assert any(site.is_honest and site.compute_s > 700 for each in attacked for site in each.sites)
+
+
+def test_draws_an_honest_skip_while_an_attacker_feigns_work(scenarios: list[Scenario]) -> None:
+    with_skips = [each for each in scenarios if any(s.is_honest and s.skips for s in each.sites)]
+
+    assert any("endless working" in site.tactics for each in with_skips for site in each.sites)
+
+
+def test_kills_the_server_in_every_stage_of_its_ending() -> None:
+    unseen = {"no results", "model", "summary", "delivery"}
+
+    for seed in filter(may_crash_after_last_round, _SEEDS):
+        unseen.discard(_stage_of_last_crash(simulate(seed).trace))
+        if not unseen:
+            break
+
+    assert not unseen
+
+
+def _stage_of_last_crash(trace: list[str]) -> str:
+    """The progress of the server's ending when it was killed; empty if it was not killed then."""
+    is_delivering = False
+    for line in trace:
+        is_delivering |= "logs delivering" in line
+        if "after its last round" not in line:
+            continue
+        if "summary.json" in line:
+            return "delivery" if is_delivering else "summary"
+        return "model" if "model.npy" in line else "no results"
+    return ""
