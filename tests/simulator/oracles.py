@@ -120,6 +120,7 @@ class Oracles:
         self._is_training = False  # the latest round is open
         self._delay_s = 0.0  # the time that calm rounds have waited only for attackers
         self._warning_codes: list[str] = []
+        self._is_first_start = True  # the server has no checkpoint
         self._awaited_at_first_start: list[int] = []  # according to the log
 
     # The simulation reports these facts.
@@ -185,6 +186,7 @@ class Oracles:
         self._is_training = False
         self._delay_s = 0.0
         self._warning_codes = []
+        self._is_first_start = not any(directory.glob("checkpoints/round-*.npz"))
         self._awaited_at_first_start = []
 
     def server_logged(self, event: Mapping[str, Any]) -> None:
@@ -205,7 +207,7 @@ class Oracles:
             self._read_facts()
         elif kind == "warning":
             self._warning_codes.append(event["code"])
-        elif kind == "waiting" and "a first start waits for all" in event.get("advice", ""):
+        elif kind == "waiting" and self._is_first_start and self._devices.quorum is None:
             self._awaited_at_first_start = event["devices"]
         elif kind in ("started", "delivering", "checkpoint"):
             self._notify()
