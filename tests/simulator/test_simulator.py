@@ -15,8 +15,17 @@ _MAX_SEEDS = 3000
 # The search for a rare bug starts at a seed that has found it, which saves minutes.
 _FIRST_SEEDS = {
     "ban-for-missing-state": 579,
-    "result-of-older-model": 520,
+    "decline-ends-wait": 433,
+    "endless-final-wait": 338,
+    "outdated-script-continues": 80,
+    "result-of-older-model": 485,
+    "result-of-older-settings": 84,
     "resume-waits-for-everybody": 208,
+    "retired-update-stays-cached": 304,
+    "script-enters-next-run": 29,
+    "slow-site-dropped": 97,
+    "unnoticed-skips": 683,
+    "unreported-delay": 140,
 }
 
 
