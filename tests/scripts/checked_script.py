@@ -21,7 +21,10 @@ def main(options: list[str]) -> None:
     master = model["w"].copy()
     momentum = np.zeros_like(master)
     unseeded = np.random.default_rng()
-    state = {"momentum": momentum, "master": master}
+    local = np.random.default_rng(0)
+    state: dict[str, Any] = {"momentum": momentum, "master": master}
+    if "save-generator" in options:
+        state["generator"] = local
     if "forget" in options:
         del state["momentum"]
 
@@ -29,14 +32,21 @@ def main(options: list[str]) -> None:
         print("joined as", run.device, "of", run.device_count, "with", dict(run.config))
         if "seed-once" in options:
             np.random.seed(run.seed)  # noqa: NPY002 (scripts use it)
-        for round in run:
+        epoch: list[Any] = []  # the batches that remain
+        for count, round in enumerate(run):
+            if "seed-first-round" in options and count == 0:
+                np.random.seed(run.seed)  # noqa: NPY002 (scripts use it)
             if "seed-each-round" in options:
                 np.random.seed(round.seed)  # noqa: NPY002 (scripts use it)
             if "raise" in options and round.number == 1:
                 raise ValueError("the disk is full")
             weights = master if "copy" in options else model["w"]
             normal = unseeded.normal if "unseeded" in options else np.random.normal
-            momentum[...] = 0.9 * momentum + normal(1, 1, 2000)
+            if "local" in options:
+                normal = local.normal
+            if not epoch:
+                epoch = list(normal(1, 1, (5 if "long-epoch" in options else 1, 2000)))
+            momentum[...] = 0.9 * momentum + epoch.pop()
             weights -= 0.01 * momentum
             model["w"][...] = weights
             round.send(samples=10)

@@ -97,6 +97,4 @@ def _conclude(verdicts: Sequence[Verdict], *, strict: bool) -> tuple[bool, str]:
         return False, f"{counted(warnings, 'warning')}, which --strict counts as a failure"
     if warnings:
         return True, f"No check failed, but read the {counted(warnings, 'warning')} above."
-    if "note" in statuses:
-        return True, "No check failed, but read the note above."
     return True, "No problems found."

@@ -34,7 +34,9 @@ class RestartResult(NamedTuple):
 
     effect: float  # the distance between the uninterrupted script and the restarted script
     noise: float  # the distance between two restarts from the same state
-    draws_differently: bool = False  # the restart has changed the use of the global generators
+    # The restart has changed the draws from global generators, but only from those that the script
+    # seeds in every round or never. New draws do no harm, unlike repeated ones.
+    draws_differently: bool = False
     # The distance that results from a different seed for the global generators that every start of
     # the script puts into the same state. It is 0 if the script seeds them in each round.
     seed_effect: float = 0.0
@@ -42,7 +44,8 @@ class RestartResult(NamedTuple):
 
 class _Repetition(NamedTuple):
     changes: Changes
-    generators: list[list[Checksums]]
+    generators: list[list[Checksums]]  # by round and rank
+    seeded: Sequence[str] = ()  # the global generators that every start puts into the same state
     seed_effect: float = 0.0
 
 
@@ -103,10 +106,12 @@ class Rehearsal:
         self._saved_notes = ScriptNotes()
         self._repeated_inputs: list[RoundInput] = []
         self._expected_changes: list[Array | None] = []
-        self._first_generators: Checksums = {}  # of the uninterrupted script
+        # The generators of the uninterrupted script before and after its first round.
+        self._first_generators: Checksums = {}
+        self._after_first_round: list[Checksums] = []
 
     def run(self) -> Observations:
-        """Run the script up to three times; raises ScriptError if it fails."""
+        """Run the script up to four times; raises ScriptError if it fails."""
         observations = self._observations
         self._announce("starting the script")
         with started_script(self._setup, verbose=self._verbose) as script:
@@ -119,6 +124,7 @@ class Rehearsal:
         observations.unsaved = sorted(script.unsaved)
         observations.warnings += script.warnings
         self._first_generators = script.first_generators
+        self._after_first_round = script.generators[0]
 
         if any(change is not None and change.any() for change in self._expected_changes):
             expected = _Repetition(self._expected_changes, script.generators[self._restart_round :])
@@ -172,24 +178,57 @@ class Rehearsal:
             tracer = Tracer.draw(weights, own_change, rng)
 
     def _compare_restarts(self, prepared: PreparedRun, expected: _Repetition) -> RestartResult:
+        """Measure the effects of a restart.
+
+        The check seeds the global generators in every round. That hides a script that seeds them
+        only before its loop, and therefore draws the same numbers again after each restart. Such a
+        script is found by varying the seeds of these generators.
+        """
         self._announce("restarting the script")
-        restarted = self._restart(prepared, varies_seeds=True)
+        restarted = self._restart(prepared, measures_seed_effect=True)
         effect = _relative_distance(expected.changes, restarted.changes)
         if effect == 0:
             return RestartResult(effect=0, noise=0, seed_effect=restarted.seed_effect)
 
         self._announce("restarting the script again, to see whether it is deterministic")
         noise = _relative_distance(restarted.changes, self._restart(prepared).changes)
-        draws_differently = restarted.generators != expected.generators
+
+        # This script may remember its earlier rounds, so varying the seeds requires a new process.
+        varied = restarted
+        if restarted.seeded:
+            self._announce("restarting the script with different seeds")
+            varied = self._restart(prepared, varied=restarted.seeded)
+
+        changed = _differing(restarted.generators, expected.generators)
+        seeded_before_loop = _differing(restarted.generators, varied.generators)
+        seeded_once = seeded_before_loop | self._seeded_in_first_round(restarted, expected)
         return RestartResult(
             effect=effect,
             noise=noise,
-            draws_differently=draws_differently,
-            seed_effect=restarted.seed_effect,
+            draws_differently=bool(changed) and changed.isdisjoint(seeded_once),
+            seed_effect=_relative_distance(restarted.changes, varied.changes),
         )
 
-    def _restart(self, prepared: PreparedRun, *, varies_seeds: bool = False) -> _Repetition:
-        """Start a new script from the saved state, and let it repeat the remaining rounds."""
+    def _seeded_in_first_round(self, restarted: _Repetition, expected: _Repetition) -> set[str]:
+        """The global generators from which a restarted script repeats the draws of round 0."""
+        first_round = restarted.generators[:1]
+        changed = _differing(first_round, expected.generators[:1])
+        return changed - _differing(first_round, [self._after_first_round])
+
+    def _restart(
+        self,
+        prepared: PreparedRun,
+        *,
+        varied: Sequence[str] = (),
+        measures_seed_effect: bool = False,
+    ) -> _Repetition:
+        """Start a new script from the saved state, and let it repeat the remaining rounds.
+
+        Args:
+            prepared: The run that the script joins.
+            varied: The global generators that get a different seed than usual.
+            measures_seed_effect: Repeat the first of these rounds once more, with different seeds.
+        """
         changes = []
         state = self._saved_state
         with started_script(self._setup, verbose=self._verbose) as script:
@@ -197,26 +236,28 @@ class Rehearsal:
             script.inspect(None)
             script.admit(prepared, self._facts)
             for task in self._repeated_inputs:
-                result = script.train(task, state)
+                result = script.train(task, state, varied)
                 changes.append(result.change)
                 state = result.state
             generators = list(script.generators)
-            seed_effect = self._measure_seed_effect(script, changes[0]) if varies_seeds else 0.0
+
+            same_starts = script.first_generators.items() & self._first_generators.items()
+            seeded = sorted(name for name, _ in same_starts)
+            seed_effect = 0.0
+            if measures_seed_effect and seeded:
+                result = script.train(self._repeated_inputs[0], self._saved_state, seeded)
+                seed_effect = _relative_distance(changes[:1], [result.change])
         self._observations.warnings += script.warnings
-        return _Repetition(changes, generators, seed_effect)
+        return _Repetition(changes, generators, seeded, seed_effect)
 
-    def _measure_seed_effect(self, script: InspectedScript, change: Array | None) -> float:
-        """Repeat the first round of a restarted script, whose update was `change`.
 
-        The check seeds the global generators in every round. That hides a script that seeds them
-        only before its loop, and therefore draws the same numbers again after each restart.
-        """
-        same_starts = script.first_generators.items() & self._first_generators.items()
-        varied = sorted(name for name, _ in same_starts)
-        if not varied:
-            return 0.0
-        result = script.train(self._repeated_inputs[0], self._saved_state, varied)
-        return _relative_distance([change], [result.change])
+def _differing(first: list[list[Checksums]], second: list[list[Checksums]]) -> set[str]:
+    """The names of the global generators whose states differ after any round, on any rank."""
+    names: set[str] = set()
+    for first_ranks, second_ranks in zip(first, second, strict=False):  # a script may end early
+        for left, right in zip(first_ranks, second_ranks, strict=True):
+            names.update(name for name, _ in left.items() ^ right.items())
+    return names
 
 
 def _assigned_subsets(prepared: PreparedRun, device: int, round: int) -> list[int]:

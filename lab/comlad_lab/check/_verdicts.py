@@ -8,7 +8,7 @@ from comlad_device.script import FROZEN_LOGGER, RANKS_LOGGER
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import MIN_COORDINATES
 
-Status = Literal["ok", "skipped", "note", "warning", "failed"]
+Status = Literal["ok", "skipped", "warning", "failed"]
 
 # The effect of a restart must exceed the difference between two restarts by this factor.
 _NOISE_FACTOR = 3
@@ -16,16 +16,16 @@ _NOISE_FACTOR = 3
 _ROUNDING = 1e-5
 # A larger difference between two restarts could hide forgotten state.
 _MAX_NOISE = 0.01
+_SEEDING_FIX = (
+    "at the start of every round, as in torch.manual_seed(round.seed), np.random.seed(round.seed) "
+    "or random.seed(round.seed)"
+)
 # The start of each warning that a script logs.
 _LOG_PREFIX = re.compile(r"comlad: (device \d+(, round \d+)?: )?")
 
 
 class Verdict(NamedTuple):
-    """The result of one check.
-
-    A warning is a likely mistake that a correct script can cause. A note is a certain finding that
-    is harmless for many scripts.
-    """
+    """The result of one check. A warning is a likely mistake that a correct script can cause."""
 
     check: str
     status: Status
@@ -103,13 +103,22 @@ def _judge_restart(observations: Observations) -> tuple[Status, str]:
         'counters and random generators, as in comlad.join(model, state={"optimizer": optimizer})'
         ". Renew any iterator over these objects when round.restored is true"
     )
+    batch_fix = (
+        f"If the script draws batches, it can instead seed its generator {_SEEDING_FIX}. It must "
+        "then create its iterator in each round, and call any sampler.set_epoch with round.number"
+    )
 
     is_systematic = _is_systematic(observations.restart)
     problem = f"after a restart, the updates differ by {_percent(effect)}"
     if is_systematic and unsaved:
         return "failed", f"{problem}; {unsaved}. {fix}"
     if is_systematic and not observations.restart.draws_differently:
-        return "failed", f"{problem}. {fix}"
+        return "failed", f"{problem}. {fix}. {batch_fix}"
+    if _depends_on_one_seed(observations.restart):
+        return "failed", (
+            "the script seeds a global random generator only once, so a restart repeats its "
+            f"earliest batches. Seed the generator {_SEEDING_FIX}"
+        )
     if unsaved:
         return "warning", f"{unsaved}, so a restart may change later rounds. {fix}"
     return _judge_randomness(observations.restart)
@@ -126,12 +135,6 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
     if noise > _MAX_NOISE:
         cause = f"is not deterministic: two restarts differ by {_percent(noise)}"
         return "skipped", f"the script {cause}. {harmless}"
-    if restart.seed_effect > max(_NOISE_FACTOR * max(effect, noise), _ROUNDING):
-        return "note", (
-            "the script seeds a global random generator only once, so a restart repeats its "
-            "earliest batches. That matters if a round uses only part of the data. To avoid it, "
-            "seed with round.seed in every round"
-        )
     if effect > 0:
         return "ok", f"a restarted script sends the same updates, within {_percent(effect)}"
     return "ok", "a restarted script sends the same updates"
@@ -139,6 +142,10 @@ def _judge_randomness(restart: RestartResult) -> tuple[Status, str]:
 
 def _is_systematic(restart: RestartResult) -> bool:
     return restart.effect > max(_NOISE_FACTOR * restart.noise, _ROUNDING)
+
+
+def _depends_on_one_seed(restart: RestartResult) -> bool:
+    return restart.seed_effect > max(_NOISE_FACTOR * restart.noise, _ROUNDING)
 
 
 def _judge_updates(observations: Observations) -> Iterator[Verdict]:

@@ -108,12 +108,23 @@ def test_accepts_a_script_that_is_not_deterministic(check: Check) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("habits", "status"), [("seed-once", "note"), ("seed-once seed-each-round", "ok")]
+    ("habits", "status"),
+    [
+        ("seed-once", "failed"),
+        ("seed-once seed-each-round", "ok"),
+        ("seed-first-round", "failed"),
+        ("local", "failed"),
+        ("local save-generator", "ok"),
+        ("seed-once long-epoch", "failed"),
+        ("long-epoch", "skipped"),
+    ],
 )
-def test_notes_that_a_restart_repeats_the_batches(habits: str, status: str, check: Check) -> None:
+def test_fails_if_a_restart_repeats_the_batches(habits: str, status: str, check: Check) -> None:
     outcome = check("--json", "--strict", "--", *SCRIPT, *habits.split())
 
-    assert (outcome.status, outcome.statuses()["restart"]) == (0, status)
+    assert outcome.statuses()["restart"] == status
+    assert outcome.status == (1 if status == "failed" else 0)
+    assert ("round.seed" in outcome.output) == (status == "failed")
 
 
 @pytest.mark.long
