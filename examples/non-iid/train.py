@@ -31,6 +31,7 @@ if __name__ == "__main__":
     with comlad.join(model, evaluate=evaluate) as run:  # comlad
         loader = DataLoader(samples_of(run.device), batch_size=20, shuffle=True)  # comlad
         for round in run:  # comlad
+            torch.manual_seed(round.seed)  # comlad
             for batch, targets in loader:
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(model(batch), targets).backward()

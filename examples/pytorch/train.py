@@ -25,6 +25,7 @@ if __name__ == "__main__":
         loader = DataLoader(TensorDataset(images[own], labels[own]), batch_size=30, shuffle=True)
         # Each iteration starts with the global weights in the model.
         for round in run:  # comlad
+            torch.manual_seed(round.seed)  # comlad
             for batch, targets in loader:
                 optimizer.zero_grad()
                 nn.functional.cross_entropy(model(batch), targets).backward()

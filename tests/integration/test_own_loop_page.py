@@ -10,6 +10,8 @@ from support.cluster import run_comlad, summary_in
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples, run_script
 
+from comlad.rng import Purpose, device_generator, device_key
+
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
 torch = pytest.importorskip("torch")
 
@@ -24,16 +26,15 @@ def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
     sites: list[dict[str, Any]] = [{} for _ in range(5)]
     for site in sites:
         exec(SCRIPT, site)
-        site["rng"] = torch.get_rng_state()
-    for _ in range(rounds):
+    for round in range(rounds):
         for device, site in enumerate(sites):
-            torch.set_rng_state(site["rng"])
+            generator = device_generator(device_key(0, device), Purpose.SCRIPT, round)
+            torch.manual_seed(int(generator.integers(2**31)))  # this is `round.seed`
             data = TensorDataset(site["images"][device:1500:5], site["labels"][device:1500:5])
             for batch, targets in DataLoader(data, batch_size=30, shuffle=True):
                 site["optimizer"].zero_grad()
                 torch.nn.functional.cross_entropy(site["model"](batch), targets).backward()
                 site["optimizer"].step()
-            site["rng"] = torch.get_rng_state()
         states = [site["model"].state_dict() for site in sites]
         mean = {x: torch.stack([each[x].double() for each in states]).mean(0) for x in states[0]}
         for site in sites:
