@@ -23,6 +23,7 @@ from pathlib import Path
 from comlad.config import NonNegativeInt, PositiveFloat, Validated, read_fields
 from comlad.errors import ConfigError, ErrorCode, Notice, log_notice
 from comlad.rounds.privacy import check_guarantee, epsilon_of, mu_of
+from comlad.system.files import write_key_file
 from comlad.system.locks import LocksUnavailableError, lock
 from comlad.system.portability import sync_directory
 
@@ -235,8 +236,22 @@ class Ledger:
 
     def _check_not_replaced(self) -> None:
         with self._translate_write_errors():
-            if not os.path.samestat(self._path.stat(), os.fstat(self._file)):
+            opened = os.fstat(self._file)
+            if opened.st_nlink == 0 and not self._path.exists():
+                self._restore_deleted_file()
+                problem = "was deleted while it was in use"
+                fix = "its contents were written again, so restart this process to continue"
+                message = f"the ledger {self._path} {problem}, so no updates are sent; {fix}"
+                raise ConfigError(message, key="--ledger", code="unwritable")
+            if not os.path.samestat(self._path.stat(), opened):
                 raise self._error("was replaced while it was in use", "mismatch")
+
+    def _restore_deleted_file(self) -> None:
+        """Write all entries to a new file, because a restart would otherwise reset the budget."""
+        path = self._path.resolve()
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_key_file(path, b"".join(entry.line() for entry in self._entries), mode=0o600)
+        sync_directory(path.parent)
 
     @contextmanager
     def _translate_write_errors(self) -> Iterator[None]:

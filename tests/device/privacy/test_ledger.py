@@ -134,6 +134,21 @@ def test_refuses_a_round_after_the_file_was_deleted(file: Path) -> None:
             ledger.spend()
 
 
+def test_remembers_the_spending_after_the_file_was_deleted(file: Path) -> None:
+    with closing(Ledger(file, 8, 1e-5)) as ledger:
+        ledger.join(RUN, 3)
+        ledger.spend()
+        spent = ledger.epsilon
+        file.unlink()
+        with raises("unwritable", "--ledger"):
+            ledger.spend()
+
+    with closing(Ledger(file, 8, 1e-5)) as restarted:
+        assert restarted.epsilon == spent > 0
+        restarted.join(RUN, 3)
+        assert restarted.spend() == 2
+
+
 def test_survives_half_a_line(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     spend(file, 1, ends=True)
     before = file.read_bytes()
