@@ -29,6 +29,7 @@ from comlad_device.script import ScriptNotes
 from comlad_device.storage._needs import resource_warnings
 from comlad_device.storage.state_files import (
     StateFiles,
+    needs_files,
     open_state_files,
     saves_every_round,
     state_root,
@@ -62,6 +63,12 @@ class KeptStates:
         self._files: StateFiles | None = None
         self._has_loaded = False  # true after the first attempt to load this run's state files
         self._committed: CommittedStates | None = None  # only if audits need the states
+        self._needs_files = False
+
+    @property
+    def is_unsaved(self) -> bool:
+        """True if the states should be on the disk, but cannot be written."""
+        return self._needs_files if self._files is None else self._files.has_failed
 
     @property
     def is_audited(self) -> bool:
@@ -110,6 +117,7 @@ class KeptStates:
         if not self._has_loaded:
             self._has_loaded = True
             self._files = open_state_files(self._option, run, signature)
+            self._needs_files = needs_files(self._option, run, signature)
             if self._files is not None:
                 self.history = self._files.load()
             directory = None if self._files is None else self._files.directory
@@ -170,7 +178,7 @@ class KeptStates:
         self._is_ahead_of_files = self._defers
 
     def _save_deferred_rounds(self) -> None:
-        if self._files is not None and self._is_ahead_of_files:
+        if self._files is not None and (self._is_ahead_of_files or self._files.has_lost_files):
             self._files.save(self.history)
         self._is_ahead_of_files = False
 

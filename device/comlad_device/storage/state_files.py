@@ -11,6 +11,9 @@ A process may also save its history only at the server's checkpoints; see `KeptS
 Overwriting a file takes less CPU time than creating one. One obsolete file is therefore kept as a
 spare for the next large vector. A file that is still memory-mapped is never reused.
 
+Files may be deleted while the process runs, for example by a cleaner of temporary directories. The
+next save writes them again from memory. A deleted file stays readable while it is mapped.
+
 The state of a script outlives its run, because the run may be extended. Each new run therefore
 deletes the oldest states of earlier runs once they take too much space.
 """
@@ -22,7 +25,7 @@ import shutil
 import time
 import weakref
 from collections.abc import Collection
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from hashlib import sha256
 from pathlib import Path
 from tokenize import TokenError
@@ -74,9 +77,7 @@ def open_state_files(
     Raises:
         ConfigError: The directory is in use, or an explicitly chosen directory is not writable.
     """
-    layout = run.device_state
-    is_stateless_script = layout.has_script and not (signature or layout.on_devices)
-    if option is None or is_stateless_script:
+    if option is None or not needs_files(option, run, signature):
         return None
     owner = _owner(run.run_id, run.devices, signature)
     if option != "auto":
@@ -86,8 +87,6 @@ def open_state_files(
             message = f"cannot write to the --state directory {option}: {error}"
             raise ConfigError(message, key="--state", code="unwritable") from error
 
-    if not saves_every_round(run):
-        return None
     try:
         return StateFiles(_default_root(), owner)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
@@ -107,6 +106,15 @@ def state_root(option: Path | Literal["auto"] | None) -> Path | None:
 
 def _default_root() -> Path:
     return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
+
+
+def needs_files(option: Path | Literal["auto"] | None, run: Welcome, signature: str) -> bool:
+    """Return True if the states should be saved. The arguments are those of `open_state_files`."""
+    layout = run.device_state
+    is_stateless_script = layout.has_script and not (signature or layout.on_devices)
+    if option is None or is_stateless_script:
+        return False
+    return option != "auto" or saves_every_round(run)
 
 
 def saves_every_round(run: Welcome) -> bool:
@@ -134,15 +142,18 @@ class StateFiles:
     """Saves and loads a `StateHistory`. If a write fails, it logs a warning and the run continues.
 
     `run` identifies the run and the devices, and selects a locked subdirectory of `parent`.
+
+    Attributes:
+        has_failed: Whether the latest history could not be saved.
     """
 
     def __init__(self, parent: Path, run: str) -> None:
         self.directory = _subdirectory(parent, run)
         if not self.directory.exists():
             _delete_earlier_runs(parent)
-        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # states can leak data
+        self._lock = ExitStack()
         try:
-            self._lock = lock_if_supported(self.directory)
+            self._create_and_lock()
         except BlockingIOError as error:
             message = f"another process uses the devices' state in {parent}; change --state"
             raise ConfigError(message, key="--state", code="unavailable") from error
@@ -150,8 +161,28 @@ class StateFiles:
         self._names: dict[int, str] = {}  # file names, by id() of the vector
         # The memory maps by file name. Every view of a mapped vector keeps its entry alive.
         self._mappings = weakref.WeakValueDictionary[str, object]()
-        self._has_failed = False
+        self._needed: Collection[str] = ()  # the files from which a restart would continue
+        self.has_failed = False
         logger.info("saving the devices' state in %s", self.directory)
+
+    @property
+    def has_lost_files(self) -> bool:
+        """True if a file of the latest history has been deleted, and the run is not over."""
+        return not all(os.path.exists(self.directory / name) for name in self._needed)
+
+    def _create_and_lock(self) -> None:
+        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)  # states can leak data
+        new_lock = lock_if_supported(self.directory)
+        self._lock.close()
+        self._lock = new_lock
+        self._locked_directory = self.directory.stat()
+
+    def _claim_directory(self) -> None:
+        """Replace a deleted directory; raises BlockingIOError if another process has locked it."""
+        with suppress(FileNotFoundError):
+            if os.path.samestat(self.directory.stat(), self._locked_directory):
+                return
+        self._create_and_lock()
 
     def load(self) -> StateHistory:
         """Load the saved history; return an empty one if it is missing or corrupt."""
@@ -160,6 +191,7 @@ class StateFiles:
             try:
                 history = StateHistory.from_json(json.loads(path.read_bytes()), self._read)
                 self._verify_vectors()
+                self._needed = {_INDEX_FILE, *self._vectors}
                 return history
             except _DAMAGE_ERRORS as error:
                 notice = Notice(
@@ -178,6 +210,7 @@ class StateFiles:
         """Compute a large vector into a file, and map it. If that fails, it stays in memory."""
         if len(vector) * vector.dtype.itemsize > _MAPPED_BYTES:
             with suppress(OSError):  # `save` tries again, and warns
+                self._claim_directory()
                 return self._read(self._write_blocks(vector))
         return vector.to_array()
 
@@ -193,6 +226,7 @@ class StateFiles:
 
         states = dict(after)
         with suppress(OSError):  # `save` tries again, and warns
+            self._claim_directory()
             for device, state in after.items():
                 if state is before.get(device):
                     continue
@@ -209,29 +243,52 @@ class StateFiles:
 
         Pass the server's current checkpoints if later rounds will not be saved before their reply.
         """
-        used = {_INDEX_FILE, _SPARE_FILE}
+        if self.has_lost_files:
+            notice = Notice(
+                "state-files-deleted",
+                f"files in {self.directory} were deleted, so the state is saved again; a crash "
+                "before that would have lost it, so choose a safe directory with --state",
+            )
+            log_notice(logger, notice)
+        self._needed = ()
+
+        try:
+            try:
+                self._needed = self._write_history(history, only_checkpoints)
+            except FileNotFoundError:  # the deletion was still in progress
+                self._needed = self._write_history(history, only_checkpoints)
+        except OSError as error:
+            if not self.has_failed:
+                log_notice(logger, _not_saved(error))
+            self.has_failed = True
+            # Delete the old history too: it may contain rounds that the server has since repeated.
+            with suppress(OSError):
+                self._claim_directory()  # the files of a different process must stay
+                self._delete_unused(set())
+        else:
+            self.has_failed = False
+            self._delete_unused({*self._needed, _SPARE_FILE})
+
+    def _write_history(
+        self, history: StateHistory, only_checkpoints: Collection[int] | None
+    ) -> set[str]:
+        """Write the missing vectors and then the index, and return the names of all these files."""
+        names = {_INDEX_FILE}
 
         def name_of(vector: NDArray[Any]) -> str:
             name = self._write(vector)
-            used.add(name)
+            names.add(name)
             self._vectors[name] = vector
             self._names[id(vector)] = name
             return name
 
-        try:
-            index = history.to_json(name_of)
-            if only_checkpoints is not None:
-                index["only_checkpoints"] = sorted(only_checkpoints)
-            with replacing(self.directory / _INDEX_FILE) as file:
-                file.write(json.dumps(index).encode())
-            self._has_failed = False
-        except OSError as error:
-            if not self._has_failed:
-                log_notice(logger, _not_saved(error))
-            self._has_failed = True
-            # Delete the old history too: it may contain rounds that the server has since repeated.
-            used.clear()
-        self._delete_unused(used)
+        self._claim_directory()
+        index = history.to_json(name_of)
+        if only_checkpoints is not None:
+            index["only_checkpoints"] = sorted(only_checkpoints)
+        with replacing(self.directory / _INDEX_FILE) as file:
+            file.write(json.dumps(index).encode())
+        return names
 
     def _delete_unused(self, used: set[str]) -> None:
         mapped = set(self._mappings)
@@ -258,8 +315,10 @@ class StateFiles:
                 self.save(history)
             (self.directory / _SPARE_FILE).unlink(missing_ok=True)
             (self.directory / _FINISHED_FILE).touch()
+        self._needed = ()
 
     def delete(self) -> None:
+        self._needed = ()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def close(self) -> None:
@@ -267,8 +326,9 @@ class StateFiles:
 
     def _write(self, vector: NDArray[Any]) -> str:
         """Write a vector unless it is already saved, and return its file name."""
-        if id(vector) in self._names:
-            return self._names[id(vector)]
+        name = self._names.get(id(vector))
+        if name is not None and (self.directory / name).exists():
+            return name
         if vector.ndim == 1 and vector.nbytes > _MAPPED_BYTES:
             return self._write_blocks(LazyVector.of(np.ascontiguousarray(vector)))
 

@@ -2,9 +2,10 @@
 
 import errno
 import os
+import shutil
 import time
 import zlib
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -32,6 +33,8 @@ def replies(
     run: str = "a run",
     last: bytes | None = None,
     checkpoints: Collection[int] = (2,),
+    *,
+    before_round: Callable[[int, StateFiles], object] = lambda *_: None,
 ) -> list[bytes | None]:
     """The replies of a new process; None for a lost state.
 
@@ -43,6 +46,7 @@ def replies(
     with closing(StateFiles(directory, run)) as files:
         history = files.load()
         for round in rounds:
+            before_round(round, files)
             accepted = LastAccepted(round, zlib.crc32(last or b""))
             assignment = replace(first, round=round, last_accepted=(accepted,))
             asked = assignment, group.devices, group.method.state
@@ -235,3 +239,46 @@ def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) ->
     finish(tmp_path, "a run")
 
     assert not any(tmp_path.glob("*/spare"))
+
+
+@pytest.mark.parametrize("mapped_bytes", [0, 2**22], ids=["mapped", "in memory"])
+@pytest.mark.parametrize("pattern", ["..", "*", "*.npy", "history.json"])
+def test_writes_deleted_files_again(
+    pattern: str, mapped_bytes: int, tmp_path: Path, monkeypatch: Any, caplog: Any
+) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", mapped_bytes)
+    expected = replies(tmp_path / "intact", range(6))
+    directory = tmp_path / "deleted"
+
+    def delete(round: int, files: StateFiles) -> None:
+        if round == 5 and pattern == "..":
+            shutil.rmtree(directory)
+        elif round == 5:
+            for path in files.directory.glob(pattern):
+                path.unlink()
+
+    assert replies(directory, range(6), before_round=delete) == expected
+    assert replies(directory, [2, 3], last=expected[1]) == expected[2:4]  # from the checkpoint
+    assert codes(caplog) == ["state-files-deleted"]
+
+
+def test_locks_a_directory_that_it_has_created_again(tmp_path: Path) -> None:
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        shutil.rmtree(files.directory)
+
+        files.save(StateHistory())
+
+        with raises("unavailable", "--state"):
+            StateFiles(tmp_path, "a run")
+
+
+def test_leaves_a_deleted_directory_to_the_process_that_took_it(tmp_path: Path) -> None:
+    with closing(StateFiles(tmp_path, "a run")) as first:
+        shutil.rmtree(first.directory)
+        with closing(StateFiles(tmp_path, "a run")) as second:
+            second.save(StateHistory())
+
+            first.save(StateHistory())
+
+            assert first.has_failed
+            assert not second.has_lost_files
