@@ -69,10 +69,12 @@ class WeightLog:
 
     def _conditions_of(self, weighting: Weighting) -> set[tuple[str, int]]:
         """The pairs of a condition that may deserve a warning, and a device that is in it."""
+        distortions = weighting.distortion_warnings()
         devices_by_condition = {
             "known": self._samples,
             "overstated": weighting.overstated,
             "capped": weighting.capped,
+            "lifted": [device for notice in distortions for device in notice.devices],
             "unprotected": weighting.unprotected(self._aggregation),
         }
         return {

@@ -18,13 +18,16 @@ from comlad.algorithms.aggregation._copies import Weights, tolerated_count
 from comlad.algorithms.aggregation._interface import RemovesOutliers
 from comlad.algorithms.aggregation._pipeline import Aggregation
 from comlad.config import require
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError, Notice, join_names
 
 # The description of a valid sample count, for error messages.
 SAMPLE_COUNT_REQUIREMENT = "an integer from 1 to 2^53"
 
 _LIMIT_ADVICE = "set `samples` to certified counts, or set `cap` to limit each weight"
 _MAX_SIMILAR_WARNINGS = 10  # the maximum number of devices that get the same warning
+# A cap distorts the weights if it multiplies a device's share by at least this factor.
+_LARGE_LIFT = 5
+_MAX_DESCRIBED = 4  # the number of devices that one warning describes
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,7 +236,8 @@ class Weighting:
             )
             for device, (reported, certified) in self.overstated.items()
         ]
-        limit_warnings = _truncated(overstated) + _truncated(self._cap_warnings())
+        cap_warnings = self.distortion_warnings() or _truncated(self._cap_warnings())
+        limit_warnings = _truncated(overstated) + cap_warnings
         # The plain mean promises no robustness, so there is no point in warning about its limits.
         if aggregation == Aggregation(Mean()) or not self.weights:
             return limit_warnings
@@ -264,6 +268,46 @@ class Weighting:
             for device in self.unprotected(aggregation)
         ]
         return general + limit_warnings + _truncated(unprotected)
+
+    def distortion_warnings(self) -> list[Notice]:
+        """Warn if small counts make the cap multiply the share of some devices.
+
+        No cap can prevent this. If two devices report 1,000 samples and the others a few, the
+        others must get a third of the weight, or one of the two would have too much.
+        """
+        # As many devices may have inflated their counts, and lowering these is the cap's purpose.
+        f = max(int(self.tolerate), 1)
+        if len(self.capped) <= f:
+            return []
+        plausible = sorted(self.capped.values(), reverse=True)[f]
+        counts = {**self.weights, **self.capped}
+        uncapped_total = sum(min(count, plausible) for count in counts.values())
+        total = self.total
+        lifted = [
+            device
+            for device, weight in self.weights.items()
+            if weight * uncapped_total >= _LARGE_LIFT * counts[device] * total
+        ]
+        if not lifted:
+            return []
+
+        lifted.sort(key=counts.__getitem__, reverse=True)
+        claims = [f"{self.noun} {device} ({counts[device]:,})" for device in lifted]
+        shares = [
+            f"{self.noun} {device} from {100 * counts[device] / uncapped_total:.2g} % to "
+            f"{self._percent(self.weights[device])}"
+            for device in lifted
+        ]
+        fix = "set devices.samples to verified counts"
+        if not self.has_default_cap:
+            fix = "set `samples` to verified counts, and remove `cap`"
+        text = (
+            f"the small sample counts of {join_names(claims, _MAX_DESCRIBED)} force the cap to "
+            f"lower {len(self.capped)} larger {self.noun}s to {max(self.weights.values()):,} "
+            f"samples each, which lifts the weight of {join_names(shares, _MAX_DESCRIBED)}; a "
+            f"small count may be true or false, so {fix}"
+        )
+        return [Notice("small-counts-distort-weights", text, devices=tuple(sorted(lifted)))]
 
     def _cap_warnings(self) -> list[Notice]:
         """Name the devices that lose weight although the user has not set a cap."""

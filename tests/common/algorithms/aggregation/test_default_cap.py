@@ -62,3 +62,28 @@ def test_other_settings_replace_the_default(settings: dict[str, Any], weight: in
 
     assert weighting.weights[4] == weight
     assert not weighting.warnings(Aggregation(Mean()))
+
+
+@pytest.mark.parametrize(
+    ("counts", "settings", "lifted"),
+    [
+        ([1000, 1000, 1000, 10, 1], {}, (3, 4)),
+        ([1000, 1000, 1000, 1000, 10, 10, 1], {"tolerate": 2}, (4, 5, 6)),
+        ([1000, 1000, 1000, 10], {}, (3,)),
+        ([1000, 1000, 1000, 10, 1], {"cap": 0.3}, (3, 4)),
+        ([1000, 1000, 1000, 10, 1000], {}, None),
+        ([1000, 800, 600, 100, 50], {}, None),
+        ([300, 300, 300, 300, 10**6], {}, None),
+        ([300, 310, 320, 300, 10**6], {}, None),
+    ],
+)
+def test_names_the_small_counts_that_distort_the_weights(
+    counts: list[int], settings: dict[str, Any], lifted: tuple[int, ...] | None
+) -> None:
+    arguments: dict[str, Any] = {"tolerate": 1} | settings
+    weighting = Weighting.from_counts(dict(enumerate(counts)), **arguments, caps_by_default=True)
+
+    named = {each.code: each.devices for each in weighting.warnings(Aggregation(Mean()))}
+
+    assert named.get("small-counts-distort-weights") == lifted
+    assert lifted is None or "weight-capped" not in named
