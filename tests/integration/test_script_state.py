@@ -21,6 +21,7 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
+from support.notices import codes, only_notice
 
 import comlad
 
@@ -166,7 +167,9 @@ def test_reports_a_state_whose_structure_has_changed_as_lost(engine: str) -> Non
     output = run(experiment("changed", rounds=3), engine, "out", "--checkpoint-every=1", "--resume")
 
     assert summary_in(Path("out"))["lost_states"] == {"0": 1, "1": 1}
-    assert "2 of the devices lost their state: 0-1" in output
+    warning = only_notice(summary_in(Path("out")), "run-has-lost-state")
+    assert warning.devices == (0, 1)
+    assert warning.text in output
     assert [model["rounds"] for model in take_final_models()] == [[2], [2]]
 
 
@@ -186,3 +189,43 @@ def test_both_sides_report_a_state_that_is_lost_before_the_final_model(tmp_path:
     assert summary["lost_states"] == {"0": 1}
     assert server.says("device 0 lost its state")
     assert "device 0 has lost its state after round 1" in running[0].log.read_text()
+
+
+@pytest.mark.long
+def test_a_device_replaces_its_deleted_state_directory(tmp_path: Path) -> None:
+    faults = ("wait:0:1", "kill:0:3")
+    with (
+        serving(experiment(rounds=5, quorum=2), tmp_path) as server,
+        sites(server.address, *faults) as running,
+    ):
+        supervise(running, until_file="wait-0-1")
+        shutil.rmtree("state", ignore_errors=True)  # device 1 may be writing
+        Path("continue").touch()
+        supervise(running)
+        summary = server.finish()
+
+    assert [model["rounds"] for model in take_final_models()] == [[0, 1, 2, 3, 4]] * 2
+    assert "lost_states" not in summary
+    assert "run-has-lost-state" not in codes(summary)
+
+
+@pytest.mark.long
+def test_devices_report_that_they_cannot_save_until_the_directory_is_back(tmp_path: Path) -> None:
+    Path("state").symlink_to(tmp_path / "disk")
+    Path("disk").mkdir()
+    with (
+        serving(experiment(rounds=5, quorum=2), tmp_path) as server,
+        sites(server.address, "wait:0:1", "pause:0:2", "kill:0:3") as running,
+    ):
+        supervise(running, until_file="wait-0-1")
+        Path("disk").rename("unmounted")
+        Path("continue").touch()
+        supervise(running, until_file="pause-0-2")
+        Path("disk").mkdir()
+        Path("pause-is-over").touch()
+        supervise(running)
+        summary = server.finish()
+
+    assert 0 in only_notice(summary, "devices-cannot-save-state").devices
+    assert server.says("reported that saving the state has failed")
+    assert [model["rounds"] for model in take_final_models()] == [[0, 1, 2, 3, 4]] * 2

@@ -46,9 +46,10 @@ def has_fault(kind: str, device: int, round: object) -> bool:
 
 
 def wait_if_asked(device: int, round: object) -> None:
-    if has_fault("wait", device, round):
-        while not Path("continue").exists():
-            time.sleep(0.01)
+    for kind, signal_file in (("wait", "continue"), ("pause", "pause-is-over")):
+        if has_fault(kind, device, round):
+            while not Path(signal_file).exists():
+                time.sleep(0.01)
 
 
 def main() -> None:

@@ -10,7 +10,7 @@ from random import Random
 from typing import NamedTuple
 
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DECLINED, WORKING, is_utilization
+from comlad.wire import DECLINED, WORKING, is_diagnostics, is_utilization
 from comlad_server.messages import ends_reply
 from simulator.network import Call
 
@@ -46,7 +46,7 @@ class Attacker:
 
 def _kind_of(message: bytes) -> str:
     """The name of a message's event. The last chunk of a reply counts as the reply."""
-    if message in (WORKING, DECLINED) or is_utilization(message):
+    if message in (WORKING, DECLINED) or is_utilization(message) or is_diagnostics(message):
         return "notice"
     event = str(pb.TrainRequest.FromString(message).WhichOneof("event"))
     return "reply" if event == "chunk" and ends_reply(message) else event

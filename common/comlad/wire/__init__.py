@@ -78,6 +78,12 @@ from comlad.wire._control import (
     parse_response,
     report_bound,
 )
+from comlad.wire._diagnostics import (
+    Diagnostics,
+    encode_diagnostics,
+    is_diagnostics,
+    parse_diagnostics,
+)
 from comlad.wire._failures import (
     VERSION_REQUIREMENT,
     encode_declined,
@@ -134,6 +140,7 @@ __all__ = [
     "ChunkSizer",
     "DatasetDigest",
     "DeviceBytes",
+    "Diagnostics",
     "Direction",
     "EncodedDataset",
     "Layer",
@@ -165,6 +172,7 @@ __all__ = [
     "encode_chunk",
     "encode_dataset",
     "encode_declined",
+    "encode_diagnostics",
     "encode_estimator_state",
     "encode_failure_report",
     "encode_final_model",
@@ -185,6 +193,7 @@ __all__ = [
     "final_model_size",
     "group_by_message_size",
     "index_type",
+    "is_diagnostics",
     "is_run_id",
     "is_utilization",
     "is_version",
@@ -192,6 +201,7 @@ __all__ = [
     "median_share",
     "overhead",
     "parse_declined",
+    "parse_diagnostics",
     "parse_failure",
     "parse_join",
     "parse_large",

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, device_messages
 from comlad.rounds.stages import FailureReason, LocalUpdate
-from comlad.wire import encode_declined, encode_report
+from comlad.wire import Diagnostics, encode_declined, encode_diagnostics, encode_report
 from comlad_device.client._attempt import Attempt
 from comlad_device.connection.pending_reply import Computed
 from comlad_device.launcher.process import OutdatedScriptError
@@ -87,8 +87,9 @@ class Trainer:
                 payloads, after = device_messages(group, limited, before)
 
         payloads = self._process.states.add(assignment, group, before, after, payloads)
+        diagnostics = self._diagnostics(group, assignment.round)
         if local.evaluator is None:
-            return Computed(payloads)
+            return Computed(payloads, diagnostics=diagnostics)
 
         metrics_by_device = {
             device: local.evaluator.round_metrics(
@@ -98,7 +99,17 @@ class Trainer:
         }
         metrics = [metrics_by_device.get(device, {}) for device in self._process.devices]
         report = encode_report(assignment.round, metrics) if any(metrics) else b""
-        return Computed(payloads, report, declined=_declined(local, group.devices))
+        declined = _declined(local, group.devices)
+        return Computed(payloads, report, declined=declined, diagnostics=diagnostics)
+
+    def _diagnostics(self, group: DeviceGroup, round: int) -> bytes:
+        """The Diagnostics message of the reply that was just computed; usually empty."""
+        digests = group.method.local.script_digests(group.devices, round)
+        diagnostics = Diagnostics(
+            has_unsaved_state=self._process.states.is_unsaved,
+            update_digest=digests.get(self._process.devices[0], 0),  # a script has one device
+        )
+        return encode_diagnostics(diagnostics)
 
 
 def _declined(local: LocalUpdate, devices: Sequence[int]) -> bytes:

@@ -27,12 +27,14 @@ class Computed(NamedTuple):
         report: The encoded Report that is sent before the payloads, or empty.
         declined: The encoded Declined if the server should not wait for an update, or empty.
         utilization: The encoded Utilization, if one is due.
+        diagnostics: The encoded Diagnostics, or empty.
     """
 
     payloads: _Payloads = ()
     report: bytes = b""
     declined: bytes = b""
     utilization: bytes = b""
+    diagnostics: bytes = b""
 
 
 # A computation runs in a thread if the previous one took longer than this. The process can then
@@ -66,6 +68,7 @@ class PendingReply:
         self._stream: TrainStream | None = None  # on which the latest reply was sent
         self._sending = asyncio.Lock()
         self._has_sent_utilization = False  # for the latest reply
+        self._has_sent_diagnostics = False  # likewise
         # The duration of the last computation. Rounds that use all samples (`full_round`) take
         # longer, so they are timed separately.
         self._last_duration_s: dict[bool, float] = {}
@@ -106,6 +109,7 @@ class PendingReply:
         without_model = replace(assignment, model=np.empty(0))  # lets the model be freed
         self._reply = _StartedReply(without_model, computation)
         self._has_sent_utilization = False
+        self._has_sent_diagnostics = False
         return computation
 
     async def send(self, stream: TrainStream, offset: int = 0) -> None:
@@ -133,6 +137,9 @@ class PendingReply:
         if computed.utilization and not self._has_sent_utilization:
             self._has_sent_utilization = True
             await stream.write([computed.utilization])
+        if computed.diagnostics and not self._has_sent_diagnostics:
+            self._has_sent_diagnostics = True
+            await stream.write([computed.diagnostics])
         if computed.report and offset == 0:  # otherwise the server already has it
             await stream.write([computed.report])
         if computed.declined:

@@ -364,6 +364,7 @@ def _publish_round(
         caught = {"event": "caught", "device": finding.device, "reason": finding.sentence}
         notices.report([event_notice(caught)])
     recorder.add_round(record)
+    notices.report_first(simulation.session.device_notices(record))
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
             notice = Notice(

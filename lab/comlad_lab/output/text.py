@@ -195,9 +195,6 @@ def _incident_sections(summary: Summary) -> Iterator[tuple[str, Iterable[str]]]:
     yield "script", _describe_script_history(summary.script_history)
     if interval_s := summary.checkpoint_interval_s:
         yield "saved", [f"only every {interval_s:,} s, because checkpoints are slow"]
-    if lost := summary.lost_states:
-        ids = format_ids(lost)
-        yield "restart", [f"{len(lost)} of the devices lost their state: {ids}"]
 
     if summary.stopped:
         yield "stopped", [summary.stopped]

@@ -35,6 +35,7 @@ class ExchangeTraffic:
     up_bytes: int = 0  # the size of the reply's messages so far
     working_messages: int = 0
     has_utilization: bool = False  # a process may report it once per exchange
+    has_diagnostics: bool = False  # likewise
 
     def max_bytes(self, method: Method) -> int:
         """The number of bytes that may count as progress.

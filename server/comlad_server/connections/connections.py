@@ -18,8 +18,10 @@ from comlad.wire import (
     counted_size,
     encode_checkpoints,
     encode_finished,
+    is_diagnostics,
     is_utilization,
     parse_declined,
+    parse_diagnostics,
     parse_report,
     parse_utilization,
     starts_with_event,
@@ -103,6 +105,10 @@ class Connections:
         if owed is not None and is_utilization(data) and not owed.has_utilization:  # likewise
             owed.has_utilization = True
             self.scripts.notes.add_utilization(stream.devices, parse_utilization(data))
+            return
+        if owed is not None and is_diagnostics(data) and not owed.has_diagnostics:  # likewise
+            owed.has_diagnostics = True
+            self.scripts.notes.add_diagnostics(stream.devices, parse_diagnostics(data))
             return
         if owed is not None and starts_with_event(data, "declined"):
             self._decline(owed, parse_declined(data))

@@ -18,7 +18,9 @@ from comlad_server.records._device_record import (
 )
 from comlad_server.records._device_review import (
     DeviceReview,
+    describe_lost_states,
     describe_versions,
+    lasting_warnings,
     name_devices,
     versions_notice,
 )
@@ -130,6 +132,7 @@ __all__ = [
     "columns_for",
     "describe_audits",
     "describe_covered",
+    "describe_lost_states",
     "describe_membership_change",
     "describe_metrics",
     "describe_skipped",
@@ -138,6 +141,7 @@ __all__ = [
     "finite",
     "float32_round_bytes",
     "from_json_values",
+    "lasting_warnings",
     "measure_replies",
     "metrics_from_json",
     "model_sha256",

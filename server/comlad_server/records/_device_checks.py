@@ -6,7 +6,8 @@ they are right; see docs/results/broken-sites.md.
 """
 
 import math
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import partial
 from statistics import median
 from typing import Any, Literal, NamedTuple
 
@@ -46,6 +47,9 @@ _AGREEMENT_MARGIN = 0.1
 _MIN_INFLUENCE = 0.2
 # An aggregator such as Krum can miss a device by chance, but hardly after this many chances.
 _MIN_CHANCES = 5.0
+# Up to f unusual devices are named, or this many if f is 0. A large run may have a larger share.
+_MAX_UNUSUAL_WITHOUT_F = 2
+_MAX_UNUSUAL_SHARE = 0.1
 
 
 class Concern(NamedTuple):
@@ -53,6 +57,14 @@ class Concern(NamedTuple):
 
     kind: Kind
     evidence: str
+    is_relative: bool = True  # False if the finding holds whichever devices are healthy
+
+
+class Concerns(NamedTuple):
+    """The results of all checks."""
+
+    by_device: dict[int, Concern]  # one failed check of each device that is named
+    has_groups: bool  # so many devices stand out that the comparisons name none of them
 
 
 def find_concerns(
@@ -60,14 +72,17 @@ def find_concerns(
     samples: Mapping[int, int | None],
     experiment: Mapping[str, Any],
     attackers: Collection[int] = (),
-) -> dict[int, Concern]:
-    """Return one failed check of each device that has one, by device id.
+    *,
+    f: int = 0,
+) -> Concerns:
+    """Check all devices.
 
     Args:
         records: The records of the run's devices.
         samples: The sample count, or None, of each device that still takes part.
         experiment: The tables of the run's experiment.
         attackers: The simulated attackers, which the aggregator is meant to ignore.
+        f: The number of attackers that the run tolerates.
     """
     # A trusted device supplies a reference, so neither its size nor its influence is comparable.
     aggregator = experiment.get("aggregator", {})
@@ -80,11 +95,18 @@ def find_concerns(
     }
 
     concerns: dict[int, Concern] = {}
+    has_groups = False
     if not experiment.get("privacy"):  # otherwise the updates are mostly noise
         concerns.update(_high_initial_losses(all_updates, devices))
         uses_scripts = experiment.get("problem", {}).get("kind") == "external"
         initial_norm = records.updates.initial_norm or 0
-        concerns.update(_unusual_norms(devices, samples, initial_norm, uses_scripts=uses_scripts))
+        unusual_norms = partial(
+            _unusual_norms, devices, samples, initial_norm, uses_scripts=uses_scripts
+        )
+        by_norm = dict(unusual_norms())
+        concerns.update(by_norm)
+        doubtful = by_norm.keys() - dict(unusual_norms(f=f)).keys()
+        has_groups = _form_groups(concerns, doubtful, device_count=len(devices), f=f)
         # If a broken device dominates the aggregate, a healthy one can seem opposed. The same
         # holds for Krum, whose aggregate is a single update.
         if not concerns and aggregator.get("kind") != "krum":
@@ -97,7 +119,25 @@ def find_concerns(
         unusual = {*concerns, *attackers}
         ordinary = {device: updates for device, updates in devices.items() if device not in unusual}
         concerns.update(_ignored_devices(ordinary, records.updates.steps))
-    return dict(sorted(concerns.items()))
+    if has_groups:
+        concerns = {device: each for device, each in concerns.items() if not each.is_relative}
+    return Concerns(dict(sorted(concerns.items())), has_groups)
+
+
+def _form_groups(
+    concerns: Mapping[int, Concern], doubtful: Collection[int], *, device_count: int, f: int
+) -> bool:
+    """Return True if the devices that stand out may as well be the healthy ones.
+
+    Args:
+        concerns: The failed checks, by device id.
+        doubtful: The devices that may stand out only because f attackers have moved the median.
+        device_count: The number of devices that were compared.
+        f: The number of attackers that the run tolerates.
+    """
+    unusual_count = sum(concern.is_relative for concern in concerns.values())
+    limit = max(f or _MAX_UNUSUAL_WITHOUT_F, _MAX_UNUSUAL_SHARE * device_count)
+    return unusual_count > limit or len(doubtful) > 1
 
 
 def _unusual_norms(
@@ -106,7 +146,11 @@ def _unusual_norms(
     initial_norm: float,
     *,
     uses_scripts: bool,
+    f: int = 0,
 ) -> Iterator[tuple[int, Concern]]:
+    """Find large and small updates. With `f`, they must stand out without any f other devices."""
+    latest = _median_range([updates.norm for updates in devices.values()], f)
+    first = _median_range([updates.first_norm for updates in devices.values()], f)
     counts = [count for count in samples.values() if count]
     median_count = median(counts) if counts else 1
     for device, updates in devices.items():
@@ -118,19 +162,33 @@ def _unusual_norms(
         if uses_scripts and not counts:
             allowance = _UNKNOWN_SIZE_ALLOWANCE
         has_shrunk = updates.last_norm < _SHRUNK_FRACTION * initial_norm
-        upper_limit = allowance * (_MAX_SHRUNK_NORM if has_shrunk else _MAX_NORM)
-        lower_limit = _MIN_NORM * min(size, size**-0.5)
+        upper_limit = allowance * latest.high * (_MAX_SHRUNK_NORM if has_shrunk else _MAX_NORM)
+        lower_limit = _MIN_NORM * latest.low * min(size, size**-0.5)
+        first_limit = allowance * first.high * _MAX_NORM
 
         is_established = len(updates.norms) >= _MIN_NORM_COUNT
         if is_established and updates.norm > upper_limit:
             yield device, Concern("large", f"its updates are {_compared(updates.norm)}")
         elif is_established and updates.norm == 0:
-            yield device, Concern("small", "its updates are zero")
+            yield device, Concern("small", "its updates are zero", is_relative=False)
         elif is_established and updates.norm < lower_limit:
             yield device, Concern("small", f"its updates are only {_compared(updates.norm)}")
-        elif updates.first_norm is not None and updates.first_norm > allowance * _MAX_NORM:
+        elif updates.first_norm is not None and updates.first_norm > first_limit:
             # A huge update can change the model so much that the later ones look ordinary.
             yield device, Concern("large", f"its first update was {_compared(updates.first_norm)}")
+
+
+class _MedianRange(NamedTuple):
+    low: float = 1.0
+    high: float = 1.0
+
+
+def _median_range(relative_norms: Iterable[float | None], f: int) -> _MedianRange:
+    """The median relative norm without the f largest norms, and without the f smallest."""
+    ascending = sorted(norm for norm in relative_norms if norm is not None)
+    if not 0 < f < len(ascending):
+        return _MedianRange()
+    return _MedianRange(low=min(median(ascending[:-f]), 1), high=max(median(ascending[f:]), 1))
 
 
 def _high_initial_losses(
@@ -224,7 +282,7 @@ def _ignored_devices(
         expected = total * min(updates.mean_influence / mean_total, updates.weight / total_weight)
         if updates.chances >= _MIN_CHANCES and updates.influence < _MIN_INFLUENCE * expected:
             evidence = f"{updates.influence / steps:.1%} instead of {expected / steps:.1%}"
-            yield device, Concern("ignored", evidence)
+            yield device, Concern("ignored", evidence, is_relative=False)
 
 
 def _keeps_data_apart(experiment: Mapping[str, Any]) -> bool:

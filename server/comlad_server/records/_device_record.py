@@ -71,6 +71,7 @@ class DeviceSums(Struct, omit_defaults=True, gc=False):
     needed_staleness: int = 0
     last_answered: int | None = None  # the round of its last asynchronous or expired reply
     lost_states: int = 0  # how often it has lost its state
+    has_unsaved_state: bool = False  # in any round, according to the device
     weight: int | None = None  # its aggregation weight; None if updates are unweighted
     time: Utilization = Utilization()
     version_change: VersionChange | None = None
@@ -223,6 +224,18 @@ class _Span(NamedTuple):
     devices: str  # a bit mask in hexadecimal, in which bit i stands for device i
 
 
+class IdenticalUpdates(Struct, frozen=True):
+    """The groups of devices that have sent identical updates in a round."""
+
+    round: int
+    groups: list[list[int]]
+
+    @property
+    def copies(self) -> int:
+        """The number of updates that repeat a different one."""
+        return sum(len(group) - 1 for group in self.groups)
+
+
 class DeviceRecords(Struct):
     """The records of all devices of a run. Index it by device id."""
 
@@ -230,6 +243,7 @@ class DeviceRecords(Struct):
     is_asynchronous: bool = False  # true if any round allowed stale updates
     disconnected: set[int] = set()  # in the last round
     updates: UpdateTotals = field(default_factory=UpdateTotals)
+    identical: IdenticalUpdates | None = None  # of the first round with the most copies
     # Only an audited run can be rolled back, so other runs keep no history.
     history: list[_Span] = []
 
@@ -279,6 +293,7 @@ class DeviceRecords(Struct):
             self._add_round_reports(participation.reports)
         if record.weights:
             self._set_weights(record.weights)
+        self._add_identical(record)
 
         if record.skipped is None:
             # Synchronous updates are fresh, so their round lists no ages.
@@ -330,6 +345,8 @@ class DeviceRecords(Struct):
         failures = dict(_failures_in(record))
         for device, failure in failures.items():
             self.add_failure(device, failure, record.round)
+            if failure.reason == FailureReason.UNSAVED_STATE:
+                self[device].sums.has_unsaved_state = True
         self.disconnected = {
             device
             for device, failure in failures.items()
@@ -374,6 +391,14 @@ class DeviceRecords(Struct):
     def _set_weights(self, weights: Mapping[int, int]) -> None:
         for own in self.records:
             own.sums.weight = weights.get(own.device)
+
+    def _add_identical(self, record: RoundRecord) -> None:
+        if not record.identical:
+            return
+        # Rounds are not merged, because one attacker could copy every honest device in turn.
+        latest = IdenticalUpdates(record.round, [list(group) for group in record.identical])
+        if self.identical is None or latest.copies > self.identical.copies:
+            self.identical = latest
 
     def _add_process_facts(self, record: RoundRecord) -> None:
         for device, version in record.versions.items():

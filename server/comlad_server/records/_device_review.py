@@ -14,7 +14,12 @@ from comlad.rounds import Devices, byzantine_devices
 from comlad.system.printable import printable
 from comlad_server.records._coverage import Coverage
 from comlad_server.records._device_checks import find_concerns
-from comlad_server.records._device_record import DeviceRecord, DeviceRow
+from comlad_server.records._device_record import (
+    DeviceRecord,
+    DeviceRecords,
+    DeviceRow,
+    IdenticalUpdates,
+)
 from comlad_server.records._summary_parts import ReportedMetrics
 from comlad_server.records._totals import Totals
 
@@ -76,7 +81,9 @@ class DeviceReview:
         self._has_final_metrics = totals.sites.get("rounds") == totals.rounds
 
         samples = {device: totals.by_device[device].samples for device in participating}
-        self._concerns = find_concerns(totals.by_device, samples, experiment, attackers)
+        self._concerns, self._has_groups = find_concerns(
+            totals.by_device, samples, experiment, attackers, f=devices.tolerated
+        )
         self._bans = {finding.device: finding for finding in totals.findings if finding.is_ban}
         self.records = [self._completed(record) for record in totals.by_device]
 
@@ -115,6 +122,8 @@ class DeviceReview:
             self._final_failure_warning(),
             self._coverage_warning(),
             self._retirement_warning(),
+            *lasting_warnings(self._totals.by_device, self._devices),
+            self._group_warning(),
             *self._broken_device_warnings(),
             self._ignored_device_warning(),
         ]
@@ -141,11 +150,21 @@ class DeviceReview:
             record.caught = printable(self._bans[device].description)
         return record
 
+    def _group_warning(self) -> Notice | None:
+        if not self._has_groups:
+            return None
+        return Notice(
+            "updates-form-groups",
+            "the updates form groups that differ strongly from each other, and the server cannot "
+            "tell which group is right; attackers, non-IID data or different settings can cause "
+            "this, so compare the devices' settings, and test the model on data that you trust",
+        )
+
     def _broken_device_warnings(self) -> Iterator[Notice]:
         """Ask the user to check each device whose updates or loss stand out."""
         devices = [device for device, concern in self._concerns.items() if concern.kind in _CAUSES]
         for device in devices[:_MAX_DESCRIBED]:
-            kind, evidence = self._concerns[device]
+            kind, evidence, _ = self._concerns[device]
             text = f"check {name_devices([device], self._devices)}: {evidence}; {_CAUSES[kind]}"
             yield Notice("device-may-be-broken", text, devices=(device,))
         if others := devices[_MAX_DESCRIBED:]:
@@ -280,6 +299,55 @@ class DeviceReview:
             f"{name_devices(former, self._devices)} cover different data, and are not comparable",
             devices=tuple(sorted(former)),
         )
+
+
+def lasting_warnings(records: DeviceRecords, devices: Devices) -> list[Notice]:
+    """Warn about identical updates, and about devices that have failed to save their state."""
+    warnings = []
+    if records.identical is not None:
+        warnings.append(_describe_identical(records.identical, devices))
+
+    unsaved = [record.device for record in records if record.sums.has_unsaved_state]
+    if unsaved:
+        text = (
+            f"{name_devices(unsaved, devices)} reported that saving the state has failed, so a "
+            "restart may lose it; free some disk space there, or pass a writable --state directory"
+        )
+        warnings.append(Notice("devices-cannot-save-state", text, devices=tuple(unsaved)))
+    return warnings
+
+
+def _describe_identical(identical: IdenticalUpdates, devices: Devices) -> Notice:
+    groups = [name_devices(group, devices) for group in identical.groups]
+    text = (
+        f"{join_names(groups, _MAX_DESCRIBED)} sent identical updates in round {identical.round}, "
+        "so they may be training on the same samples"
+    )
+    fix = "give each device its own data, or seed a script with round.seed in every round"
+    if identical.copies <= devices.tolerated:
+        text += (
+            ". This does not show that any one of them is at fault, because attackers can collude, "
+            f"or copy an honest device. If they do share their samples, {fix}"
+        )
+    else:
+        text += f"; {fix}"
+    named = sorted(device for group in identical.groups for device in group)
+    return Notice("identical-updates", text, devices=tuple(named))
+
+
+def describe_lost_states(lost: Collection[int], devices: Devices) -> list[Notice]:
+    """Warn if any devices have lost a state that the server cannot restore.
+
+    Only a device itself can report such a loss.
+    """
+    if not lost:
+        return []
+    text = (
+        f"{name_devices(lost, devices)} continued without the saved state, so the results may "
+        "differ from those of an uninterrupted run; restart a device with the same --state "
+        "directory, and a script with the same state= and keep_local"
+    )
+    return [Notice("run-has-lost-state", text, devices=tuple(sorted(lost)))]
 
 
 def describe_versions(versions: Mapping[int, str], devices: Devices) -> Notice | None:

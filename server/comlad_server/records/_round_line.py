@@ -94,6 +94,7 @@ class RoundLine(Struct, kw_only=True, omit_defaults=True, gc=False):
     script_versions: Mapping[DeviceId, str] = {}
     weights: Mapping[DeviceId, int] = {}
     utilization: Mapping[DeviceId, Utilization] = {}
+    identical: list[list[DeviceId]] = []
     suspects: list[DeviceId] = []
     staleness: Mapping[DeviceId, int] = {}
     stray: list[tuple[DeviceId, str]] = []

@@ -3,7 +3,7 @@
 import hashlib
 import json
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
@@ -180,6 +180,7 @@ class RoundRecord(Struct, frozen=True, gc=False):
         versions: The script version of each device whose version is new or has changed.
         weights: The aggregation weight of each device; empty unless any weight has changed.
         utilization: The computing time that each device has reported in this round.
+        identical: The groups of devices whose updates were unexpectedly identical.
     """
 
     round: int
@@ -207,6 +208,7 @@ class RoundRecord(Struct, frozen=True, gc=False):
     versions: Mapping[int, str] = {}
     weights: Mapping[int, int] = {}
     utilization: Mapping[int, Utilization] = {}
+    identical: Sequence[Sequence[int]] = []
 
     def progress(self) -> dict[str, Any]:
         """The round number and metrics, for progress output."""
@@ -272,6 +274,7 @@ def _to_line(record: RoundRecord) -> RoundLine:
         script_versions=_by_id(record.versions),
         weights=_by_id(record.weights),
         utilization=_by_id(record.utilization),
+        identical=[list(group) for group in record.identical],
         suspects=list(record.suspects),
         staleness=_by_id(record.staleness),
         stray=list(record.stray),
@@ -347,6 +350,7 @@ def _from_line(line: RoundLine) -> RoundRecord:
         versions=line.script_versions,
         weights=line.weights,
         utilization=line.utilization,
+        identical=line.identical,
     )
 
 

@@ -38,6 +38,11 @@ class RunNotices:
                 self._reported_once.add(notice)
                 self._publish(notice)
 
+    def report_first(self, notices: Iterable[Notice]) -> None:
+        """Like `report_once`, but only the first notice of each code, so peers may vary them."""
+        reported_codes = {notice.code for notice in self._reported_once}
+        self.report_once(notice for notice in notices if notice.code not in reported_codes)
+
 
 class _WithWarnings(Protocol):
     @property

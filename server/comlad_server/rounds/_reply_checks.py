@@ -5,7 +5,7 @@ Both engines, networked and in-process, deliver every reply here as bytes.
 
 import zlib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -23,9 +23,10 @@ from comlad.algorithms.compression import (
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import release
 from comlad.errors import MessageError, Status
-from comlad.rounds import RoundPlan, read_buffers
+from comlad.rounds import RoundPlan, byzantine_devices, draw_tasks, read_buffers
 from comlad_server.coordinator import Coordinator, ReplyStatus, events
 from comlad_server.rounds._hooks import RoundHook
+from comlad_server.rounds._identical import ReplyDigests
 from comlad_server.rounds._planning import Plans
 from comlad_server.rounds._updates import open_updates
 from comlad_server.stages import Method, is_finite
@@ -42,6 +43,7 @@ class Replies:
 
     Args:
         earlier_plans: The plans that busy devices were sent in earlier rounds.
+        compares_updates: Whether `identical_devices` compares the updates of this round.
     """
 
     def __init__(
@@ -51,6 +53,8 @@ class Replies:
         coordinator: Coordinator,
         hooks: Sequence[RoundHook] = (),
         earlier_plans: Plans | None = None,
+        *,
+        compares_updates: bool = False,
     ) -> None:
         cohort = coordinator.cohort
         assert cohort is not None
@@ -65,6 +69,7 @@ class Replies:
         self.compressors = method.compressors(plan.full_round, plan.starts_fresh())  # by device id
         self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
         self._ignored: set[int] = set()  # the devices whose reply was dropped without an error
+        self._digests = ReplyDigests() if compares_updates else None
 
     def plan_of(self, *devices: int) -> RoundPlan:
         """The plan that a device was sent. The devices of a process share it."""
@@ -145,6 +150,33 @@ class Replies:
         reason = f"device {device} does not participate in round {self.plan.round}"
         return MessageError(reason, Status.FAILED_PRECONDITION, code="unexpected")
 
+    def identical_devices(self, reported: Mapping[int, int]) -> list[list[int]]:
+        """Return the groups of devices whose updates are identical, although nothing asks for that.
+
+        Simulated attackers may collude or copy an honest device, and a gradient code may assign the
+        same subsets to several devices. `reported` has the scripts' digests, by device id.
+        """
+        if self._digests is None:
+            return []
+        groups = self._digests.groups(reported)
+        if not groups:
+            return []
+
+        method = self.method
+        attackers: set[int] = set()
+        subsets = {}  # by round, and then by device id
+        for round in self.plans:
+            attackers |= byzantine_devices(self.coordinator.devices, method.seed, round)
+            subsets[round] = method.coding.subsets(*draw_tasks(method, method.seed, round))
+
+        unexpected = []
+        for group in groups:
+            honest = [device for device in group if device not in attackers]
+            assigned = {frozenset(subsets[self.cohort.round_of(each)][each]) for each in honest}
+            if len(assigned) > 1:
+                unexpected.append(honest)
+        return unexpected
+
     def _is_ignored(self, device: int) -> bool:
         """Return True for the first reply of a device that may not know that it does not count."""
         if device in self._ignored or device not in self.cohort.devices:
@@ -188,6 +220,9 @@ class Replies:
                 errors.update(self._decode({position: reply}))
             return errors
 
+        if self._digests is not None:
+            for reply, payload in zip(replies.values(), payloads, strict=True):
+                self._digests.add(*reply, payload)
         self.collector.add(devices, payloads)
         self.coordinator.handle(events.Accepted(devices))
         if self.method.state.is_identified_by_reply:

@@ -1,10 +1,10 @@
 """The script versions and failures that devices have reported, until a record takes them."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.rounds.stages import Failure, FailureReason
-from comlad.wire import Utilization
+from comlad.wire import Diagnostics, Utilization
 from comlad_server.coordinator import Cohort, Coordinator, ReplyStatus
 from comlad_server.records import DeviceRecords
 
@@ -36,6 +36,8 @@ class DeviceNotes:
         }
         self._failures: dict[int, Failure] = {}
         self._utilization: dict[int, Utilization] = {}
+        self._unsaved: set[int] = set()  # the devices that cannot save their state
+        self._digests: dict[int, int] = {}
 
     def add_failures(self, failures: Mapping[int, Failure]) -> None:
         """Note the failures of some devices. Only a device's latest failure in a round is kept."""
@@ -46,11 +48,31 @@ class DeviceNotes:
         for device in devices:
             self._utilization[device] = reported.plus(self._utilization.get(device, Utilization()))
 
+    def add_diagnostics(self, devices: Sequence[int], reported: Diagnostics) -> None:
+        """Note the statements of the process of these devices, which concern only themselves."""
+        if reported.has_unsaved_state:
+            self._unsaved.update(devices)
+        if len(devices) == 1:
+            self.add_digests({devices[0]: reported.update_digest})
+
+    def add_digests(self, digests: Mapping[int, int]) -> None:
+        """Note the digests of some scripts' updates; 0 stands for none."""
+        self._digests.update(digests)
+
+    def take_digests(self) -> dict[int, int]:
+        """Return the digests that were reported since the last call, by device id."""
+        digests = {device: digest for device, digest in self._digests.items() if digest}
+        self._digests = {}
+        return digests
+
     def take(
         self, cohort: Cohort, coordinator: Coordinator, lost_state: Collection[int]
     ) -> RoundNotes:
         """Return the notes on a round that has just closed, with the server's own observations."""
-        failures = dict.fromkeys(lost_state, Failure(FailureReason.LOST_STATE))
+        unsaved = self._unsaved.intersection(cohort.accepted)
+        self._unsaved -= unsaved
+        failures = dict.fromkeys(unsaved, Failure(FailureReason.UNSAVED_STATE))
+        failures.update(dict.fromkeys(lost_state, Failure(FailureReason.LOST_STATE)))
         for device in coordinator.absent():
             if device not in cohort.accepted:
                 failures[device] = Failure(FailureReason.DISCONNECTED)

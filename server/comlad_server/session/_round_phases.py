@@ -1,6 +1,6 @@
 """A round as a session sees it: while it waits for replies, and once it has closed."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.rounds import MetricReport, ServerState
@@ -48,6 +48,7 @@ class ClosedRound(NamedTuple):
     pending: frozenset[int] = frozenset()  # the devices whose replies may count in a later round
     device_evaluation: DeviceEvaluation | None = None  # of the model that the round started from
     notes: RoundNotes = RoundNotes()
+    identical: Sequence[list[int]] = ()  # as in `RoundRecord`
 
     def participation(self) -> Participation:
         """Return the record of what each device did. Hooks add their fields to it later."""

@@ -31,7 +31,7 @@ from comlad.rounds import (
     RoundPlan,
     ServerState,
 )
-from comlad.rounds.stages import Failure, FailureReason, TrainedModel
+from comlad.rounds.stages import Failure, FailureReason, TrainedModel, compares_updates
 from comlad_server.coordinator import Coordinator, Membership
 from comlad_server.messages import Broadcast
 from comlad_server.records import (
@@ -46,9 +46,11 @@ from comlad_server.records import (
     StreamBytes,
     Summary,
     Totals,
+    describe_lost_states,
     describe_membership_change,
     describe_skipped,
     finite,
+    lasting_warnings,
     measure_replies,
 )
 from comlad_server.rounds import (
@@ -97,6 +99,10 @@ class Job(Protocol):
     @property
     def samples(self) -> Mapping[int, int]:
         """The sample count that each simulated device claims; empty if replies are unweighted."""
+
+    @property
+    def has_device_data(self) -> bool:
+        """True if each device brings its own data, which the server never sees."""
 
     @property
     def shares_initial_model(self) -> bool:
@@ -265,6 +271,12 @@ class Session:
             )
         return notices
 
+    def device_notices(self, record: RoundRecord) -> list[Notice]:
+        """The warnings about devices that the log should show as soon as `record` is added."""
+        if not record.identical and not record.failures:
+            return []
+        return lasting_warnings(self.totals.by_device, self.coordinator.devices)
+
     def replace_job(self, job: Job) -> None:
         """Evaluate the initial model with this job, and use the job from now on.
 
@@ -299,7 +311,15 @@ class Session:
             dimension=len(self.state.model),
             devices=self.method.device_count,
         )
-        replies = Replies(self.method, plan, self.coordinator, self.hooks, earlier_plans=self.plans)
+        replies = Replies(
+            self.method,
+            plan,
+            self.coordinator,
+            self.hooks,
+            earlier_plans=self.plans,
+            # If the server splits the data itself, no device can have the wrong data or seed.
+            compares_updates=self._job.has_device_data and compares_updates(plan.round),
+        )
         return OpenRound(replies, broadcast, self.state, is_measured=is_measured)
 
     def close_round(self, opened: OpenRound) -> ClosedRound:
@@ -355,6 +375,7 @@ class Session:
             pending=frozenset(pending),
             device_evaluation=evaluation,
             notes=self.device_notes.take(opened.cohort, self.coordinator, lost_state),
+            identical=opened.replies.identical_devices(self.device_notes.take_digests()),
         )
 
     def add_final_reports(
@@ -522,6 +543,7 @@ class Session:
             versions=closed.notes.versions,
             weights=closed.notes.weights,
             utilization=closed.notes.utilization,
+            identical=list(closed.identical),
         )
 
     def evaluation(self, closed: ClosedRound) -> Callable[[], Metrics]:
@@ -643,6 +665,9 @@ class Session:
         if totals.skipped:
             warnings.append(describe_skipped(totals))
         warnings += review.warnings()
+        warnings += describe_lost_states(job.lost_states, self.coordinator.devices)
+        if (weighting := self.coordinator.weighting()) is not None:
+            warnings += weighting.distortion_warnings()
         for hook in self.hooks:
             warnings += hook.warnings()
         if self.failure is not None:

@@ -98,6 +98,10 @@ class PreparedRun(LoadedRun):
         return sample_counts(self)
 
     @property
+    def has_device_data(self) -> bool:
+        return self.experiment.has_device_data
+
+    @property
     def shares_initial_model(self) -> bool:
         stage = self.method.local
         if not isinstance(stage, ScriptUpdate):

@@ -231,3 +231,44 @@ class TestIgnoredDevices:
 
         assert concerns(lines, byzantine=(4,)) == {}
         assert concerns(lines, {"coding": {"load": 1, "tasks": "redrawn"}}) == {}
+
+
+class TestGroups:
+    @staticmethod
+    def review(norms: list[float], f: int) -> DeviceReview:
+        count = len(norms)
+        totals = Totals(count)
+        for number in range(3):
+            totals.add(round_event(number, count, **measured(norms))["record"])
+        return DeviceReview(totals, Devices(count=count, tolerate=f), seed=0)
+
+    @pytest.mark.parametrize(
+        ("norms", "f"),
+        [
+            ([0.5] * 8 + [1] * 4 + [6] * 8, 8),  # IPM has moved the median
+            ([0.5] * 8 + [1] * 4 + [3] * 5 + [6] * 3, 8),
+            ([1] * 3 + [9] * 2, 1),
+            ([1] * 7 + [9] * 3, 0),
+        ],
+    )
+    def test_accuse_nobody(self, norms: list[float], f: int) -> None:
+        review = self.review(norms, f)
+
+        assert [(each.code, each.devices) for each in review.warnings()] == [
+            ("updates-form-groups", ())
+        ]
+        assert {row.concern for row in review.rows} == {""}
+
+    @pytest.mark.parametrize(
+        ("norms", "f"), [([1] * 7 + [9] * 3, 3), ([1] * 8 + [9] * 2, 0), ([1] * 37 + [9] * 3, 0)]
+    )
+    def test_leave_a_few_clear_outliers_named(self, norms: list[float], f: int) -> None:
+        review = self.review(norms, f)
+
+        assert [row.concern for row in review.rows] == ["large" if x > 1 else "" for x in norms]
+        assert "updates-form-groups" not in codes(review.warnings())
+
+    def test_do_not_hide_a_device_that_sends_zeros(self) -> None:
+        review = self.review([0.0] + [1.0] * 6 + [9.0] * 3, f=1)
+
+        assert [row.device for row in review.rows if row.concern] == [0]

@@ -37,6 +37,7 @@ from comlad.rounds.stages._method import (
 from comlad.rounds.stages._script_settings import ScriptSettings
 from comlad.rounds.stages._start import OverlappedStart
 from comlad.rounds.stages._tasks import Sampling, Steps, TaskBatch
+from comlad.rounds.stages._update_digests import compares_updates, is_distinctive
 
 __all__ = [
     "COUNTER_NAMES",
@@ -61,7 +62,9 @@ __all__ = [
     "Steps",
     "TaskBatch",
     "TrainedModel",
+    "compares_updates",
     "device_method",
+    "is_distinctive",
     "model_checksum",
     "rows_share_mask",
     "split_keys",

@@ -7,12 +7,13 @@ from typing import NamedTuple
 class FailureReason(StrEnum):
     """A fixed reason. It says nothing about a site's data, so it is always reported."""
 
-    # A device reports these reasons about its script.
+    # A device reports these reasons about its script or its state.
     EXCEPTION = "exception"
     SIGNAL = "signal"
     EXITED = "exited"  # it ended without an error before the run was over
     NON_FINITE = "non-finite update"
     SKIPPED = "skipped"
+    UNSAVED_STATE = "unsaved state"  # its update has counted, but a restart would lose its state
 
     # The server observes these reasons itself.
     DISCONNECTED = "disconnected"

@@ -64,6 +64,7 @@ class SimulatedDevices:
         self.payloads: dict[int, Payload | None] = {}  # None for an empty reply
         self.declined: set[int] = set()  # the scripts that skipped their latest round
         self.failures: dict[int, Failure] = {}  # of scripts, since the current round opened
+        self.digests: dict[int, int] = {}  # of their updates, likewise
         self.ahead: set[int] = set()  # the devices that train ahead after their latest reply
         self.metrics: dict[int, Mapping[str, float]] = {}  # reported with the computed replies
         # The states that the devices will have if their computed replies are accepted.
@@ -75,6 +76,7 @@ class SimulatedDevices:
         """Start a round: recover lost states, and drop the replies that can no longer count."""
         cohort = opened.cohort
         self.failures = {}
+        self.digests = {}
         self.remote = self.attackers if recorded.was_networked else frozenset()
         if opened.plan.last_accepted is not None:
             self._recover(opened, recorded.recovered)
@@ -140,6 +142,7 @@ class SimulatedDevices:
         self.declined.difference_update(group.devices)
         self.declined.update(local.declining_devices(group.devices))
         self.failures.update(local.script_failures(group.devices))
+        self.digests.update(local.script_digests(group.devices, plan.round))
         self._train_ahead(group, assignment, payloads, after)
 
         if self.committed is not None:

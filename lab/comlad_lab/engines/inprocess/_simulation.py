@@ -143,6 +143,7 @@ class Simulation:
         source.exchange(network, recipients)
         network.finish()
         session.device_notes.add_failures(self._devices.failures)
+        session.device_notes.add_digests(self._devices.digests)
 
         for hook in session.hooks:
             self._perform(hook.work_before_close(), opened.byte_count)
