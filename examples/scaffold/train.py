@@ -13,6 +13,7 @@ SITES = 4
 FEATURES = 5
 LOCAL_STEPS = 20
 LEARNING_RATE = 0.02
+NEEDS_GLOBAL_MODEL = "SCAFFOLD needs the global model; remove overlap and error feedback"
 
 
 def build_model():
@@ -58,6 +59,8 @@ def main():
     with comlad.join(model, evaluate=evaluate, state={"control": own_control}) as run:  # comlad
         features, labels = load_data(run.device)  # comlad
         for round in run:  # comlad
+            if not round.has_global_model:  # comlad
+                raise SystemExit(NEEDS_GLOBAL_MODEL)  # comlad
             train(model, own_control, run.device, features, labels)  # comlad
             round.send()  # comlad
 

@@ -10,6 +10,7 @@ import comlad  # comlad
 
 COLUMNS = ["age", "systolic pressure"]
 AGE_BINS = np.arange(0, 121, 10)
+NEEDS_GLOBAL_MODEL = "the variance needs the global model; remove overlap and error feedback"
 
 
 def build_model():
@@ -34,6 +35,8 @@ def main():
     with comlad.join(model) as run:  # comlad
         data = load_data(run.device)  # comlad
         for round in run:  # comlad
+            if not round.has_global_model:  # comlad
+                raise SystemExit(NEEDS_GLOBAL_MODEL)  # comlad
             model["variance"] = np.mean((data - model["mean"]) ** 2, axis=0)
             model["mean"] = data.mean(axis=0)
             model["age_histogram"] = np.histogram(data[:, 0], AGE_BINS)[0] / len(data)

@@ -63,6 +63,19 @@ def test_statistics_equal_those_of_the_pooled_data(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("name", ["scaffold", "statistics"])
+def test_an_example_that_needs_the_global_model_refuses_overlap(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = enter_example(name, tmp_path, monkeypatch)
+
+    done = run_comlad("run", "experiment.toml", "--engine=inprocess", "--set=devices.overlap=true")
+
+    assert done.returncode == 1
+    assert script["NEEDS_GLOBAL_MODEL"] in done.stderr
+
+
+@pytest.mark.long
 def test_coding_on_shards_of_one_class_withstands_three_attackers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

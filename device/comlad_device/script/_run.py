@@ -434,6 +434,9 @@ class Round:
             knows it, so it must never determine the noise or the batches of private training.
         restored: True if comlad has just restored `state`, after a restart or to undo a round.
             Iterators over the restored objects, and values taken from them, must then be renewed.
+        has_global_model: False if the round starts from a model that includes this device's own
+            changes, as with overlap or some kinds of error feedback. An algorithm that needs the
+            same start on all devices, such as SCAFFOLD, must refuse such a round.
         is_open: True until `send` or `skip` is called.
     """
 
@@ -444,6 +447,7 @@ class Round:
         self.number: int = task["number"]
         self.seed: int = task["seed"]
         self.restored = restored
+        self.has_global_model: bool = task["is_global"]
         self.is_open = True
 
     @property
