@@ -153,11 +153,11 @@ REPORTING = {"samples": [10**12], "held_out": [5]}
 @pytest.mark.parametrize(
     ("rounds", "metrics", "reason"),
     [
-        ([0], {"loss": np.nan}, "nan"),
+        ([0], {"": 1.0}, "the name of a metric"),
         ([10**6], {"loss": 1.0}, "a Report refers to round 1000000"),
         ([0, 0], {"loss": 1.0}, "round 0"),
     ],
-    ids=["not finite", "of the future", "repeated"],
+    ids=["without a name", "of the future", "repeated"],
 )
 def test_a_device_with_an_impossible_report_is_cut_off(
     files: Path, rounds: list[int], metrics: dict[str, float], reason: str

@@ -147,10 +147,11 @@ class Estimates(NamedTuple):
 
 
 class MetricReport(NamedTuple):
-    """A device's metrics of the model that it received in a round; finite, but not verified."""
+    """A device's metrics of the model that it received in a round; they are not verified."""
 
     round: int
-    metrics: Mapping[str, float]
+    metrics: Mapping[str, float]  # the finite values, by name
+    not_finite: tuple[str, ...] = ()  # the names of the values that are NaN or infinite
 
 
 def is_local_metric(name: str) -> bool:

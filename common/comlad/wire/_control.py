@@ -292,7 +292,7 @@ def check_metrics(metrics: Mapping[str, float]) -> None:
 def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
     """Serialize a Report with each device's metrics of the round's global model.
 
-    `metrics` is in slot order. Values that are not finite are left out.
+    `metrics` is in slot order. NaN and infinity are sent too, because they reveal a divergence.
 
     Raises:
         ValueError: The metrics do not pass `check_metrics`.
@@ -301,11 +301,9 @@ def encode_report(round: int, metrics: Sequence[Mapping[str, float]]) -> bytes:
     report = pb.Report(round=round)
     for slot, device_metrics in enumerate(metrics):
         check_metrics(device_metrics)
-        finite = {
-            name: float(value) for name, value in device_metrics.items() if math.isfinite(value)
-        }
-        if finite:
-            report.parts.add(slot=slot, names=finite.keys(), values=finite.values())
+        if device_metrics:
+            values = [float(value) for value in device_metrics.values()]
+            report.parts.add(slot=slot, names=device_metrics.keys(), values=values)
 
     data = pb.TrainRequest(report=report).SerializeToString()
     if len(data) > MAX_MESSAGE_BYTES:
@@ -330,11 +328,11 @@ def parse_report(data: bytes, stream: Sequence[int]) -> tuple[int, dict[int, Met
         message = f"the parts of a Report must have distinct slots below {len(stream)}"
         raise MessageError(message, key="parts")
 
-    by_device = {stream[part.slot]: MetricReport(round, _parse_metrics(part)) for part in parts}
+    by_device = {stream[part.slot]: _parse_metrics(round, part) for part in parts}
     return round, by_device
 
 
-def _parse_metrics(part: pb.DeviceReport) -> dict[str, float]:
+def _parse_metrics(round: int, part: pb.DeviceReport) -> MetricReport:
     metrics = dict(zip(part.names, part.values, strict=False))
     is_one_to_one = len(metrics) == len(part.names) == len(part.values)
     if not metrics or not is_one_to_one:
@@ -344,8 +342,7 @@ def _parse_metrics(part: pb.DeviceReport) -> dict[str, float]:
         check_metrics(metrics)
     except ValueError as error:
         raise MessageError(str(error), key="names") from error
-    for name, value in metrics.items():
-        if not math.isfinite(value):
-            message = f"the reported metric {name!r} is {value}; omit it"
-            raise MessageError(message, key="values", code="not-finite")
-    return metrics
+
+    finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    not_finite = tuple(name for name in metrics if name not in finite)
+    return MetricReport(round, finite, not_finite)

@@ -110,7 +110,7 @@ class Scores:
             if not math.isfinite(value):
                 notice = Notice(
                     "metric-not-finite",
-                    f"comlad: the metric {name!r} is {value}, and is not reported",
+                    f"comlad: the metric {name!r} is {value}, and is left out of the mean",
                 )
                 log_notice(logger, notice)
         self._metrics = merged

@@ -34,9 +34,10 @@ class StreamBytes(TypedDict):
     down: dict[str, int]
 
 
-class ReportKeys(Struct):
+class ReportKeys(Struct, omit_defaults=True):
     round: int
     metrics: Mapping[str, float]
+    not_finite: list[str] = []
 
 
 class ClaimedKeys(Struct, omit_defaults=True):

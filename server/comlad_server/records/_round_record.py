@@ -296,7 +296,10 @@ def _to_line(record: RoundRecord) -> RoundLine:
         samples=_by_id(participation.samples),
         held_out=_by_id(participation.held_out),
         steps=_by_id(participation.steps),
-        reports={device: ReportKeys(*report) for device, report in reports.items()},
+        reports={
+            device: ReportKeys(report.round, report.metrics, list(report.not_finite))
+            for device, report in reports.items()
+        },
     )
     if claimed != _NO_CLAIMS:
         line.claimed = claimed
@@ -358,7 +361,7 @@ def _participation_in(line: RoundLine) -> Participation:
     claimed = line.claimed or _NO_CLAIMS
     reports = {}
     for device, report in claimed.reports.items():
-        reports[device] = MetricReport(report.round, report.metrics)
+        reports[device] = MetricReport(report.round, report.metrics, tuple(report.not_finite))
 
     return Participation(
         missing=frozenset(line.missing) if line.missing else _NOBODY,

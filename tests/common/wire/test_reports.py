@@ -15,13 +15,17 @@ def message(round: int = 20, *parts: dict[str, Any]) -> bytes:
     return pb.TrainRequest(report=report).SerializeToString()
 
 
-def test_arrives_without_its_non_finite_numbers() -> None:
+def test_arrives_with_only_the_names_of_its_non_finite_numbers() -> None:
     metrics = [{"loss": 0.25, "Dice (foie) é": 0.5}, {"loss": math.inf}, {"a": 3, "b": math.nan}]
 
     data = encode_report(20, metrics)
 
     assert starts_with_event(data, "report")
-    expected = {4: MetricReport(20, metrics[0]), 7: MetricReport(20, {"a": 3.0})}
+    expected = {
+        4: MetricReport(20, metrics[0]),
+        0: MetricReport(20, {}, not_finite=("loss",)),
+        7: MetricReport(20, {"a": 3.0}, not_finite=("b",)),
+    }
     assert parse_report(data, (4, 0, 7)) == (20, expected)
 
 
@@ -41,8 +45,6 @@ MANY = {"names": [str(i) for i in range(33)], "values": [0.0] * 33}
         (message(20, GOOD | {"names": ["\x1b[2J"]}), "invalid-value", "names"),
         (message(20, GOOD | {"names": ["é" * 33]}), "invalid-value", "names"),
         (message(20, GOOD | MANY), "invalid-value", "names"),
-        (message(20, GOOD | {"values": [math.nan]}), "not-finite", "values"),
-        (message(20, GOOD | {"values": [-math.inf]}), "not-finite", "values"),
         (message(20, *[GOOD] * 1000), "wrong-size", ""),
         (message(20, GOOD) + encode_join([1]), "invalid-value", "event"),
         (message(20, GOOD)[:-1], "invalid-value", ""),

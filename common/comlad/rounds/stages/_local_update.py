@@ -52,7 +52,7 @@ class DeviceEvaluator(Protocol):
     """Measures global models on the devices' own test data. Measuring may block.
 
     Metrics are named numbers that pass `comlad.wire.check_metrics`, or {} to report nothing.
-    Non-finite numbers are not reported. The model and its buffers must not be modified.
+    The model and its buffers must not be modified.
     """
 
     def round_metrics(
