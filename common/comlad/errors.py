@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import Literal
+from typing import Any, Literal
 
 ErrorCode = Literal[
     # Settings, options and files.
@@ -33,6 +33,7 @@ ErrorCode = Literal[
     "too-few-replies",
     "diverged",
     "server-fault",  # the server cannot trust its own audits
+    "untrained",  # no training has changed the model
     "stopped",  # a run, a process or a connection was ended before it had finished
     "failed",  # any failure that has no more specific code
 ]
@@ -94,7 +95,14 @@ class MessageError(ComladError):
 
 
 class RoundError(ComladError):
-    """The run cannot complete its remaining rounds, for example because the model diverged."""
+    """The run has failed, for example because its model diverged or was never trained.
+
+    Attributes:
+        result: If `comlad.run` raises the error because of its verdict, the `FinishedRun` with the
+            model and the summary. Otherwise None.
+    """
+
+    result: Any = None
 
 
 class AttackError(ComladError):
@@ -109,8 +117,8 @@ class Notice:
     """A warning: a problem that does not stop the program.
 
     Attributes:
-        code: The stable name of the problem, such as "loss-rose". It is a kebab-case literal at the
-            only place that creates the notice.
+        code: The stable name of the problem, such as "undefended". It is a kebab-case literal at
+            the only place that creates the notice.
         text: The problem and, if possible, the fix.
         devices: The IDs of the devices that the warning is about; empty if it names none.
     """

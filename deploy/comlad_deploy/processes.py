@@ -33,7 +33,7 @@ from comlad_deploy.emulation.summary import summarize
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import SCRIPT_FAILED, SHARES_GROUP
-from comlad_server.records import RunReader, Summary, parse_summary, read_summary, skipped_too_many
+from comlad_server.records import RunReader, Summary, parse_summary, read_summary
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.result_files import write_experiment_file, write_summary
@@ -70,7 +70,7 @@ async def run_processes(
     strict: bool = False,
     fork_server: ForkServer | None = None,
 ) -> Summary:
-    """Run an experiment, and return the contents of summary.json.
+    """Run an experiment, and return the contents of summary.json, even with a bad verdict.
 
     All processes are stopped when this coroutine returns or is cancelled; see `_Cluster.end`.
 
@@ -295,8 +295,10 @@ class _Cluster:
                 _raise_if_failed(failure.result())
             await events
             summary = read_summary(self._directory)
-            if summary is not None and skipped_too_many(summary):
+            if summary is not None and summary.has_judged_model and summary.error():
                 await self._server_exit  # its status is 1, but the results are complete
+                if summary.stopped is not None:  # the run has diverged, so no final model was sent
+                    return
             else:
                 await self._check_server()
 

@@ -11,6 +11,7 @@ from comlad.experiment import Experiment
 from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy.processes import ProcessError, module_command
+from comlad_server.records import read_summary
 from comlad_server.storage.result_files import write_experiment_file
 
 logger = logging.getLogger(__name__)
@@ -30,13 +31,18 @@ async def run_server(experiment: Experiment, directory: Path, options: Sequence[
         options: Options of comlad-server. They must include --listen.
 
     Raises:
-        ProcessError: The server failed, or was killed too often.
+        ProcessError: The server failed, or was killed too often. A bad verdict is not an error.
     """
     with TemporaryDirectory(prefix="comlad-") as scratch:
         file = write_experiment_file(Path(scratch), experiment)
         command = module_command("comlad_server", "--log-level=warning", "--resume")
         command += [f"--experiment={file}", f"--out={directory}", *options]
-        await _restart_if_killed(command)
+        try:
+            await _restart_if_killed(command)
+        except ProcessError as error:
+            summary = read_summary(directory) if error.status == 1 else None
+            if summary is None or not (summary.has_judged_model and summary.error()):
+                raise
 
 
 async def _restart_if_killed(command: list[str]) -> None:
@@ -58,6 +64,6 @@ async def _restart_if_killed(command: list[str]) -> None:
 
             was_killed = server.returncode is not None and server.returncode < 0
             if not was_killed or restarts == _MAX_RESTARTS:
-                raise ProcessError(failure)
+                raise ProcessError(failure, status=max(server.returncode or 1, 1))
             restarts += 1
             log_notice(logger, Notice("server-restarted", f"{failure}; resuming its run"))

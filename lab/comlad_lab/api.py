@@ -44,7 +44,7 @@ from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
 from comlad_lab.results import data_frame
 from comlad_lab.subcommands import STUDY_PACKAGES
-from comlad_server.records import RunReader, check_skipped_rounds, metrics_from_json
+from comlad_server.records import RunReader, Verdict, metrics_from_json
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.run_file import read_start_facts
 
@@ -105,7 +105,9 @@ def run(
 
     Raises:
         ConfigError: The experiment or an argument is invalid.
-        RoundError: The run diverged, a round had too few replies, or too many were skipped.
+        RoundError: A round had too few replies, or the verdict is bad: the model diverged or was
+            never trained, or too many rounds were skipped. After a bad verdict, the error's
+            `result` is the `FinishedRun`.
         ComladError: With engine="processes", a process failed for any reason.
     """
     require(engine in get_args(Engine), "engine", engine, 'must be "inprocess" or "processes"')
@@ -153,7 +155,9 @@ def run(
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
 
-    check_skipped_rounds(summary)
+    if error := summary.error():
+        error.result = finished
+        raise error
     for warning in summary.notices:
         log_notice(logger, warning)
     return finished
@@ -235,6 +239,8 @@ class FinishedRun:
     """The results of `comlad.run`, in memory.
 
     Attributes:
+        verdict: Whether the run has trained its model: a `kind`, such as "trained" or "worse", and
+            the `reason`. It is None only for a resumed result from an earlier version of comlad.
         metrics: The final metrics by name, such as "loss" and "site_accuracy"; NaN if not finite.
         site_metrics: The latest metrics that each device reported, by device id.
         best_model: The best model by `evaluation.minimize` or `evaluation.maximize`, or None if
@@ -260,6 +266,7 @@ class FinishedRun:
         saved = directory / "buffers.npy"
         self.buffers: NDArray[Any] = np.load(saved) if saved.exists() else np.empty(0)
         self._summary = reader.final_summary()
+        self.verdict: Verdict | None = self._summary.verdict
         self.summary: dict[str, Any] = self._summary.to_json()
         self.notices: list[Notice] = [
             *read_start_facts(directory).notices,
@@ -305,7 +312,7 @@ class FinishedRun:
 
     def __repr__(self) -> str:
         summary = describe_summary(self._summary)
-        return f"data: {self._data}\n{summary}" if self._data else summary
+        return f"{summary}\n  data      {self._data}" if self._data else summary
 
     def _repr_html_(self) -> str:
         html = f"<pre>{escape(repr(self))}</pre>"

@@ -26,9 +26,9 @@ from comlad_server.connections.service import TrainingService
 from comlad_server.coordinator import events
 from comlad_server.dashboard import Dashboard
 from comlad_server.event_loop.round_loop import TrainingRun
-from comlad_server.events import EventLog, Observer
+from comlad_server.events import EventLog, Observer, verdict_event
 from comlad_server.monitoring import Operations, StatusTracker
-from comlad_server.records import RunReader, Summary, Totals, check_skipped_rounds, standing_bans
+from comlad_server.records import RunReader, Summary, Totals, standing_bans
 from comlad_server.security.admission import Peers
 from comlad_server.security.listener import (
     choose_transport,
@@ -51,6 +51,7 @@ from comlad_server.storage.checkpoints import (
 from comlad_server.storage.output_directory import finished_summary
 from comlad_server.storage.result_files import Results
 from comlad_server.storage.run_file import RunInfo
+from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +78,8 @@ async def run_program(prepared: PreparedRun, options: ServerOptions, observer: O
     with exit_in_time(1, logger.error, on_signal), handle_signals():
         try:
             summary = await serve(prepared, options, observer, stop)
-            check_skipped_rounds(summary)
+            if error := summary.error():
+                raise error
         finally:
             await _wait_for_calls()
 
@@ -139,8 +141,7 @@ async def serve(
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
                 tracker.restore(RunReader(options.out).read(), earlier_summary)
             await operations.start(server, address)
-            connections.emit("already_finished", directory=str(options.out))
-            connections.emit("finished", directory=str(options.out))
+            _announce_finished_run(connections, earlier_summary, options.out)
             await _stay_for_absent_devices(connections.unnotified, options.stay_s, operations)
             return earlier_summary
 
@@ -183,6 +184,7 @@ def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _Earlier
 
     prepared = with_checkpoint_scales(options.out, prepared, options.resume_from)
     checkpoint = find_checkpoint(options.out, prepared, options.resume_from)
+    check_changes_are_used(checkpoint, prepared.experiment)
     return _EarlierRun(prepared, checkpoint=checkpoint)
 
 
@@ -200,11 +202,18 @@ def _connections_for_finished_run(
     connections.run_is_over = True
     connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final
 
-    final = _saved_model(out, rounds)
+    final = _saved_model(out, rounds) if summary.stopped is None else None
     best = None if best_rounds is None else _saved_model(out / BEST, best_rounds)
     if final is not None:  # otherwise, devices are only told that the run is over
         connections.final.publish(prepared, final, best, last_accepted_in(out, rounds))
     return connections
+
+
+def _announce_finished_run(connections: Connections, summary: Summary, out: Path) -> None:
+    connections.emit("already_finished", directory=str(out))
+    if summary.verdict is not None:
+        connections.observe(verdict_event(summary))
+    connections.emit("finished", directory=str(out))
 
 
 def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:

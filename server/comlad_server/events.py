@@ -25,6 +25,7 @@ from comlad.system.tls import EXPIRY_WARNING_S
 from comlad_server.records import (
     RoundRecord,
     RunStatus,
+    Summary,
     describe_covered,
     describe_metrics,
     device_table,
@@ -47,6 +48,7 @@ _STDOUT_TEMPLATES = {
     "waiting": "still waiting for {devices}",
     "downloading": "waiting for {devices} to download the dataset: {mb:.2f} of {of_mb:.2f} MB sent",
     "delivering": "sending the final model to {devices}",
+    "verdict": "verdict: {text}",
     "finished": "finished; results in {directory}",
 }
 # The events that --json prints.
@@ -242,6 +244,18 @@ def event_printer(as_json: bool, json_log: bool = False) -> Observer:
             print(_format_event(_STDOUT_TEMPLATES[kind], event), flush=True)
 
     return observe
+
+
+def verdict_event(summary: Summary) -> Event:
+    """The event that announces the verdict in a summary, which must have one."""
+    verdict = summary.verdict
+    assert verdict is not None
+    return {
+        "event": "verdict",
+        "kind": verdict.kind,
+        "text": printable(str(verdict), _MAX_WARNING_LENGTH),
+        "exit_status": verdict.exit_status,
+    }
 
 
 def format_devices(devices: Sequence[int]) -> str:

@@ -17,7 +17,7 @@ from support.expected_errors import raises
 from support.loopback import loopback_server
 
 import comlad
-from comlad.errors import ComladError
+from comlad.errors import ComladError, RoundError
 from comlad_lab.engines.replay import replay_run
 from comlad_lab.output.text import describe_summary
 from comlad_lab.study._run_result import read_run
@@ -187,11 +187,13 @@ def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_re
     tables = experiment()
     tables["evaluation"] = {"every": 1}
     tables["devices"]["command"] = [sys.executable, "-c", script]
-    comlad.run(tables, out="out", progress=False)
+    with raises("diverged", error=RoundError):
+        comlad.run(tables, out="out", progress=False)
 
     _, result = read_run(Path("out"))
 
-    assert "the site metrics end after 1 of 4 rounds" in str(result.failure)
+    assert result.verdict == "diverged"
+    assert "site_loss is not finite" in str(result.failure)
     assert result.script_versions == ["1"]
 
 

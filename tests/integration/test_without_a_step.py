@@ -6,12 +6,10 @@ from typing import Any
 
 import pytest
 from support.cluster import PATIENCE_S, SMALL, devices, serving, write_experiment_file
-from support.summaries import summary_with
 
 import comlad
 from comlad.errors import RoundError
 from comlad_lab.cli import main
-from comlad_server.records import skipped_too_many
 
 pytestmark = pytest.mark.integration
 
@@ -74,25 +72,3 @@ def test_a_study_has_the_numbers(tmp_path: Path, engine: str) -> None:
     (kept,) = (tmp_path / "out" / "runs").glob("*.json")
     result = json.loads(kept.read_text())["result"]
     assert (result["failure"], result["skipped"], result["rounds"][-1]) == (None, 10, 10)
-
-
-@pytest.mark.parametrize(
-    ("skipped", "max_skipped", "fails"),
-    [
-        (0, 0.0, False),
-        (1, 0.0, True),
-        (2, 0.2, False),
-        (3, 0.2, True),
-        (9, 1, False),
-        (10, 1, True),
-    ],
-)
-def test_the_share_of_skipped_rounds_decides(skipped: int, max_skipped: float, fails: bool) -> None:
-    keys = {
-        "experiment": {"devices": {"max_skipped": max_skipped}},
-        "rounds": 10,
-        "skipped": {"rounds": skipped, "last": "too few replies"} if skipped else None,
-    }
-
-    assert skipped_too_many(summary_with(**keys)) is fails
-    assert not skipped_too_many(summary_with(**keys, stopped="by SIGTERM"))  # it keeps its reason

@@ -134,7 +134,9 @@ class TestRun:
     def test_says_how_the_data_is_split(self, caplog: pytest.LogCaptureFixture) -> None:
         problem = {"kind": "softmax-regression", "alpha": 100}
 
-        assert "device keeps one subset" in repr(comlad.run(tables(problem=problem, coding=None)))
+        assert "device keeps one subset" in repr(
+            comlad.run(tables(problem=problem, coding=None, compressor=None))
+        )
         assert "alpha" in only_notice(caplog, "split-key-unused").text
 
     def test_works_in_a_thread(self) -> None:
@@ -192,19 +194,25 @@ class TestStartFrom:
         assert "start-has-different-split" not in codes(caplog)
 
     def test_holds_out_the_same_samples_with_other_devices(self) -> None:
-        clean = comlad.run(tables(problem=DIGITS, coding=None), {"devices.byzantine": 0}, out="a")
+        clean = comlad.run(
+            tables(problem=DIGITS, coding=None, compressor=None), {"devices.byzantine": 0}, out="a"
+        )
 
-        attacked = comlad.run(tables(problem=DIGITS, coding=None), start_from="a")
+        attacked = comlad.run(tables(problem=DIGITS, coding=None, compressor=None), start_from="a")
 
         assert attacked.summary["initial"]["loss"] == pytest.approx(clean.metrics["loss"], 1e-12)
         assert attacked.summary["initial"]["accuracy"] == clean.metrics["accuracy"]
 
     @pytest.mark.long
     def test_warns_of_more_held_out_samples(self, caplog: pytest.LogCaptureFixture) -> None:
-        comlad.run(tables(problem=DIGITS), out="a")
+        comlad.run(tables(problem=DIGITS, compressor=None), out="a")
 
         for held_out in (0.2, 0.5):
-            comlad.run(tables(problem=DIGITS), {"problem.held_out": held_out}, start_from="a")
+            comlad.run(
+                tables(problem=DIGITS, compressor=None),
+                {"problem.held_out": held_out},
+                start_from="a",
+            )
 
         assert caplog.text.count("problem.held_out = 0.2") == 1
 

@@ -84,7 +84,7 @@ def test_every_container_gives_the_same_model(tmp_path: Path) -> None:
 def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
     (warning,) = notices_in(run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=3))
 
-    assert warning.code == "loss-rose"
+    assert warning.code == "worse-than-at-start"
     assert "from 1.1 to " in warning.text
     assert warning.text.endswith("try a smaller learning rate, or [problem] standardize = true")
     assert f"  warning   {warning}" in capsys.readouterr().out

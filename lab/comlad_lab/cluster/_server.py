@@ -19,7 +19,7 @@ from comlad.errors import ComladError
 from comlad.system.files import write_file
 from comlad_lab.cluster._volumes import Variables, Volumes
 from comlad_lab.output.progress import metric_texts
-from comlad_server.records import read_summary, skipped_too_many
+from comlad_server.records import read_summary
 
 SERVER_ADDRESS = "server:5757"
 # How long the other containers wait for a server that is not running.
@@ -98,12 +98,13 @@ def _follow(events: Iterable[dict[str, Any]], volumes: Volumes) -> None:
                 texts = [f"round {kept} of {rounds}"]
                 texts += metric_texts(event).values()
                 print(", ".join(texts))
+            case {"event": "verdict", "text": text}:
+                print(f"verdict: {text}")
             case {"event": "finished"}:  # the server may still wait for absent devices
                 print("training has finished")
                 summary = read_summary(volumes.results)
-                has_failed = summary is not None and skipped_too_many(summary)
-                reason = "the run has failed, because too many rounds were skipped"
-                write_file(volumes.outcome, reason if has_failed else "")
+                error = None if summary is None else summary.error()
+                write_file(volumes.outcome, "" if error is None else f"the run has failed; {error}")
 
 
 def wait_for_server(_volumes: Volumes, _variables: Variables) -> None:

@@ -119,10 +119,7 @@ def _set_aside_finished_run(volumes: Volumes) -> None:
     results = volumes.results
     volumes.outcome.unlink(missing_ok=True)
     summary = parse_summary(results)
-    if summary is None:
-        return
-    has_diverged = summary.loss is not None and summary.loss.final is None
-    if summary.stopped is not None and not has_diverged:
+    if summary is None or not summary.has_judged_model:
         return
 
     files = [path for path in results.iterdir() if not path.name.startswith(("earlier-", "lost+"))]

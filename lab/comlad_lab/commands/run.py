@@ -23,7 +23,6 @@ from comlad_lab.engines.replay import (
 from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
 from comlad_lab.output.text import describe_summary
-from comlad_server.records import check_skipped_rounds
 from comlad_server.setup import prepare
 from comlad_server.storage.output_directory import default_directory
 
@@ -101,7 +100,8 @@ def run_file(
             if difference:
                 log_notice(logger, Notice("replay-decodes-differently", difference))
         print(summary.to_text().rstrip() if as_json else describe_summary(summary, out))
-    check_skipped_rounds(summary)
+    if error := summary.error():
+        raise error
 
 
 def _check_options(settings: RunSettings, replay: Path | None) -> None:

@@ -95,7 +95,7 @@ def watch(server: str, keys: Path | None, *, insecure: bool, once: bool, as_json
     with display as show:
         last = asyncio.run(_follow(server, keys, show, once=once))
     if last.state == RunState.FAILED and not once:
-        raise WatchError(f"the run failed: {last.reason}")
+        raise WatchError(f"the run failed: {_verdict_text(last) or last.reason}")
 
 
 async def _follow(server: str, keys: Path | None, show: Show, *, once: bool) -> RunStatus:
@@ -171,6 +171,7 @@ def status_line(status: RunStatus) -> str:
     down = readable_bytes(status.bytes["down"][layer])
     parts = [
         f"{status.name}: {status.state}, {_progress_text(status)}",
+        _verdict_text(status),
         *_metric_texts(status),
         f"up {up}, down {down} ({layer})",
         _devices_text(status),
@@ -180,9 +181,15 @@ def status_line(status: RunStatus) -> str:
         _failures_text(status),
         *_device_warnings(status),
         _expiring_text(status),
-        status.reason,
+        "" if status.verdict else status.reason,
     ]
     return "; ".join(part for part in parts if part)
+
+
+def _verdict_text(status: RunStatus) -> str:
+    if status.verdict is None:
+        return ""
+    return printable(str(status.verdict), _MAX_WARNING_LENGTH)
 
 
 def _straggler_texts(status: RunStatus) -> Iterator[str]:
@@ -280,10 +287,12 @@ def status_table(status: RunStatus, height: int, width: int) -> "RenderableType"
     )
 
     lines = [Text("   ".join(_metric_texts(status)))]
+    if verdict := _verdict_text(status):
+        lines.insert(0, Text(verdict, style="bold"))
     lines += _device_warning_lines(
         status, max_lines=height // _WARNINGS_HEIGHT_DIVISOR, width=width
     )
-    for warning in (_expiring_text(status), status.reason):
+    for warning in (_expiring_text(status), "" if status.verdict else status.reason):
         if warning:
             lines.append(Text(warning, style="yellow"))
     for text in _caught_texts(status):

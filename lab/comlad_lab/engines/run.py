@@ -38,6 +38,7 @@ from comlad_server.storage.checkpoints import (
 from comlad_server.storage.output_directory import check_no_results, finished_summary
 from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.result_files import Results, identify_run
+from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
 
@@ -127,7 +128,8 @@ def run_prepared(
 ) -> Summary:
     """Run an experiment, write its results to `directory`, and return its summary.
 
-    Call `ready_to_run` first. `watch` receives the run's events, such as one for each round.
+    Call `ready_to_run` first. `watch` receives the run's events, such as one for each round. A
+    bad verdict on the model raises no error here; see `Summary.error`.
 
     Raises:
         ConfigError: The directory contains results that would be overwritten.
@@ -146,6 +148,7 @@ def run_prepared(
     resumed = None
     if settings.resume:
         resumed = find_checkpoint(directory, prepared, settings.resume_from)
+        check_changes_are_used(resumed, prepared.experiment)
     if not settings.overwrite:
         check_no_results(directory, resumed, resume=settings.resume)
 
@@ -278,7 +281,7 @@ def run_inprocess(
         engine_warnings: The warnings about settings that the simulation ignores, for run.json.
 
     Raises:
-        RoundError: A round failed, for example because the model diverged.
+        RoundError: A round failed. A bad verdict, such as a divergence, is only in the summary.
     """
     notices = RunNotices(partial(log_notice, logger))
     every = settings.checkpoint_every
@@ -333,7 +336,7 @@ def run_inprocess(
             facts = EngineFacts(engine="inprocess", wall_seconds=time.perf_counter() - started)
             summary = recorder.finish(session, facts)
 
-    if session.failure is not None:
+    if session.failure is not None and not summary.has_judged_model:
         raise session.failure
     return summary
 

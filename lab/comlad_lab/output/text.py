@@ -92,7 +92,7 @@ def _describe_setup(setup: Mapping[str, Mapping[str, int | None]]) -> Iterator[s
 
 
 def describe_outcome(summary: Summary) -> str:
-    """Format the rounds, metrics, incidents and warnings of summary.json."""
+    """Format the verdict, rounds, metrics, incidents and warnings of summary.json."""
     name = summary.experiment["name"]
     rounds = summary.rounds
     engine = summary.engine
@@ -100,6 +100,8 @@ def describe_outcome(summary: Summary) -> str:
         engine += f", {summary.transport}"
     work = f"{rounds} rounds" if summary.experiment["rounds"] else "evaluation only,"
     lines = [f"{name}: {work} in {summary.wall_seconds:.1f} s, engine {engine}"]
+    if summary.verdict is not None:
+        lines.insert(0, f"verdict: {summary.verdict}")
     if summary.simulated_seconds is not None:
         lines.append(f"  time      {summary.simulated_seconds:,.2f} s, simulated from [network]")
 
@@ -196,7 +198,7 @@ def _incident_sections(summary: Summary) -> Iterator[tuple[str, Iterable[str]]]:
     if interval_s := summary.checkpoint_interval_s:
         yield "saved", [f"only every {interval_s:,} s, because checkpoints are slow"]
 
-    if summary.stopped:
+    if summary.stopped and summary.verdict is None:  # otherwise the verdict has the reason
         yield "stopped", [summary.stopped]
     for warning in summary.warnings:
         yield "warning", [warning]

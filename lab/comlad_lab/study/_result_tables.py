@@ -500,6 +500,7 @@ def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
             **run.totals,
             # The columns before "failure", starting at "seed", hold numbers. The rest hold text.
             "failure": run.failure or "",
+            "verdict": run.verdict,
             "clock": "simulated" if run.is_simulated else "measured",
             "model_sha256": run.model_sha256,
         }

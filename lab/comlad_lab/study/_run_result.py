@@ -92,6 +92,7 @@ class RunResult:
         model_sha256: The digest of the final model.
         skipped: The number of rounds in which the model took no step.
         failure: The reason why the run ended early or did not start; None if it finished.
+        verdict: The kind of the run's verdict, such as "diverged"; empty if it has none.
         warnings: The warnings that the run produced.
         caught: A pair [device, round] for each device that an audit excluded.
         added_rounds: The number of rounds that rollbacks and failed audits added to the run.
@@ -139,6 +140,7 @@ class RunResult:
     script_versions: Sequence[str] = ()
     setup: Mapping[str, float] = field(default_factory=dict)
     members: int = 0
+    verdict: str = ""
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -306,9 +308,7 @@ def measure(value: Measure, run: RunResult) -> float:
         ConfigError: A function that was named as "FILE.py:FUNCTION" raised an exception.
     """
     if run.failure is not None:
-        losses = run.metrics.get("loss", ())
-        has_diverged = bool(losses) and math.isnan(losses[-1])
-        return math.inf if has_diverged else math.nan
+        return math.inf if run.verdict == "diverged" else math.nan
 
     if not isinstance(value, str):
         return float(value(run))
@@ -498,10 +498,11 @@ class Evaluations:
             devices=devices_in_a_round(summary),
             model_sha256=summary.model_sha256,
             skipped=summary.skipped.rounds if summary.skipped else 0,
-            failure=summary.stopped or self._interruption_of(curve),
+            failure=summary.stopped or _divergence_of(summary) or self._interruption_of(curve),
+            verdict=summary.verdict.kind if summary.verdict else "",
             script_versions=sorted(script_versions - {""}),
             partial_coverage=_partial_coverage(sites) if sites else "",
-            warnings=[notice.text for notice in summary.all_notices],
+            warnings=_warnings_of(summary),
             caught=[[finding.device, finding.round] for finding in exclusions],
             added_rounds=max(summary.rounds - summary.experiment["rounds"], 0),
             subset_gradients=audit.subset_gradients.total if audit else 0,
@@ -518,8 +519,8 @@ class Evaluations:
     def _interruption_of(self, curve: Sequence[CurvePoint]) -> str | None:
         """Describe site metrics that stop early, so that the last ones cannot pass as the result.
 
-        Devices omit numbers that are not finite. A script that scores only inside its loop misses
-        the final model, so the last gap may be as long as the others.
+        A script that scores only inside its loop misses the final model, so the last gap may be as
+        long as the others.
         """
         if self._server_points or not self._site_metric_points:
             return None
@@ -556,6 +557,20 @@ class Evaluations:
                 metrics.update(self._site_metric_points[point.rounds].metrics)
             curve.append(point._replace(metrics=metrics))
         return curve
+
+
+def _divergence_of(summary: Summary) -> str | None:
+    """The verdict of a diverged run, whose last finite metrics must not pass as its result."""
+    verdict = summary.verdict
+    return str(verdict) if verdict is not None and verdict.kind == "diverged" else None
+
+
+def _warnings_of(summary: Summary) -> list[str]:
+    """The warnings of a run. The metrics of an untrained model are a result, but need a warning."""
+    warnings = [notice.text for notice in summary.all_notices]
+    if summary.verdict is not None and summary.verdict.kind == "untrained":
+        warnings.insert(0, str(summary.verdict))
+    return warnings
 
 
 def _partial_coverage(sites: ReportedMetrics) -> str:

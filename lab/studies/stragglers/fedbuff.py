@@ -92,6 +92,7 @@ class FedBuff(Validated):
         points = [CurvePoint(rounds=0, metrics=prepared.evaluate(state.model))]
         skipped = 0
         failure = None
+        verdict = ""
 
         for round in range(rounds):
             updates = devices.collect(state, self.buffer)
@@ -115,6 +116,7 @@ class FedBuff(Validated):
                 )
                 if metrics.get("loss", 0.0) is None:
                     failure = f"diverged: the loss is not finite after round {round}"
+                    verdict = "diverged"
                     break
 
         return RunResult.of_curve(
@@ -124,6 +126,7 @@ class FedBuff(Validated):
             model_sha256=model_sha256(state.model),
             skipped=skipped,
             failure=failure,
+            verdict=verdict,
             is_simulated=True,
         )
 

@@ -6,6 +6,7 @@ messages to its inbox. `Session.close_round` then aggregates the replies and upd
 
 import asyncio
 import time
+from contextlib import suppress
 
 from comlad.arrays.memory import is_large
 from comlad.errors import Notice, RoundError
@@ -20,7 +21,7 @@ from comlad_server.event_loop._record_queue import RecordQueue, TimedRound
 from comlad_server.event_loop._waiting import Waiter
 from comlad_server.event_loop._weight_log import WeightLog
 from comlad_server.event_loop._work import HookWorker
-from comlad_server.events import Observer
+from comlad_server.events import Observer, verdict_event
 from comlad_server.records import EngineFacts, Summary
 from comlad_server.rounds import Outcome
 from comlad_server.security.admission import Peers
@@ -29,6 +30,9 @@ from comlad_server.setup import PreparedRun, with_reported_scales
 from comlad_server.storage.checkpoints import Checkpoints
 from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.result_files import Results
+
+# How long a server that resumes after the last round waits for the devices and their final metrics.
+_FINAL_REPORT_WAIT_S = 60.0
 
 
 class TrainingRun:
@@ -87,6 +91,8 @@ class TrainingRun:
                 await self._run_rounds()
                 connections.close()
                 await self._record_queue.record_all()  # here, so that an error still gets a summary
+            elif session.has_reported_metrics:
+                await self._wait_for_reporters(max_connections)
         except RoundError as error:
             session.failure = error
         except BaseException as error:
@@ -97,6 +103,7 @@ class TrainingRun:
             summary = await self._write_results(transport)
 
         connections.emit("summary", summary=summary)
+        connections.observe(verdict_event(summary))
         connections.notices.report_once(summary.notices)
 
         if session.failure is None or not session.is_resumable:
@@ -130,6 +137,12 @@ class TrainingRun:
         connections.count_traffic()
         connections.totals.start_clock()
         self._record_queue.save_after_resume()
+
+    async def _wait_for_reporters(self, max_connections: int) -> None:
+        """Let the devices reconnect, because the verdict needs their metrics of the final model."""
+        with suppress(TimeoutError, RoundError):  # all rounds are done, so nothing can fail the run
+            async with asyncio.timeout(_FINAL_REPORT_WAIT_S):
+                await self._waiter.wait_for_start(max_connections)
 
     async def _wait_to_open(self) -> bool:
         """Wait until the next round may open; return False if the run ends first."""

@@ -25,6 +25,7 @@ from comlad_server.records import (
     RunStatus,
     Summary,
     Totals,
+    Verdict,
     to_json_values,
 )
 from comlad_server.storage.checkpoints import Checkpoint
@@ -61,6 +62,7 @@ class StatusTracker:
         self._tables = write_experiment(experiment)
         self._state = RunState.WAITING
         self._reason = ""
+        self._verdict: Verdict | None = None
 
         # The tracker keeps its own totals, because the session changes its totals without this
         # lock.
@@ -117,6 +119,7 @@ class StatusTracker:
                 rounds=self._rounds,
                 state=self._state,
                 reason=self._reason,
+                verdict=self._verdict,
             )
             return replace(
                 status,
@@ -155,14 +158,19 @@ class StatusTracker:
                 self._state = RunState.WAITING
                 self._reason = f"waiting for {format_devices(event['devices'])}"
                 self._waits_for_all = len(event["devices"]) >= self._devices.member_count
+            case "summary":
+                self._verdict = event["summary"].verdict
             case "stopped":
-                self._state = RunState.STOPPED if event["resumable"] else RunState.FAILED
+                self._end(default=RunState.STOPPED if event["resumable"] else RunState.FAILED)
                 self._reason = event["reason"]
-                self._ended_s = self._clock()
             case "finished":
-                self._state = RunState.FINISHED
+                self._end(default=RunState.FINISHED)
                 self._reason = ""
-                self._ended_s = self._clock()
+
+    def _end(self, default: RunState) -> None:
+        """Enter the state that follows from the verdict, or `default` if there is none."""
+        self._state = default if self._verdict is None else RunState.after(self._verdict)
+        self._ended_s = self._clock()
 
     def _update_devices(self, event: Event) -> None:
         ids = event.get("devices", ())

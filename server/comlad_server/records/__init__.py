@@ -3,7 +3,7 @@
 `comlad_server.storage` writes the files in a run directory, and `RunReader` reads them. Read
 _round_record.py first, which defines the record of one round, and then _totals.py, which sums these
 records. _device_record.py has the facts about each device, and _device_columns.py shows them.
-_summary.py defines the result of a whole run.
+_summary.py defines the result of a whole run, and _verdict.py says whether it has trained.
 """
 
 from comlad_server.records._assignment import AssignmentRecord
@@ -37,10 +37,8 @@ from comlad_server.records._metrics import (
 )
 from comlad_server.records._reader import (
     RunReader,
-    check_skipped_rounds,
     parse_summary,
     read_summary,
-    skipped_too_many,
     translate_read_errors,
 )
 from comlad_server.records._round_line import ReplyMeasures, StreamBytes
@@ -70,6 +68,7 @@ from comlad_server.records._summary_parts import (
     PrivacyGuarantee,
     ReportedMetrics,
     SetupBytes,
+    SkippedRounds,
     StateMemory,
     StateSize,
     UpdateUsage,
@@ -82,6 +81,7 @@ from comlad_server.records._totals import (
     describe_skipped,
     staleness_advice,
 )
+from comlad_server.records._verdict import Verdict
 
 __all__ = [
     "REPLY_KINDS",
@@ -120,15 +120,16 @@ __all__ = [
     "RunStatus",
     "ScriptPeriod",
     "SetupBytes",
+    "SkippedRounds",
     "StateMemory",
     "StateSize",
     "StreamBytes",
     "Summary",
     "Totals",
     "UpdateUsage",
+    "Verdict",
     "Versions",
     "WeightSummary",
-    "check_skipped_rounds",
     "columns_for",
     "describe_audits",
     "describe_covered",
@@ -151,7 +152,6 @@ __all__ = [
     "read_summary",
     "reporters_of",
     "site_metrics",
-    "skipped_too_many",
     "staleness_advice",
     "standing_bans",
     "to_json_values",

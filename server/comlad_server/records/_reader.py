@@ -1,14 +1,13 @@
 """Read the directory of a finished or running experiment; see docs/reference/result-files.md."""
 
 import json
-import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from comlad.config import read_fields, read_toml, unreadable_file_error
-from comlad.errors import ConfigError, RoundError
+from comlad.errors import ConfigError
 from comlad.rounds import Devices
 from comlad.system.locks import is_locked
 from comlad_server.records._device_review import DeviceReview
@@ -130,27 +129,36 @@ class RunReader:
 
     def status(self) -> RunStatus:
         """The status of the run, without the fields that only a live server knows."""
-        if self.summary is None:
-            state = RunState.TRAINING
-            reason = "" if self._has_writer else "the run was killed"
-        else:
-            state = RunState.FINISHED
+        verdict = None
+        if self.summary is not None:
+            verdict = self.summary.verdict
             reason = self.summary.stopped or ""
-        name = str(self.experiment["name"])
-        rounds = self.experiment["rounds"]
-        if self.summary is None and self._has_writer is None:
+            state = RunState.STOPPED if reason else RunState.FINISHED
+            if verdict is not None:
+                state = RunState.after(verdict)
+        elif self._has_writer is None:
             state = RunState.UNKNOWN
             reason = "this system cannot tell whether the run is still training"
-        elif reason:
-            metrics = self.totals.metrics
-            has_diverged = "loss" in metrics and metrics["loss"] is None  # NaN or infinite
-            state = RunState.FAILED if has_diverged else RunState.STOPPED
+        elif self._has_writer:
+            state = RunState.TRAINING
+            reason = ""
+        else:
+            state = RunState.STOPPED
+            reason = "the run was killed"
+        name = str(self.experiment["name"])
+        rounds = self.experiment["rounds"]
 
         # Parse only [devices]: other components may require PyTorch.
         devices = read_fields(Devices, self.experiment["devices"])
         review = DeviceReview(self.totals, devices, self.experiment["seed"], self.experiment)
         return RunStatus.from_totals(
-            self.totals, review, name=name, rounds=rounds, state=state, reason=reason
+            self.totals,
+            review,
+            name=name,
+            rounds=rounds,
+            state=state,
+            reason=reason,
+            verdict=verdict,
         )
 
 
@@ -183,43 +191,6 @@ def parse_summary(directory: Path) -> Summary | None:
             return Summary.from_json(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
-
-
-def skipped_too_many(summary: Summary) -> bool:
-    """Return True if a complete run skipped all rounds, or more than [devices] max_skipped."""
-    skipped = summary.skipped
-    if skipped is None or summary.stopped is not None:
-        return False
-    rounds = summary.rounds
-    if skipped.rounds == rounds:
-        return True
-    allowed_count: float = _max_skipped_fraction(summary) * rounds
-    return skipped.after_warm_up > allowed_count
-
-
-def check_skipped_rounds(summary: Summary) -> None:
-    """Raise RoundError if a run skipped too many rounds."""
-    if summary.skipped is None or not skipped_too_many(summary):
-        return
-    cause = summary.skipped.last
-    if summary.skipped.rounds == summary.rounds:
-        message = f"every round was skipped, so the model is untrained: {cause}"
-        raise RoundError(message, code="too-few-replies")
-
-    skipped = summary.skipped.after_warm_up
-    limit = _max_skipped_fraction(summary)
-    fix = "fix the cause and start a new run"
-    if limit > 0:
-        fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
-    message = (
-        f"{skipped} of {summary.rounds} rounds were skipped, more than [devices] max_skipped = "
-        f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
-    )
-    raise RoundError(message, code="too-few-replies")
-
-
-def _max_skipped_fraction(summary: Summary) -> float:
-    return float(summary.experiment["devices"]["max_skipped"])
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from comlad_server.records._device_review import DeviceReview
 from comlad_server.records._json import from_json_values, to_json_values
 from comlad_server.records._metrics import Metrics
 from comlad_server.records._totals import Totals
+from comlad_server.records._verdict import Verdict
 from comlad_server.records.notices import notice_without_code
 
 
@@ -25,8 +26,15 @@ class RunState(StrEnum):
     TRAINING = "training"
     FINISHED = "finished"
     STOPPED = "stopped"  # ended early; can be resumed
-    FAILED = "failed"  # ended early; cannot be resumed
+    FAILED = "failed"  # ended with a bad verdict, such as "diverged" or "untrained"
     UNKNOWN = "unknown"  # training or killed; the reader cannot test the lock on the run's files
+
+    @classmethod
+    def after(cls, verdict: Verdict) -> "RunState":
+        """The state of a run that has ended with this verdict."""
+        if verdict.kind == "stopped":
+            return cls.STOPPED
+        return cls.FAILED if verdict.exit_status else cls.FINISHED
 
 
 class _WarningKeys(Struct):
@@ -71,6 +79,7 @@ class RunStatus(Struct, frozen=True):
     utilization: float | None = None  # the median of the devices' values
     setup_bytes: int | None = None  # the TCP bytes outside of rounds, in both directions
     server_warnings: tuple[Notice, ...] = ()  # the latest "warning" events
+    verdict: Verdict | None = None  # None until the run has ended
 
     @classmethod
     def from_totals(
@@ -82,6 +91,7 @@ class RunStatus(Struct, frozen=True):
         rounds: int,
         state: RunState,
         reason: str,
+        verdict: Verdict | None = None,
     ) -> "RunStatus":
         """The status after the rounds in `totals`; `rounds` is the experiment's setting."""
         is_over = state not in (RunState.WAITING, RunState.TRAINING, RunState.UNKNOWN)
@@ -109,6 +119,7 @@ class RunStatus(Struct, frozen=True):
             coverage={SITE_PREFIX + name: covered for name, covered in review.coverage().items()},
             site_warnings=tuple(review.warnings(is_over=is_over)),
             utilization=totals.utilization,
+            verdict=verdict,
         )
 
     @property

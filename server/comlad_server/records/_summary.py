@@ -5,6 +5,7 @@
     JobSummary      the experiment, its model and its features (`comlad_server.setup`)
     EngineFacts     the server or the in-process engine
     RecorderFacts   the run's directory (`RunRecorder`)
+    verdict         `judge_run`
     other fields    the session's totals, its model selection and its review of the devices
 
 Only `network` is added later, because the link emulator outlives the server. The field names are
@@ -18,7 +19,7 @@ from typing import Any, Self
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from comlad.errors import Notice
+from comlad.errors import Notice, RoundError
 from comlad.wire import Bytes, DeviceBytes
 from comlad_server.records._device_record import DeviceRow
 from comlad_server.records._json import from_json_values, to_json_values
@@ -45,6 +46,7 @@ from comlad_server.records._summary_parts import (
     Versions,
     WeightSummary,
 )
+from comlad_server.records._verdict import Verdict
 from comlad_server.records.notices import align_warnings
 from comlad_server.records.restarts import Restart
 
@@ -77,6 +79,7 @@ class JobSummary(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a run that has ended."""
 
+    verdict: Verdict | None = None  # None only in a file from an earlier version of comlad
     best: BestModel | None = None  # None unless [evaluation] has selected a model
     sites: ReportedMetrics | None = None  # the latest combined metrics of the devices
     site_table: list[DeviceRow] = []  # one row for each device
@@ -123,6 +126,17 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
             return self.notices
         return (*self.weights.notices, *self.notices)
 
+    def error(self) -> RoundError | None:
+        """The error with which a program ends after this run; None for exit status 0."""
+        return None if self.verdict is None else self.verdict.error()
+
+    @property
+    def has_judged_model(self) -> bool:
+        """True if the verdict, good or bad, is about the model: no error has cut the run short."""
+        if self.verdict is None:
+            return self.stopped is None
+        return self.verdict.is_about_the_model
+
     def with_network(self, network: EmulatedNetwork, warnings: Sequence[Notice]) -> Self:
         """Return a copy with the measurements and the warnings of the link emulator."""
         notices = (*self.notices, *warnings)
@@ -130,8 +144,11 @@ class Summary(JobSummary, frozen=True, kw_only=True, omit_defaults=True):
         return replace(self, network=network, notices=notices, warnings=texts)
 
     def to_text(self) -> str:
-        """The text of summary.json."""
-        return json.dumps(to_json_values(self), indent=2) + "\n"
+        """The text of summary.json, which begins with the verdict."""
+        keys = to_json_values(self)
+        if "verdict" in keys:
+            keys = {"verdict": keys["verdict"], **keys}
+        return json.dumps(keys, indent=2) + "\n"
 
     def to_json(self) -> dict[str, Any]:
         """The contents of summary.json, exactly as `json.load` returns them."""

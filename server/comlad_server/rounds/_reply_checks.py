@@ -44,6 +44,7 @@ class Replies:
     Args:
         earlier_plans: The plans that busy devices were sent in earlier rounds.
         compares_updates: Whether `identical_devices` compares the updates of this round.
+        finds_nonzero: Whether to fill `nonzero`, which takes a little time for each reply.
     """
 
     def __init__(
@@ -55,6 +56,7 @@ class Replies:
         earlier_plans: Plans | None = None,
         *,
         compares_updates: bool = False,
+        finds_nonzero: bool = False,
     ) -> None:
         cohort = coordinator.cohort
         assert cohort is not None
@@ -68,6 +70,8 @@ class Replies:
         self.collector = self.updates.collector
         self.compressors = method.compressors(plan.full_round, plan.starts_fresh())  # by device id
         self.stray: list[tuple[int, str]] = []  # the sender and the fault of unexpected messages
+        self.nonzero: set[int] = set()  # the devices whose accepted update is not all zeros
+        self._finds_nonzero = finds_nonzero
         self._ignored: set[int] = set()  # the devices whose reply was dropped without an error
         self._digests = ReplyDigests() if compares_updates else None
 
@@ -223,6 +227,10 @@ class Replies:
         if self._digests is not None:
             for reply, payload in zip(replies.values(), payloads, strict=True):
                 self._digests.add(*reply, payload)
+        if self._finds_nonzero:
+            for device, payload in zip(devices, payloads, strict=True):
+                if _has_nonzero(payload.values):
+                    self.nonzero.add(device)
         self.collector.add(devices, payloads)
         self.coordinator.handle(events.Accepted(devices))
         if self.method.state.is_identified_by_reply:
@@ -250,6 +258,12 @@ class Replies:
             values = np.concatenate([payload.values for payload in payloads])
         _require_finite(values, self.method.dtype)
         return payloads
+
+
+def _has_nonzero(values: NDArray[Any]) -> bool:
+    has_nonzero = any(values[block].any() for block in blocks(len(values)))
+    release(values)
+    return has_nonzero
 
 
 @np.errstate(over="ignore", invalid="ignore")

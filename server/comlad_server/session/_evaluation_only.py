@@ -14,7 +14,7 @@ _HOW_TO_REPORT = (
 )
 
 
-class EvaluationVerdict(NamedTuple):
+class EvaluationResult(NamedTuple):
     """The error of a failed evaluation, and the warnings about its result."""
 
     failure: RoundError | None
@@ -23,7 +23,7 @@ class EvaluationVerdict(NamedTuple):
 
 def judge_evaluation(
     evaluation: DeviceEvaluation, devices: Devices, with_local_tensors: Collection[int]
-) -> EvaluationVerdict:
+) -> EvaluationResult:
     """Decide whether the devices' reports suffice. [devices] quorum and always_await apply.
 
     Args:
@@ -35,7 +35,7 @@ def judge_evaluation(
     shortfall = _shortfall(evaluation, devices, silent)
     if shortfall:
         reason = f"the evaluation has failed, because {shortfall}; {_HOW_TO_REPORT}"
-        return EvaluationVerdict(RoundError(reason, code="too-few-replies"), warnings=[])
+        return EvaluationResult(RoundError(reason, code="too-few-replies"), warnings=[])
 
     warnings = []  # `DeviceReview` names the devices without metrics, as in any run
     personalized = evaluation.reports.keys() & set(with_local_tensors)
@@ -49,7 +49,7 @@ def judge_evaluation(
                 devices=tuple(sorted(personalized)),
             )
         )
-    return EvaluationVerdict(failure=None, warnings=warnings)
+    return EvaluationResult(failure=None, warnings=warnings)
 
 
 def _shortfall(evaluation: DeviceEvaluation, devices: Devices, silent: set[int]) -> str | None:

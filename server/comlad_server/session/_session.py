@@ -50,8 +50,10 @@ from comlad_server.records import (
     describe_membership_change,
     describe_skipped,
     finite,
+    from_json_values,
     lasting_warnings,
     measure_replies,
+    to_json_values,
 )
 from comlad_server.rounds import (
     HookState,
@@ -66,9 +68,11 @@ from comlad_server.session._best_model import Selection
 from comlad_server.session._best_model_warnings import SelectionWarnings
 from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._evaluation_only import judge_evaluation
+from comlad_server.session._judgment import Judgment, RunFacts, diverged_reported_loss, judge_run
 from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._snapshot import Snapshot
-from comlad_server.stages import Method, ValidationLoss
+from comlad_server.session._training_evidence import TrainingEvidence
+from comlad_server.stages import Method, ValidationLoss, is_finite
 
 _Ids = Collection[int]
 
@@ -115,6 +119,13 @@ class Job(Protocol):
     @property
     def validation_loss(self) -> ValidationLoss | None:
         """The loss on the server's validation samples; None unless the aggregator uses it."""
+
+    @property
+    def starts_untrained(self) -> bool:
+        """False if the initial model may have been trained before."""
+
+    def remedies(self) -> str:
+        """The advice for a model that has become worse."""
 
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
@@ -167,6 +178,7 @@ class _ResumableState(NamedTuple):
     absent: Collection[int]
     hooks: Mapping[str, HookState]
     selection: Selection
+    evidence: TrainingEvidence
 
 
 class Session:
@@ -180,6 +192,8 @@ class Session:
         self.failure: RoundError | None = None  # the reason why the run ended early
         self._job = job
         self.method = job.method
+        self._evidence = TrainingEvidence()
+        self._diverged_loss: str | None = None  # its name, if the last round has revealed it
 
         if snapshot is None:
             self.coordinator = job.coordinator()
@@ -200,6 +214,7 @@ class Session:
             self.hooks = job.hooks(self.coordinator, self.state, saved)
             self._initial_metrics: Metrics = snapshot.values["initial"]
             self._selection = Selection(job.evaluation).restored(saved.get("selection"))
+            self._evidence = from_json_values(snapshot.values.get("evidence", {}), TrainingEvidence)
 
         self.is_resumable = True  # false once the model has diverged, or an evaluation has failed
         self._evaluation_warnings: Sequence[Notice] = ()
@@ -226,7 +241,14 @@ class Session:
     @property
     def is_over(self) -> bool:
         """True if the run has failed, has stopped early, or has closed all its rounds."""
-        return self.failure is not None or self.state.round >= self.rounds or self._stops_early
+        has_failed = self.failure is not None or self._diverged_loss is not None
+        return has_failed or self.state.round >= self.rounds or self._stops_early
+
+    @property
+    def has_reported_metrics(self) -> bool:
+        """True if devices report metrics, so that the verdict needs those of the final model."""
+        reporters = self._evidence.metrics.keys()
+        return len(reporters) > self.coordinator.devices.tolerated
 
     @property
     def step_may_block(self) -> bool:
@@ -319,6 +341,7 @@ class Session:
             earlier_plans=self.plans,
             # If the server splits the data itself, no device can have the wrong data or seed.
             compares_updates=self._job.has_device_data and compares_updates(plan.round),
+            finds_nonzero=self._examines_updates,
         )
         return OpenRound(replies, broadcast, self.state, is_measured=is_measured)
 
@@ -358,6 +381,7 @@ class Session:
         for hook in self.hooks:
             hook.closed(stepped, outcome.distances)
 
+        self._add_evidence(opened, before, outcome)
         pending = self.coordinator.pending
         self.plans = {round: opened.replies.plans[round] for round in pending.values()}
         evaluation = None
@@ -378,6 +402,44 @@ class Session:
             identical=opened.replies.identical_devices(self.device_notes.take_digests()),
         )
 
+    @property
+    def _examines_updates(self) -> bool:
+        return not self._evidence.has_honest_update(self.coordinator.devices.tolerated)
+
+    @property
+    def _departed(self) -> set[int]:
+        return {*self.last_excluded, *self.coordinator.devices.retired}
+
+    def _add_evidence(self, opened: OpenRound, before: ServerState, outcome: Outcome) -> None:
+        """Note what the round that has just closed shows about the training."""
+        state = self.state
+        kept_rounds = state.round - state.discarded
+        if state.discarded > before.discarded:
+            self._evidence = self._evidence.after_rollback(kept_rounds)
+            return
+
+        accepted = opened.cohort.accepted
+        evidence = self._evidence
+        if self._examines_updates:
+            evidence = evidence.after_updates(accepted, opened.replies.nonzero)
+        if evidence.first_change is None:
+            evidence = evidence.after_step(
+                kept_rounds,
+                changed_parameters=outcome.update_norm > 0,
+                changed_buffers=not np.array_equal(state.buffers, before.buffers),
+            )
+        if opened.reports:
+            evidence = evidence.after_reports(opened.reports, trained=accepted)
+        self._evidence = evidence
+
+        if any(report.not_finite for report in opened.reports.values()):
+            self._diverged_loss = diverged_reported_loss(
+                evidence,
+                has_server_loss="loss" in self._initial_metrics,
+                f=self.coordinator.devices.tolerated,
+                departed=self._departed,
+            )
+
     def add_final_reports(
         self, reports: Mapping[int, MetricReport], missing: _Ids = (), with_local_tensors: _Ids = ()
     ) -> None:
@@ -397,13 +459,14 @@ class Session:
         )
         self.totals.add_reports(state.round, reports, evaluation.combined())
         selection = self._select(state, evaluation, is_final=True)
-        self._recorded = self._recorded._replace(selection=selection)
+        evidence = self._recorded.evidence.after_reports(reports, trained=reports.keys())
+        self._recorded = self._recorded._replace(selection=selection, evidence=evidence)
 
         if self._job.needs_metric_reports:
-            verdict = judge_evaluation(evaluation, devices, with_local_tensors)
-            self._evaluation_warnings = verdict.warnings
-            self.failure = verdict.failure
-            self.is_resumable = verdict.failure is None  # devices would send the same reports again
+            result = judge_evaluation(evaluation, devices, with_local_tensors)
+            self._evaluation_warnings = result.warnings
+            self.failure = result.failure
+            self.is_resumable = result.failure is None  # devices would send the same reports again
 
     def _select(
         self,
@@ -416,7 +479,7 @@ class Session:
         return self._selection.after_device_evaluation(
             state,
             evaluation,
-            departed={*self.last_excluded, *devices.retired},
+            departed=self._departed,
             expects_all=devices.per_round is None and devices.grace_factor is None,
             is_final=is_final,
         )
@@ -452,7 +515,7 @@ class Session:
         metrics = {
             device: report.metrics
             for device, report in reports.items()
-            if report.round == round and device in eligible
+            if report.round == round and device in eligible and report.metrics
         }
         stragglers = missing if self.coordinator.devices.missing == "slow" else ()
         expected = frozenset(asked).difference(stragglers)
@@ -477,7 +540,7 @@ class Session:
         if not self._job.evaluates_on_server:
             return False
         rounds = closed.state.round
-        is_last = rounds == self.rounds or self._stops_early
+        is_last = rounds == self.rounds or self._stops_early or self._diverged_loss is not None
         is_rolled_back = closed.state.discarded > closed.opened.discarded
         return is_last or is_rolled_back or self._job.evaluation.is_due(rounds, self._job.rounds)
 
@@ -573,24 +636,30 @@ class Session:
         if self._latest.state.round == record.round + 1:
             self._recorded = self._latest
 
-        has_diverged = "loss" in record.metrics and record.metrics["loss"] is None  # not finite
-        if has_diverged:
+        is_last_closed_round = self.state.round == record.round + 1
+        if record.metrics.get("loss", 0.0) is None:  # not finite
             assert evaluated is not None
             self.state = evaluated
-            self.is_resumable = False
             self._recorded = self._capture(self.state, self._latest.samples)
-            reason = f"diverged: the loss is not finite after round {record.round}"
-            self.failure = RoundError(f"{reason}; try a smaller learning rate", code="diverged")
-        is_last_closed_round = self.state.round == record.round + 1
+            self._end_as_diverged(f"the loss is not finite after round {record.round}")
+        elif self._diverged_loss is not None and is_last_closed_round:
+            name = self._diverged_loss
+            self._end_as_diverged(f"{name} is not finite on most devices in round {record.round}")
         if self.failure is None and self._stops_early and is_last_closed_round:
             return structs.replace(record, stops_early=True)
         return record
+
+    def _end_as_diverged(self, reason: str) -> None:
+        self.is_resumable = False
+        message = f"diverged: {reason}; try a smaller learning rate"
+        self.failure = RoundError(message, code="diverged")
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:
         """The run's state after the last recorded round, including in-process devices' states."""
         values: dict[str, Any] = {
             "initial": self._initial_metrics,
             "totals": self.totals.to_json(),
+            "evidence": to_json_values(self._recorded.evidence),
         }
         recorded = self._recorded
         if recorded.absent:
@@ -619,8 +688,10 @@ class Session:
             recorded.state, recorded.samples, self._initial_metrics, totals, engine.sent_rounds
         )
         review = DeviceReview(totals, self.coordinator.devices, self.method.seed, job.experiment)
+        judgment = self._judge(totals, is_complete=is_complete)
         return Summary(
             **structs.asdict(job),
+            verdict=judgment.verdict,
             best=recorded.selection.summary(),
             sites=review.reported_metrics(),
             site_table=review.rows,
@@ -650,8 +721,33 @@ class Session:
             provisional=engine.provisional,
             stopped=None if self.failure is None else str(self.failure),
             stopped_early=self.failure is None and self._stops_early,
-            notices=(*engine.warnings, *self._result_warnings(job, totals, review)),
+            notices=(
+                *judgment.warnings,
+                *engine.warnings,
+                *self._result_warnings(job, totals, review),
+            ),
         )
+
+    def _judge(self, totals: Totals, *, is_complete: bool) -> Judgment:
+        recorded = self._recorded
+        facts = RunFacts(
+            devices=self.coordinator.devices,
+            evaluation=self._job.evaluation,
+            rounds=totals.rounds,
+            evidence=recorded.evidence,
+            is_complete=is_complete,
+            failure=self.failure,
+            is_resumable=self.is_resumable,
+            skipped=totals.skip_summary(),
+            departed=self._departed,
+            initial=self._initial_metrics,
+            final=totals.metrics if totals.rounds else self._initial_metrics,
+            best=recorded.selection.summary(),
+            is_model_finite=is_finite(recorded.state.model),
+            starts_untrained=self._job.starts_untrained,
+            remedies=self._job.remedies(),
+        )
+        return judge_run(facts)
 
     def _result_warnings(
         self, job: JobSummary, totals: Totals, review: DeviceReview
@@ -687,5 +783,10 @@ class Session:
     ) -> _ResumableState:
         hooks = {hook.name: hook.state() for hook in self.hooks if hook.name}
         return _ResumableState(
-            state=state, samples=samples, absent=absent, hooks=hooks, selection=self._selection
+            state=state,
+            samples=samples,
+            absent=absent,
+            hooks=hooks,
+            selection=self._selection,
+            evidence=self._evidence,
         )

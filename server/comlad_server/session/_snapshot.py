@@ -47,8 +47,8 @@ class Snapshot:
             In-process runs add "devices/DEVICE/FIELD/NAME" with the fields of `DeviceState`, and
             "busy/ROUND/NAME" for the plans that busy devices were sent. A simulated clock adds
             "delta_base".
-        values: JSON values: the "initial" metrics, the "totals", the "absent" devices, the values
-            of the "hooks", and the state of a simulated "clock".
+        values: JSON values: the "initial" metrics, the "totals", the "evidence" for the verdict,
+            the "absent" devices, the values of the "hooks", and the state of a simulated "clock".
     """
 
     round: int

@@ -141,17 +141,10 @@ def _model_warnings(
     assert final_loss is not None
 
     warnings = []
-    if final_loss > initial_loss:
-        rise = f"the loss rose from {initial_loss:.3g} to {final_loss:.3g}"
-        warnings.append(Notice("loss-rose", f"{rise}: {_describe_remedies(run)}"))
-    elif final_loss == initial_loss:
-        warnings.append(
-            Notice("loss-unchanged", "the loss has not changed: the model has learned nothing")
-        )
-    else:
+    if final_loss < initial_loss:  # otherwise the verdict says that the model has not improved
         instability = _describe_instability(initial_loss, final_loss, totals)
         if instability:
-            warnings.append(Notice("loss-unstable", f"{instability}: {_describe_remedies(run)}"))
+            warnings.append(Notice("loss-unstable", f"{instability}: {describe_remedies(run)}"))
         r2 = final.get("r2")
         if r2 is not None and r2 <= 0:
             warnings.append(
@@ -239,11 +232,13 @@ def _recall_warnings(
         )
 
 
-def _describe_remedies(run: LoadedRun) -> str:
+def describe_remedies(run: LoadedRun) -> str:
     """Suggest changes for a run whose loss has risen."""
     experiment = run.experiment
     data = run.data
     remedies = ["try a smaller learning rate"]
+    if experiment.uses_scripts:
+        remedies = ["try a smaller learning rate, in the script or in step.learning_rate"]
     encoding = data.encoding
     can_scale = not isinstance(experiment.problem, Pretrained)
     is_unscaled = encoding is not None and encoding.scales is None

@@ -20,7 +20,7 @@ from comlad.experiment import (
     secrets_of,
 )
 from comlad.experiment.network import Fleet
-from comlad.problems import Arrays, External, Objective, ScaledObjective
+from comlad.problems import Arrays, External, Objective, Pretrained, ScaledObjective
 from comlad.problems.datasets import select_subsets, weights_by_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import (
@@ -40,7 +40,7 @@ from comlad_server.setup._features import features_of
 from comlad_server.setup._features.audits import reassigns_subsets
 from comlad_server.setup._features.validation import validation_loss_of
 from comlad_server.setup._features.weights import sample_counts
-from comlad_server.setup._job_summary import result_warnings, summarize
+from comlad_server.setup._job_summary import describe_remedies, result_warnings, summarize
 from comlad_server.setup._loaded import Feature, HookStates, LoadedRun, RunOutcome
 from comlad_server.setup._membership_changes import check_remaining_weight
 from comlad_server.setup._start import read_start, read_start_buffers
@@ -221,6 +221,15 @@ class PreparedRun(LoadedRun):
         self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
     ) -> list[Notice]:
         return result_warnings(self, state=state, initial=initial, totals=totals, recall=recall)
+
+    @property
+    def starts_untrained(self) -> bool:
+        experiment = self.experiment
+        is_pretrained = isinstance(experiment.problem, Pretrained)
+        return not (experiment.start_from or experiment.uses_scripts or is_pretrained)
+
+    def remedies(self) -> str:
+        return describe_remedies(self)
 
     def subsets_for(self, devices: Sequence[int]) -> tuple[int, ...] | range:
         """Return the indices of all data subsets that may be assigned to these devices."""

@@ -15,7 +15,7 @@ from comlad.problems import Pretrained
 from comlad.problems.model_files import BEST, EXPORTED
 from comlad_server.records import Summary, read_summary
 from comlad_server.setup import PreparedRun, model_file, read_start, with_earlier_scales
-from comlad_server.storage.checkpoint_files import ROUND_PATTERN, list_checkpoints
+from comlad_server.storage.checkpoint_files import ROUND_PATTERN, checkpoint_path, list_checkpoints
 from comlad_server.storage.checkpoints import Checkpoint, find_checkpoint
 
 # The files that a run writes when it ends.
@@ -52,13 +52,18 @@ def default_directory(name: str, *, resume: bool, overwrite: bool) -> Path:
 def finished_summary(directory: Path, prepared: PreparedRun) -> Summary | None:
     """Return the summary if the directory contains a finished run of exactly this experiment.
 
+    A diverged run counts as finished, because it would only diverge again.
+
     Raises:
         ConfigError: The run's checkpoint shows that the data or a plug-in has changed, or the
             run has evaluated a model that has changed since.
     """
     summary = summary_in(directory)
-    if summary is None or summary.stopped is not None:
+    if summary is None or not summary.has_judged_model:
         return None
+    lacks_final_reports = summary.provisional and summary.sites is not None
+    if lacks_final_reports and checkpoint_path(directory, summary.rounds).exists():
+        return None  # they could change the verdict, and the devices will send them again
 
     earlier = read_toml(directory / "experiment.toml")
     prepared = with_earlier_scales(prepared, earlier["problem"])

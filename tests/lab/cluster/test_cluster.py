@@ -405,7 +405,13 @@ class TestEnding:
     @pytest.mark.parametrize(
         ("summary", "is_resumed"),
         [
-            ({"stopped": "any reason", "loss": {"initial": 2.0, "final": None}}, False),
+            (
+                {
+                    "stopped": "any reason",
+                    "verdict": {"kind": "diverged", "reason": "", "exit_status": 1},
+                },
+                False,
+            ),
             ({"loss": {"initial": 2.0, "final": 1.0}}, False),
             ({"stopped": "diverged? no", "loss": {"initial": 2.0, "final": 1.0}}, True),
             ({"stopped": "any reason"}, True),  # the server has no test data

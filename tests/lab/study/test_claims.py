@@ -124,7 +124,9 @@ def test_judges_the_claims_of_a_file_after_fewer_rounds_too(tmp_path: Path) -> N
 
 def test_a_run_that_diverged_has_an_infinite_loss(tmp_path: Path) -> None:
     run = result(loss=[9, 3, math.nan])
-    diverged = RunResult(run.rounds, run.metrics, run.uplink, run.seconds, failure="diverged")
+    diverged = RunResult(
+        run.rounds, run.metrics, run.uplink, run.seconds, failure="diverged", verdict="diverged"
+    )
 
     (found,) = judge(results_of(tmp_path, diverged))
 

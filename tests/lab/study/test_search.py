@@ -118,7 +118,7 @@ def test_attacks_the_value_of_the_table_and_skips_a_baseline(search: Searching) 
 def test_prefers_an_attack_that_ends_the_run_to_one_that_cannot_run(search: Searching) -> None:
     outcomes = {
         "alie": RunResult(failure="does not fit"),
-        "gaussian": replace(result(loss=[1, math.nan]), failure="diverged"),
+        "gaussian": replace(result(loss=[1, math.nan]), failure="diverged", verdict="diverged"),
     }
 
     results = search(

@@ -125,7 +125,7 @@ class TestValue:
     @pytest.mark.parametrize("by", ["loss", "accuracy"])
     def test_does_not_take_what_diverged(self, by: str, tmp_path: Path) -> None:
         run = result(loss=[9, float("nan")], accuracy=[0.1, 0.9])
-        diverged = RunResult(run.rounds, run.metrics, failure="diverged")
+        diverged = RunResult(run.rounds, run.metrics, failure="diverged", verdict="diverged")
 
         best = self.best(
             tmp_path, f'by = "{by}"', diverged, result(loss=[9, 8], accuracy=[0.1, 0.2])

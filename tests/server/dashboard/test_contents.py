@@ -142,7 +142,7 @@ def test_has_each_warning_of_the_settings_and_of_the_result_once(tmp_path: Path)
     (tmp_path / "summary.json").unlink()
 
     assert codes(prepared.warnings)[0] == "undefended"
-    assert "loss-rose" in codes(summary)
+    assert "worse-than-at-start" in codes(summary)
     assert finished == [*map(str, prepared.warnings), *summary["warnings"]]
     assert RunContents(tmp_path).view()["warnings"][0] == finished[0]  # also during the run
 

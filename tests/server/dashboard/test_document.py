@@ -444,6 +444,15 @@ def test_the_drawing_is_exact_and_legible_at_every_width(
             assert browser.run("document.documentElement.scrollWidth") == width
 
 
+def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) -> None:
+    run.finish(verdict={"kind": "untrained", "reason": "<b>zeros</b>", "exit_status": 1})
+
+    browser.open(write_dashboard(run.directory).as_uri())
+
+    assert browser.texts("h1 + #verdict") == ["Untrained: <b>zeros</b>"]
+    assert browser.texts("#state") == ["✕ Failed"]
+
+
 def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Browser) -> None:
     facts = {"parameters": 1375, "warnings": [HOSTILE]}
     (run.directory / "run.json").write_text(json.dumps(facts))

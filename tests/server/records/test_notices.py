@@ -69,9 +69,9 @@ def test_the_log_the_files_and_the_result_have_the_same_codes(
 
     start = json.loads((tmp_path / "run.json").read_text("utf-8"))
     assert codes(caplog) == codes(run.notices)
-    assert codes(caplog)[:2] == ["undefended", "loss-rose"]
+    assert codes(caplog)[:2] == ["undefended", "worse-than-at-start"]
     assert start["warnings"] == [only_notice(start, "undefended").text]
-    assert run.summary["warnings"][0] == only_notice(run.summary, "loss-rose").text
+    assert run.summary["warnings"][0] == only_notice(run.summary, "worse-than-at-start").text
 
 
 def test_computes_the_start_warnings_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,9 +23,7 @@ from comlad_server.coordinator import Coordinator, TallyPolicy
 from comlad_server.records import (
     Participation,
     RoundRecord,
-    Summary,
     model_sha256,
-    skipped_too_many,
 )
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
@@ -253,7 +251,7 @@ def test_filling_the_cache_does_not_count_toward_max_skipped(
     summary = session_summary(simulation.session)
 
     assert summary["skipped"]["rounds"] > 0.25 * rounds
-    assert skipped_too_many(Summary.from_json(summary)) == fails
+    assert (summary["verdict"]["kind"] == "skipped") == fails
 
 
 @pytest.mark.sampled

@@ -42,12 +42,24 @@ function renderWarnings(warnings) {
   warnings.forEach((text, i) => write(list.children[i], `${text[0].toUpperCase()}${text.slice(1)}.`));
 }
 
+function renderVerdict(verdict) {
+  const box = find('verdict');
+  box.hidden = !verdict;
+  if (!verdict) return;
+  const { kind, reason, exit_status: exitStatus } = verdict;
+  write(box.firstChild, `${kind[0].toUpperCase()}${kind.slice(1).replace('-', ' ')}:`);
+  write(box.lastChild, reason);
+  box.classList.toggle('good', kind === 'trained');
+  box.classList.toggle('bad', exitStatus !== 0 || kind === 'worse');
+}
+
 function renderRun({ experiment, status, selection, warnings }) {
   const { state, rounds, closed_rounds: closed } = status;
   const fraction = rounds ? closed / rounds : Number(state === 'finished');
   const progress = isOver(state) ? STATES[state] : percent(fraction, 0);
   document.title = `${progress} ${experiment.name}`;
   write(find('name'), experiment.name);
+  renderVerdict(status.verdict);
   write(find('parts'), describe(experiment));
   write(find('state'), state === 'training' && !rounds ? '● Evaluating' : STATES[state] ?? state);
   find('state').className = state;
@@ -56,7 +68,7 @@ function renderRun({ experiment, status, selection, warnings }) {
   const rest = left && Number.isFinite(left) ? `, about ${duration(Math.ceil(left))} left` : '';
   write(find('closed'), rounds ? `round ${count(closed)} of ${count(rounds)}${rest}` : 'evaluation only');
   write(find('reason'), status.reason);
-  find('reason').hidden = !status.reason;
+  find('reason').hidden = !status.reason || Boolean(status.verdict); // a verdict has the reason
   renderWarnings(warnings);
   write(find('selection'), describeSelection(selection));
   find('selection').hidden = !selection.best;

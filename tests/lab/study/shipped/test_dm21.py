@@ -68,7 +68,9 @@ class TestAttacks:
 
     def test_are_judged_if_runs_diverge(self) -> None:
         run = result(loss=[1.0, math.nan], gradient_norm=[1.0, math.nan])
-        diverged = RunResult(run.rounds, run.metrics, run.uplink, run.seconds, failure="diverged")
+        diverged = RunResult(
+            run.rounds, run.metrics, run.uplink, run.seconds, failure="diverged", verdict="diverged"
+        )
 
         found = verdicts(
             "dm21", lambda attack, method, _: diverged if method == "naive SGD" else towards(0.01)

@@ -1,0 +1,446 @@
+"""Judge whether a run has trained its model. These are pure functions: no I/O and no state.
+
+`judge_run` makes the verdict of every run, in both engines. The first rule that applies decides:
+
+1. The run ended early: "diverged", "stopped" or "failed".
+2. The model, a loss or every metric is not finite: "diverged".
+3. The run has no rounds by design: "evaluated".
+4. Too many rounds were skipped: "skipped".
+5. No training has changed the parameters: "untrained".
+6. The metrics decide between "worse", "trained" and "not-improved". Without any, it is "unchecked".
+
+Up to f devices may lie, so a finding needs more than f devices, and f devices cannot veto it. Each
+device's latest value is compared with its own first value, because honest devices differ from each
+other much more than a run changes them.
+"""
+
+import math
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from comlad.errors import Notice, RoundError
+from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, Evaluation, is_local_metric
+from comlad.system.printable import printable
+from comlad_server.records import BestModel, Metrics, SkippedRounds, Verdict
+from comlad_server.session._training_evidence import MetricEnds, TrainingEvidence
+
+# The standard names. The direction of any other metric is known only from [evaluation].
+_LOWER_IS_BETTER = ("loss", "held_out_loss", "rmse", "perplexity")
+_HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2")
+
+# A metric such as a loss is clearly worse if it has risen by more than this share.
+_MAX_RELATIVE_RISE = 0.2
+# The loss of a converged model is near zero, and fluctuates by a larger share. A rise below this
+# amount therefore counts only if it also exceeds `_MAX_NOISE_FACTOR`.
+_NEGLIGIBLE_RISE = 0.01
+# The factor by which a tiny loss, or the loss of a single batch, can rise by chance.
+_MAX_NOISE_FACTOR = 10
+# A metric such as an accuracy is clearly worse if it has fallen by more than this amount. Above 1,
+# as for a percentage, this is a share of the initial value.
+_MAX_FALL = 0.05
+
+_HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the devices test samples"
+
+
+class RunFacts(NamedTuple):
+    """Everything from which a run is judged.
+
+    Attributes:
+        devices: The [devices] table.
+        evaluation: The [evaluation] table.
+        rounds: The number of closed rounds.
+        is_complete: Whether the run has closed all its rounds, or has stopped early by design.
+        failure: The error that has ended the run, if any.
+        is_resumable: Whether the run can continue after that error.
+        skipped: The skipped rounds; None if there are none.
+        evidence: The facts about the updates, the steps and the devices' metrics.
+        departed: The banned and retired devices, whose metrics do not count.
+        initial: The server's metrics of the initial model.
+        final: The server's metrics of the final model.
+        best: The selected model, if there is one.
+        is_model_finite: Whether all parameters of the final model are finite.
+        starts_untrained: Whether the initial model is known to be untrained.
+        remedies: The advice for a model that has become worse.
+    """
+
+    devices: Devices
+    evaluation: Evaluation
+    rounds: int
+    evidence: TrainingEvidence
+    initial: Metrics
+    final: Metrics
+    is_complete: bool = True
+    failure: RoundError | None = None
+    is_resumable: bool = True
+    skipped: SkippedRounds | None = None
+    departed: Collection[int] = ()
+    best: BestModel | None = None
+    is_model_finite: bool = True
+    starts_untrained: bool = False
+    remedies: str = "try a smaller learning rate"
+
+
+class Judgment(NamedTuple):
+    """A verdict, and the warnings that belong to it."""
+
+    verdict: Verdict
+    warnings: Sequence[Notice] = ()
+
+
+class _Change(NamedTuple):
+    """The change of one metric during a run."""
+
+    name: str
+    first: float
+    last: float
+    rounds: int  # the number of rounds that produced the model with the last value
+    is_better: bool
+    is_clearly_worse: bool
+
+
+def judge_run(run: RunFacts) -> Judgment:
+    """Return the verdict on a run that has ended."""
+    if run.failure is not None:
+        return Judgment(_judge_failure(run.failure, is_resumable=run.is_resumable))
+    if not run.is_complete:
+        return Judgment(Verdict.of("stopped", f"the run has closed only {run.rounds} rounds"))
+
+    f = run.devices.tolerated
+    reported = {
+        SITE_PREFIX + name: _most_recent(values, f)
+        for name, values in run.evidence.by_metric(run.departed).items()
+        if len(values) > f
+    }
+    finiteness = _finiteness(run.final, reported, f, rounds=run.rounds)
+    if problem := _describe_divergence(finiteness, is_model_finite=run.is_model_finite):
+        fix = f"; {run.remedies}" if run.rounds else ""
+        return Judgment(Verdict.of("diverged", f"{problem} after {run.rounds} rounds{fix}"))
+
+    warnings = list(_warn_of_other_metrics(finiteness))
+    if run.rounds == 0:
+        verdict = Verdict.of("evaluated", "the run has no rounds, so the model is unchanged")
+    elif reason := _describe_too_many_skips(run):
+        verdict = Verdict.of("skipped", reason)
+    elif reason := _describe_missing_training(run.evidence, f):
+        verdict = Verdict.of("untrained", reason)
+    else:
+        changes = [*_server_changes(run), *_reported_changes(run, reported)]
+        verdict = _judge_quality(run, changes, names=finiteness.keys())
+        if verdict.kind == "worse":
+            warnings.insert(0, _warn_of_worse_model(run, changes))
+    return Judgment(verdict, warnings)
+
+
+def diverged_reported_loss(
+    evidence: TrainingEvidence, *, has_server_loss: bool, f: int, departed: Collection[int]
+) -> str | None:
+    """Return the name of a reported loss that must end the run at once; None if there is none.
+
+    Args:
+        evidence: Has the devices' latest metrics.
+        has_server_loss: Whether the server measures a loss itself.
+        f: The number of devices that may lie.
+        departed: The devices whose metrics do not count.
+    """
+    by_metric = evidence.by_metric(departed)
+    # The loss of the devices' own weights matters only if nothing measures the global model's.
+    has_global_loss = has_server_loss or len(by_metric.get("loss", ())) > f
+    name = "loss" if has_global_loss else f"{LOCAL_PREFIX}loss"
+    if _is_mostly_not_finite(by_metric.get(name, ()), f, from_round=1):
+        return SITE_PREFIX + name
+    return None
+
+
+def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
+    reason = str(failure)
+    if failure.code == "diverged":
+        return Verdict.of("diverged", reason.removeprefix("diverged: "))
+    return Verdict.of("stopped" if is_resumable else "failed", reason)
+
+
+def _most_recent(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
+    """Drop the devices that stopped reporting early, but keep enough for an honest majority."""
+    newest_first = sorted((ends.last_round for ends in values), reverse=True)
+    oldest_kept = newest_first[: 2 * f + 1][-1]
+    return [ends for ends in values if ends.last_round >= oldest_kept]
+
+
+def _earliest(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
+    """Drop the devices that began to report late, but keep enough for an honest majority."""
+    oldest_first = sorted(ends.first_round for ends in values)
+    newest_kept = oldest_first[: 2 * f + 1][-1]
+    return [ends for ends in values if ends.first_round <= newest_kept]
+
+
+# Metrics that are not finite.
+
+
+def _is_mostly_not_finite(values: Collection[MetricEnds], f: int, *, from_round: int) -> bool:
+    """Return True if the latest value is not finite at more than f devices, and at most devices.
+
+    A single honest device may have NaN for a harmless reason, such as an empty test set.
+    """
+    not_finite = sum(ends.last is None and ends.last_round >= from_round for ends in values)
+    finite = sum(ends.last is not None for ends in values)
+    return not_finite > max(f, finite)
+
+
+def _finiteness(
+    final: Metrics, reported: Mapping[str, Sequence[MetricEnds]], f: int, *, rounds: int
+) -> dict[str, bool]:
+    """Map the name of each metric to whether its final value is finite."""
+    finiteness = {name: value is not None for name, value in final.items()}
+    from_round = min(rounds, 1)  # training may well begin with an infinite loss
+    for name, values in reported.items():
+        finiteness[name] = not _is_mostly_not_finite(values, f, from_round=from_round)
+    return finiteness
+
+
+def _describe_divergence(finiteness: Mapping[str, bool], *, is_model_finite: bool) -> str | None:
+    """Name a loss that is not finite, or any metric if none is; None if the model is usable."""
+    if not is_model_finite:
+        return "the model is not finite"
+
+    losses = [name for name in finiteness if name.endswith("loss")]
+    global_losses = [name for name in losses if not is_local_metric(name)]
+    decisive = global_losses or losses
+    if not any(finiteness.values()):
+        decisive += finiteness
+    for name in decisive:
+        if not finiteness[name]:
+            return f"{printable(name)} is not finite"
+    return None
+
+
+def _warn_of_other_metrics(finiteness: Mapping[str, bool]) -> Iterator[Notice]:
+    """Warn about metrics such as a precision, which can be NaN even if the model is usable."""
+    names = [printable(name) for name, is_finite in finiteness.items() if not is_finite]
+    if names:
+        yield Notice(
+            "final-metric-not-finite",
+            f"the final value of {', '.join(names)} is not finite; check how it is computed",
+        )
+
+
+# Models that were not trained.
+
+
+def _describe_too_many_skips(run: RunFacts) -> str | None:
+    """Describe a run that skipped all rounds, or more than [devices] max_skipped."""
+    if run.skipped is None:
+        return None
+    cause = run.skipped.last
+    if run.skipped.rounds == run.rounds:
+        return f"every round was skipped, so the model is untrained: {cause}"
+
+    skipped = run.skipped.after_warm_up
+    limit = run.devices.max_skipped
+    if skipped <= limit * run.rounds:
+        return None
+    fix = "fix the cause and start a new run"
+    if limit > 0:
+        fix = f"fix the cause and resume with rounds = {math.ceil(skipped / limit)}"
+    return (
+        f"{skipped} of {run.rounds} rounds were skipped, more than [devices] max_skipped = "
+        f"{limit:g} allows (the last one because {cause}); {fix}, or raise max_skipped"
+    )
+
+
+def _describe_missing_training(evidence: TrainingEvidence, f: int) -> str | None:
+    """Explain why no training has reached the parameters; None if any has.
+
+    A changed model proves nothing by itself: weight decay or an attacker may have changed it.
+    """
+    active_count = len(evidence.active)
+    idle_count = len(evidence.idle)
+    if not evidence.has_honest_update(f) and idle_count > active_count:
+        problem = "every device sent only zero updates"
+        if active_count:
+            problem = (
+                f"{idle_count} of {idle_count + active_count} devices sent only zero updates, and "
+                "the others could all be attackers"
+            )
+        if evidence.has_changed_buffers:
+            problem += ", although the buffers changed"
+        return f"{problem}; check that local training steps the model, with a learning rate above 0"
+    if evidence.first_change is None:
+        return (
+            "the devices sent updates, but no step changed the parameters; check "
+            "step.learning_rate, and whether the aggregator keeps any update"
+        )
+    return None
+
+
+# The quality of a trained model.
+
+
+def _judge_quality(run: RunFacts, changes: Sequence[_Change], names: Collection[str]) -> Verdict:
+    """Judge a model that has changed. `names` are those of all its metrics."""
+    if worse := _clearly_worse(changes):
+        return Verdict.of("worse", _describe_changes(worse, run.rounds))
+
+    # Local metrics can reveal a divergence, but not that the global model is good.
+    scores = [change for change in changes if not is_local_metric(change.name)]
+    if not scores:
+        cause = _describe_missing_score(run.evaluation, names)
+        return Verdict.of("unchecked", f"the model's quality was not checked, because {cause}")
+
+    reason = _describe_changes(scores, run.rounds)
+    if any(change.is_better for change in scores):
+        return Verdict.of("trained", reason)
+    if run.best is not None and run.best.rounds > 0:
+        return Verdict.of("trained", f"{reason}; {_describe_best(run.best)}")
+    return Verdict.of("not-improved", reason)
+
+
+def _clearly_worse(changes: Sequence[_Change]) -> list[_Change]:
+    """The metrics that are clearly worse. Local ones count only if there are no others."""
+    scores = [change for change in changes if not is_local_metric(change.name)]
+    return [change for change in scores or changes if change.is_clearly_worse]
+
+
+def _warn_of_worse_model(run: RunFacts, changes: Sequence[_Change]) -> Notice:
+    change = _clearly_worse(changes)[0]
+    verb = "rose" if change.last > change.first else "fell"
+    text = (
+        f"the final model is worse than the initial one: the {printable(change.name)} {verb} from "
+        f"{change.first:.3g} to {change.last:.3g}; {run.remedies}"
+    )
+    if run.best is not None and run.best.rounds > 0:
+        text += f"; {_describe_best(run.best)}"
+    return Notice("worse-than-at-start", text)
+
+
+def _describe_best(best: BestModel) -> str:
+    return f"best/ has {best.metric} {best.value:.4g}, after {best.rounds} rounds"
+
+
+def _describe_changes(changes: Sequence[_Change], rounds: int) -> str:
+    """Describe the first two metrics. The summary has all of them."""
+    texts = []
+    for change in changes[:2]:
+        text = f"{printable(change.name)} {change.first:.4g} -> {change.last:.4g}"
+        if change.rounds < rounds:
+            text += f" after {change.rounds} rounds"
+        texts.append(text)
+    return ", ".join(texts)
+
+
+def _describe_missing_score(evaluation: Evaluation, names: Collection[str]) -> str:
+    scores = [name for name in names if not is_local_metric(name)]
+    if not scores:
+        return f"no metric describes the global model; {_HOW_TO_CHECK}"
+    if any(_sign_of_worsening(name, evaluation) for name in scores):
+        return "too few devices have evaluated both an early model and a later one"
+    return (
+        f"comlad does not know whether a higher {printable(scores[0])} is better; name it in "
+        "evaluation.minimize or evaluation.maximize"
+    )
+
+
+def _sign_of_worsening(name: str, evaluation: Evaluation) -> int:
+    """Return 1 if a higher value is worse, −1 if it is better, and 0 if that is unknown."""
+    if name == evaluation.monitored:
+        return 1 if evaluation.minimize else -1
+    standard_name = name.removeprefix(SITE_PREFIX).removeprefix(LOCAL_PREFIX)
+    if standard_name in _LOWER_IS_BETTER:
+        return 1
+    return -1 if standard_name in _HIGHER_IS_BETTER else 0
+
+
+def _compared_names(names: Collection[str], evaluation: Evaluation, prefix: str = "") -> list[str]:
+    """The monitored metric, followed by the standard ones that begin with `prefix`."""
+    standard = [prefix + name for name in (*_LOWER_IS_BETTER, *_HIGHER_IS_BETTER)]
+    if f"{prefix}balanced_accuracy" in names:
+        # With rare classes, a model that always predicts one class has a high plain accuracy.
+        standard.remove(f"{prefix}accuracy")
+    if f"{prefix}loss" in names:
+        # A classifier's held-out loss rises with its confidence, even while its accuracy improves.
+        has_accuracy = f"{prefix}accuracy" in names
+        redundant = ["rmse", "perplexity", *(["held_out_loss"] if has_accuracy else [])]
+        standard = [name for name in standard if name.removeprefix(prefix) not in redundant]
+    candidates = dict.fromkeys([evaluation.monitored or "", *standard])
+    return [name for name in candidates if name in names]
+
+
+def _tolerance(name: str, first: float, sign: int) -> float:
+    """The largest worsening of a metric that may be noise."""
+    size = abs(first)
+    if sign < 0:
+        return _MAX_FALL * max(size, 1)
+    noise = (_MAX_NOISE_FACTOR - 1) * size
+    if is_local_metric(name):  # it is often the loss of one batch
+        return max(noise, _NEGLIGIBLE_RISE)
+    return max(_MAX_RELATIVE_RISE * size, min(noise, _NEGLIGIBLE_RISE))
+
+
+def _server_changes(run: RunFacts) -> Iterator[_Change]:
+    for name in _compared_names(run.final, run.evaluation):
+        first = run.initial.get(name)
+        last = run.final[name]
+        if first is None or last is None:
+            continue
+        sign = _sign_of_worsening(name, run.evaluation)
+        worsening = sign * (last - first)
+        # Only a model that has already converged can lose a little by chance.
+        is_exact = run.starts_untrained and name == "loss"
+        tolerance = 0 if is_exact else _tolerance(name, first, sign)
+        yield _Change(
+            name,
+            first,
+            last,
+            run.rounds,
+            is_better=worsening < 0,
+            is_clearly_worse=worsening > tolerance,
+        )
+
+
+def _reported_changes(
+    run: RunFacts, reported: Mapping[str, Sequence[MetricEnds]]
+) -> Iterator[_Change]:
+    names = _compared_names(reported, run.evaluation, SITE_PREFIX)
+    names += [name for name in (f"{SITE_PREFIX}{LOCAL_PREFIX}loss",) if name in reported]
+    for name in names:
+        sign = _sign_of_worsening(name, run.evaluation)
+        if change := _paired_change(name, reported[name], sign, run.devices.tolerated):
+            yield change
+
+
+def _paired_change(name: str, values: Sequence[MetricEnds], sign: int, f: int) -> _Change | None:
+    """Compare each device with itself; None if at most f devices have two values.
+
+    If the metric is clearly worse on all honest devices, or on none, attackers cannot change that
+    finding.
+    """
+    firsts = []
+    lasts = []
+    last_rounds = []
+    for ends in _earliest(values, f):
+        if ends.first is not None and ends.first_round < ends.last_round:
+            firsts.append(ends.first)
+            lasts.append(sign * math.inf if ends.last is None else ends.last)
+            last_rounds.append(ends.last_round)
+    if len(firsts) <= f:
+        return None
+
+    worsenings = [sign * (last - first) for first, last in zip(firsts, lasts, strict=True)]
+    excesses = [
+        worsening - _tolerance(name, first, sign)
+        for worsening, first in zip(worsenings, firsts, strict=True)
+    ]
+    has_honest_witness = sum(excess > 0 for excess in excesses) > f
+    return _Change(
+        name,
+        first=_trimmed_mean(firsts, f),
+        last=_trimmed_mean(lasts, f),
+        rounds=sorted(last_rounds, reverse=True)[f],
+        is_better=_trimmed_mean(worsenings, f) < 0,
+        is_clearly_worse=has_honest_witness and _trimmed_mean(excesses, f) > 0,
+    )
+
+
+def _trimmed_mean(values: Sequence[float], f: int) -> float:
+    """The mean without the f lowest and f highest values; the median if there are too few."""
+    trim = min(f, (len(values) - 1) // 2)
+    kept = sorted(values)[trim : len(values) - trim]
+    return sum(value / len(kept) for value in kept)

@@ -1,0 +1,82 @@
+"""Refuse a resume that changes settings but runs no round, so that nothing would use them."""
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from comlad.config import read_toml
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, write_experiment
+from comlad_server.session import Selection
+from comlad_server.storage.audit_files import added_rounds
+from comlad_server.storage.checkpoints import Checkpoint
+
+# The tables that a resumed run may change.
+_CHANGEABLE_TABLES = ("script", "evaluation", "network", "devices")
+# These keys of [devices] have an effect even after the last round, or are not settings of the run.
+_ENDING_KEYS = (
+    "always_await",
+    "command",
+    "deadline_s",
+    "directory",
+    "final_model",
+    "final_wait_s",
+    "max_skipped",
+    "min_bytes_per_s",
+    "names",
+    "quorum",
+    "wait_budget",
+)
+
+
+def check_changes_are_used(checkpoint: Checkpoint | None, experiment: Experiment) -> None:
+    """Raise ConfigError if the experiment has new settings, but no round would use them."""
+    if checkpoint is None or checkpoint.path is None:
+        return
+    file = checkpoint.path.parent.parent / "experiment.toml"
+    if not file.exists():
+        return
+
+    earlier = read_toml(file)
+    # The round trip through JSON turns tuples into lists, as in the file.
+    current = json.loads(json.dumps(write_experiment(experiment)))
+    changed = _changed_keys(earlier, current)
+    snapshot = checkpoint.snapshot
+    rounds = snapshot.round
+    has_rounds_left = rounds < experiment.rounds + added_rounds(experiment, snapshot.totals())
+    selection = Selection(experiment.evaluation).restored(snapshot.hook_states().get("selection"))
+
+    if selection.should_stop and has_rounds_left:
+        if earlier.get("rounds") != experiment.rounds:
+            changed.append("rounds")
+        count = selection.evaluations_since_best
+        problem = f"stops early after {rounds} rounds, as {count} evaluations found no better model"
+        fix = f"set evaluation.patience above {count}"
+        key = "evaluation.patience"
+    elif not has_rounds_left:
+        problem = f"has completed its {rounds} rounds"
+        fix = f"set rounds above {rounds}"
+        key = "rounds"
+    else:
+        return
+
+    if changed:
+        raise ConfigError(
+            f"the run {problem}, so no round would use the new value of {', '.join(changed)}; to "
+            f"train on, {fix}, or begin a new run with --start-from and a different --out",
+            key=key,
+            code="conflict",
+        )
+
+
+def _changed_keys(earlier: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """The changed keys that only a round can use, such as "script.rate"."""
+    changed = []
+    for table in _CHANGEABLE_TABLES:
+        old = earlier.get(table, {})
+        new = current.get(table, {})
+        for key in sorted({*old, *new}):
+            is_used_anyway = table == "devices" and key in _ENDING_KEYS
+            if old.get(key) != new.get(key) and not is_used_anyway:
+                changed.append(f"{table}.{key}")
+    return changed

@@ -1,0 +1,223 @@
+"""The rules of the verdict, and what f attackers can do to them."""
+
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pytest
+
+from comlad.errors import RoundError
+from comlad.rounds import Devices, Evaluation, MetricReport
+from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
+from comlad_server.session._judgment import Judgment, RunFacts, diverged_reported_loss, judge_run
+from comlad_server.session._training_evidence import TrainingEvidence
+
+ROUNDS = 10
+MOVED = TrainingEvidence(first_change=1, active=(0, 1, 2))
+INF = math.inf
+# A device's value for the initial and for the final model; None if it reports nothing.
+Ends = tuple[float | None, float | None]
+
+
+def judge(*, f: int = 0, max_skipped: float = 0.25, **changes: Any) -> Judgment:
+    facts = RunFacts(
+        devices=Devices(count=9, tolerate=f, max_skipped=max_skipped),
+        evaluation=Evaluation(),
+        rounds=ROUNDS,
+        evidence=MOVED,
+        initial={},
+        final={},
+    )
+    return judge_run(facts._replace(**changes))
+
+
+def kind(**changes: Any) -> str:
+    return judge(**changes).verdict.kind
+
+
+def report(round: int, metrics: Mapping[str, float]) -> MetricReport:
+    finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    return MetricReport(round, finite, not_finite=tuple(metrics.keys() - finite.keys()))
+
+
+def reported(
+    devices: Sequence[Ends], name: str = "loss", earlier: TrainingEvidence = MOVED
+) -> TrainingEvidence:
+    evidence = earlier
+    for device, ends in enumerate(devices):
+        for round, value in zip((0, ROUNDS), ends, strict=True):
+            if value is not None:
+                reports = {device: report(round, {name: value})}
+                evidence = evidence.after_reports(reports, trained=[device])
+    return evidence
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "last", "expected"),
+    [
+        ("loss", 0.77, 0.01, "trained"),
+        ("loss", 0.77, 156, "worse"),
+        ("loss", 2.3, 2.9, "worse"),
+        ("loss", 0.30, 0.33, "not-improved"),
+        ("loss", 0.002, 0.006, "not-improved"),
+        ("loss", 1e-5, 1e-3, "worse"),
+        ("loss", -5, -1, "worse"),
+        ("loss", 1, INF, "diverged"),
+        ("accuracy", 0.1, 0.9, "trained"),
+        ("accuracy", 0.95, 0.93, "not-improved"),
+        ("accuracy", 0.95, 0.85, "worse"),
+        ("accuracy", 95, 93, "not-improved"),
+        ("accuracy", 95, 85, "worse"),
+        ("error", 1, 100, "unchecked"),
+        ("error", 1, math.nan, "diverged"),
+    ],
+)
+def test_judges_the_servers_and_the_devices_metrics_alike(
+    name: str, first: float, last: float, expected: str
+) -> None:
+    on_server = judge(initial={name: first}, final={name: last if math.isfinite(last) else None})
+    on_devices = judge(evidence=reported([(first, last)] * 2, name))
+
+    for verdict, warnings in (on_server, on_devices):
+        assert (verdict.kind, verdict.exit_status) == (expected, int(expected == "diverged"))
+        assert [each.code for each in warnings] == ["worse-than-at-start"] * (expected == "worse")
+
+
+def test_any_rise_of_an_untrained_models_loss_is_worse() -> None:
+    assert kind(initial={"loss": 2.3}, final={"loss": 2.31}, starts_untrained=True) == "worse"
+
+
+def test_takes_the_direction_of_an_unknown_metric_from_the_experiment() -> None:
+    evidence = reported([(1, 100)], "error")
+
+    assert "evaluation.minimize" in judge(evidence=evidence).verdict.reason
+    assert kind(evidence=evidence, evaluation=Evaluation(minimize="site_error")) == "worse"
+    assert kind(evidence=evidence, evaluation=Evaluation(maximize="site_error")) == "trained"
+
+
+def test_a_lower_plain_accuracy_is_harmless_if_the_balanced_one_has_risen() -> None:
+    initial = {"accuracy": 0.9, "balanced_accuracy": 0.5}
+    assert kind(initial=initial, final={"accuracy": 0.8, "balanced_accuracy": 0.8}) == "trained"
+
+
+def test_considers_the_best_model() -> None:
+    facts: dict[str, Any] = {"initial": {"loss": 1.0}, "best": BestModel("loss", 0.5, rounds=3)}
+
+    (warning,) = judge(final={"loss": 9.0}, **facts).warnings
+    assert "best/" in warning.text
+    assert kind(final={"loss": 1.1}, **facts) == "trained"
+
+
+@pytest.mark.parametrize(
+    ("last", "expected"), [(0.1, "unchecked"), (3, "unchecked"), (50, "worse"), (INF, "diverged")]
+)
+def test_a_local_loss_can_only_reveal_a_failure(last: float, expected: str) -> None:
+    assert kind(evidence=reported([(1, last)], "local/loss")) == expected
+
+
+def test_the_local_loss_of_a_dropped_update_does_not_count() -> None:
+    evidence = MOVED.after_reports({0: report(3, {"local/loss": math.nan})}, trained=[])
+    assert diverged_reported_loss(evidence, has_server_loss=False, f=0, departed=()) is None
+
+
+def test_only_warns_if_a_secondary_metric_is_not_finite() -> None:
+    verdict, (warning,) = judge(initial={"loss": 2.0}, final={"loss": 1.0, "precision": None})
+    assert (verdict.kind, warning.code) == ("trained", "final-metric-not-finite")
+
+
+def test_tolerates_an_infinite_initial_loss_and_one_device_without_test_samples() -> None:
+    for devices in ([(INF, None)] * 3, [(math.nan, math.nan), (2, 1), (2, 1)]):
+        evidence = reported(devices)
+        assert judge(evidence=evidence).verdict.exit_status == 0
+        assert diverged_reported_loss(evidence, has_server_loss=False, f=0, departed=()) is None
+
+
+def test_a_model_that_is_not_finite_has_diverged() -> None:
+    assert kind(is_model_finite=False) == "diverged"
+
+
+@pytest.mark.parametrize(("honest_count", "f"), [(2, 1), (3, 1), (3, 2), (5, 2)])
+@pytest.mark.parametrize(
+    ("factor", "expected"), [(0.5, "trained"), (3, "worse"), (INF, "diverged")]
+)
+def test_attackers_can_neither_cause_nor_hide_a_bad_verdict(
+    honest_count: int, f: int, factor: float, expected: str
+) -> None:
+    honest = [(10.0**device, factor * 10.0**device) for device in range(honest_count)]
+    lies = [None, math.nan, -1e308, 1e-9, 1e308]
+
+    for lie in itertools.product(lies, lies):
+        evidence = reported([*[lie] * f, *honest])
+        evidence = reported([(1, INF)] * f, "own_loss", earlier=evidence)
+
+        assert kind(evidence=evidence, f=f) == expected, lie
+        stops = diverged_reported_loss(evidence, has_server_loss=False, f=f, departed=())
+        assert bool(stops) == (expected == "diverged"), lie
+
+
+@pytest.mark.parametrize("lie", [(1, INF), (1, 1e308), (9, 1)])
+def test_attackers_that_report_alone_are_ignored(lie: Ends) -> None:
+    assert kind(evidence=reported([lie] * 2), f=2) == "unchecked"
+
+
+def test_an_attacker_cannot_fill_the_memory_with_names() -> None:
+    evidence = MOVED
+    for round in range(200):
+        evidence = evidence.after_reports({0: report(round, {str(round): 1})}, trained=[0])
+    assert len(evidence.metrics[0]) < 100
+
+
+@pytest.mark.parametrize(
+    ("nonzero", "moves", "f", "expected"),
+    [
+        ([], False, 0, "untrained"),
+        ([], True, 0, "untrained"),  # weight decay has moved the model
+        ([3], True, 1, "untrained"),  # an attacker has moved it
+        ([0, 1, 2, 3], False, 0, "untrained"),  # the server's steps are zero
+        ([3], True, 0, "unchecked"),
+        ([0, 1, 2], True, 1, "unchecked"),  # an attacker sends zeros
+    ],
+)
+def test_training_needs_an_honest_update_and_a_step(
+    nonzero: list[int], moves: bool, f: int, expected: str
+) -> None:
+    evidence = TrainingEvidence().after_updates(range(4), nonzero)
+    evidence = evidence.after_step(1, changed_parameters=moves, changed_buffers=True)
+    assert kind(evidence=evidence, f=f) == expected
+
+
+def test_a_rollback_forgets_the_discarded_models() -> None:
+    evidence = reported([(1, INF)])
+
+    assert kind(evidence=evidence.after_rollback(1)) == "unchecked"
+    assert kind(evidence=evidence.after_rollback(0)) == "untrained"
+
+
+def test_the_evidence_survives_a_checkpoint() -> None:
+    evidence = reported([(1, INF), (2, 0.5)])
+    assert from_json_values(to_json_values(evidence), TrainingEvidence) == evidence
+
+
+@pytest.mark.parametrize(
+    ("skipped", "max_skipped", "fails"),
+    [
+        (0, 0.0, False),
+        (1, 0.0, True),
+        (2, 0.2, False),
+        (3, 0.2, True),
+        (9, 1, False),
+        (10, 1, True),
+    ],
+)
+def test_the_share_of_skipped_rounds_decides(skipped: int, max_skipped: float, fails: bool) -> None:
+    rounds = SkippedRounds(skipped, last="too few replies") if skipped else None
+    facts: dict[str, Any] = {"skipped": rounds, "max_skipped": max_skipped}
+
+    assert (kind(**facts) == "skipped") is fails
+    assert kind(**facts, failure=RoundError("by SIGTERM")) == "stopped"  # it keeps its reason
+
+
+def test_a_run_that_cannot_be_resumed_has_failed() -> None:
+    verdict = judge(failure=RoundError("no reports"), is_resumable=False).verdict
+    assert (verdict.kind, verdict.reason, verdict.exit_status) == ("failed", "no reports", 1)
