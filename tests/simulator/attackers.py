@@ -5,6 +5,7 @@ Attackers keep attacking after the faults have stopped.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
 from typing import NamedTuple
@@ -118,6 +119,16 @@ async def _claim_samples(attacker: Attacker, call: Call, message: bytes) -> None
     await call.send(request.SerializeToString())
 
 
+async def _falsify_metrics(attacker: Attacker, call: Call, message: bytes) -> None:
+    """Report an extreme loss, and a metric that no honest device has."""
+    request = pb.TrainRequest.FromString(message)
+    for part in request.report.parts:
+        value = attacker.rng.choice([math.inf, math.nan, 1e308, -1e308, 1e-9])
+        part.names[:] = ["loss", "own_loss"]
+        part.values[:] = [value, math.nan]
+    await call.send(request.SerializeToString())
+
+
 class Tactic(NamedTuple):
     kind: str  # of the messages that it replaces
     apply: Callable[[Attacker, Call, bytes], Awaitable[None]]
@@ -134,6 +145,7 @@ TACTICS = {
     "double reply": Tactic("reply", _send_twice),
     "invalid reply": Tactic("reply", _send_invalid_reply),
     "count in Ready": Tactic("ready", _claim_samples),
+    "false metrics": Tactic("report", _falsify_metrics),
     "ignore the final model": Tactic("report", _drop),
     "withhold state": Tactic("state_chunk", _drop),
 }

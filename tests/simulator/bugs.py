@@ -73,7 +73,7 @@ def _uncapped_counts() -> _Patch:
 
 
 def _unnoticed_skips() -> _Patch:
-    return patch("comlad_server.records._reader._max_skipped_fraction", lambda _: 1.0)
+    return patch("comlad_server.session._judgment._describe_too_many_skips", lambda _: None)
 
 
 @contextmanager

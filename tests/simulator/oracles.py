@@ -44,6 +44,7 @@ from simulator.scenario import Scenario, Site
 from simulator.script_tasks import TaskOracle
 from simulator.site_states import StateOracle
 from simulator.trace import Trace
+from simulator.verdicts import VerdictOracle
 
 # The longest pause of a device between two attempts to connect, and the time to join.
 _RECONNECT_S = 12.0
@@ -89,6 +90,7 @@ class Oracles:
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
         self.may_blame_server = False
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
+        self._verdicts = VerdictOracle(scenario, partial(self._violate, "promise 4"))
         self._devices = devices
         self._trace = trace
         self._attackers = scenario.attackers
@@ -193,6 +195,9 @@ class Oracles:
         kind = event["event"]
         if kind == "round":
             self._check_recorded_tasks(event["record"])
+            self._verdicts.recorded(event["record"])
+        elif kind == "summary":
+            self._verdicts.judged(event["summary"], self._honest)
         is_ban = kind == "caught" and event["out"]
         if (kind == "rejected" or is_ban) and event["device"] in self._attackers:
             self._exposed.add(event["device"])

@@ -41,7 +41,6 @@ from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
-from comlad_server.records import check_skipped_rounds
 from comlad_server.setup import PreparedRun, prepare
 from simulator.attackers import Attacker
 from simulator.machine import Process, is_alive, now
@@ -52,6 +51,7 @@ from simulator.scenario import Site
 from simulator.script_tasks import Task
 from simulator.site_states import INITIAL_STATE, state_after
 from simulator.trace import Trace
+from simulator.verdicts import FINAL_ROUND, reported_loss
 
 _ADDRESS = "127.0.0.1:5757"
 _RESTART_S = 2.0
@@ -181,7 +181,8 @@ class Server(Program):
         )
         try:
             summary = await serve(self._prepared, options, self._observe, self._stop)
-            check_skipped_rounds(summary)
+            if bad_verdict := summary.error():
+                raise bad_verdict
         except RoundError as error:
             if is_alive():
                 self.log(f"exits with 1: {error}")
@@ -426,7 +427,7 @@ class _Script(ScriptProcess):
         elif event == "final":
             if site.keeps_state and site.is_honest and is_alive():
                 self._oracles.states.evaluated(site.devices[0], self.state, vectors[0])
-            self._answers.append(Message("reply", {"metrics": {}}))
+            self._answers.append(Message("reply", {"metrics": self._metrics(FINAL_ROUND)}))
 
     def _train(self, round: int, model: Any, buffers: Any) -> None:
         site = self._site
@@ -447,7 +448,7 @@ class _Script(ScriptProcess):
         drift += sum(self.task.subsets) - site.devices[0]
         optimum = np.cos(np.arange(len(model)) + site.devices[0] + round + drift)
         reply = {
-            "metrics": {},
+            "metrics": self._metrics(round),
             "samples": site.samples_in(round),
             "seen_facts": dict(self._reader.seen),
         }
@@ -462,6 +463,9 @@ class _Script(ScriptProcess):
         if self._site.is_honest and is_alive():
             device = self._site.devices[0]
             self._oracles.states.spent(self.known_facts.run_id, device, self._spent_rounds)
+
+    def _metrics(self, round: int) -> dict[str, float]:
+        return {"loss": reported_loss(self._oracles.scenario, self._site.devices[0], round)}
 
     def _receive(self) -> Message | None:
         return self._answers.popleft()

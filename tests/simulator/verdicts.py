@@ -1,0 +1,55 @@
+"""Promise 4 for metrics: attackers can neither cause a bad verdict nor hide one.
+
+All scripts of a run report a loss that falls, or all report one that rises. The tactic "false
+metrics" replaces the attackers' reports.
+"""
+
+from collections.abc import Callable
+
+from comlad_server.records import RoundRecord, Summary
+from simulator.scenario import Scenario
+
+# The round whose loss a script reports for the final model.
+FINAL_ROUND = 1000
+
+
+def reported_loss(scenario: Scenario, device: int, round: int) -> float:
+    """The loss that a device's script reports for the model of a round."""
+    trend = (1 + round) ** (1 if _loss_rises(scenario) else -1)
+    return float((1 + device) * trend)
+
+
+def _loss_rises(scenario: Scenario) -> bool:
+    return bool(scenario.tables["seed"] % 3 == 0)
+
+
+class VerdictOracle:
+    """Compares each verdict with the loss of the honest scripts."""
+
+    def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
+        self._scenario = scenario
+        self._violate = violate
+        self._first_reporters: set[int] = set()  # the devices with a score of the initial model
+
+    def recorded(self, record: RoundRecord) -> None:
+        if record.round == 0:
+            self._first_reporters = set(record.participation.reports)
+
+    def judged(self, summary: Summary, honest: set[int]) -> None:
+        verdict = summary.verdict
+        assert verdict is not None
+        if verdict.kind in ("untrained", "diverged"):
+            self._violate(f"the honest devices have trained, but the verdict is {verdict}")
+        if not self._scenario.uses_scripts or verdict.exit_status:
+            return
+
+        expected = "worse" if _loss_rises(self._scenario) else "trained"
+        if verdict.kind == "worse" != expected:
+            self._violate(f"every honest loss has fallen, but the verdict is {verdict}")
+        last_reporters = {
+            device for device, claims in summary.claimed.items() if claims.round == summary.rounds
+        }
+        witnesses = honest & self._first_reporters & last_reporters
+        f = summary.experiment["devices"].get("tolerate") or len(self._scenario.attackers)
+        if witnesses == honest and len(honest) > f and verdict.kind != expected:
+            self._violate(f"all honest devices show {expected!r}, but the verdict is {verdict}")
