@@ -163,7 +163,8 @@ def test_both_engines_judge_scripts_alike(
 
 @pytest.mark.long
 def test_an_attacker_cannot_hide_that_no_honest_device_trains(tmp_path: Path) -> None:
-    tables = scripts(tmp_path, count=3, rate=0, attacker=2) | {"aggregator": {"kind": "mean"}}
+    tables = scripts(tmp_path, count=3, rate=0, attacker=2)
+    tables["aggregator"] = {"kind": "mean"}
     tables["devices"]["tolerate"] = 1
 
     result = finished(tables)
