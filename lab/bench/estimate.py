@@ -42,6 +42,11 @@ _MAX_TIME_ERROR = 0.2
 _MIN_SECONDS = 1.0
 # These presets run with f = 1, and therefore with a robust aggregator.
 _ROBUST_PRESETS = ("validated-fedavg", "robust-low-bandwidth")
+# The published runs with trained updates use the papers' settings, which affect their downloads.
+_TRAINING_SETTINGS: dict[str, dict[str, Any]] = {
+    "diloco": {"step": {"momentum": 0.9}},
+    "sparseloco": {"estimator": {"into": "update"}},
+}
 _DEFAULT_SIZES = {"bytes": (1e5, 1e6, 1e7), "times": (1e6,)}
 
 
@@ -177,6 +182,8 @@ def _write_experiment(trial: Trial, directory: Path) -> dict[str, Any]:
         tables["devices"]["tolerate"] = 1
     if trial.preset == "validated-fedavg":
         tables["problem"]["validation"] = f"{script}:validation"
+    if trial.updates == "digits":
+        tables |= _TRAINING_SETTINGS.get(trial.preset, {})
     if trial.link is not None:
         tables["network"] = {"profile": trial.link}
     return tables

@@ -30,6 +30,7 @@ _DENSE = {
 }
 _SPARSE = {
     "preset": "sparseloco",
+    "estimator": {"into": "update"},
     "local": {"steps": 1, "optimizer": {"kind": "adamw", "learning_rate": _RATE}},
 }
 

@@ -126,6 +126,8 @@ def _comlad_commands(system: str, rounds: int, directory: Path, port: int, relay
     comlad.save_initial(arrays, directory / "initial.safetensors")
     preset = system.removesuffix(_DOWNLOAD)
     text = f'rounds = {rounds}\nseed = {_SEED}\npreset = "{preset}"{_EXPERIMENT}'
+    if preset == "robust-low-bandwidth":
+        text += "step = { learning_rate = 2.8 }\n"
     (directory / "experiment.toml").write_text(text)
 
     # With a different seed, the sites must download x_0.

@@ -49,16 +49,25 @@ _PRESET_BASE = {
 }
 # The published fine-tuning results were computed with the same settings.
 _PRESETS = [
-    "preset=sparseloco",
-    "preset=sparseloco preset.bits=16 preset.bits_per_parameter=2 preset.decay=0.5 preset.chunk=50",
-    "preset=sparseloco devices.byzantine=1 attack.kind=sign-flip",
-    "preset=sparseloco step.momentum=0.5",
-    "preset=sparseloco audit.per_round=2 audit.closing=1",
-    "preset=robust-low-bandwidth devices.tolerate=1",
-    "preset=robust-low-bandwidth devices.byzantine=1 attack.kind=alie attack.z=1.5",
-    "preset=robust-low-bandwidth preset.bits=4 preset.bits_per_parameter=1 preset.downlink_bits=32",
-    "preset=diloco",
-    "preset=diloco devices.byzantine=1 attack.kind=ipm aggregator.kind=mean",
+    "preset=sparseloco estimator.into=update",
+    (
+        "preset=sparseloco preset.bits=16 preset.bits_per_parameter=2 "
+        "preset.decay=0.5 preset.chunk=50 estimator.into=update"
+    ),
+    "preset=sparseloco devices.byzantine=1 attack.kind=sign-flip estimator.into=update",
+    "preset=sparseloco step.momentum=0.5 estimator.into=update",
+    "preset=sparseloco audit.per_round=2 audit.closing=1 estimator.into=update",
+    "preset=robust-low-bandwidth devices.tolerate=1 step.learning_rate=2.8",
+    (
+        "preset=robust-low-bandwidth devices.byzantine=1 attack.kind=alie attack.z=1.5 "
+        "step.learning_rate=2.8"
+    ),
+    (
+        "preset=robust-low-bandwidth preset.bits=4 preset.bits_per_parameter=1 "
+        "preset.downlink_bits=32 step.learning_rate=2.3"
+    ),
+    "preset=diloco step.momentum=0.9",
+    "preset=diloco devices.byzantine=1 attack.kind=ipm aggregator.kind=mean step.momentum=0.9",
     "preset=diloco preset.bits=2 step.momentum=0",
     "preset=diloco preset.bits=16 step.kind=adam step.learning_rate=0.01",
 ]

@@ -74,6 +74,7 @@ def experiment_of(run, command, initial):
     }
     if run.scenario == "low-bandwidth":
         experiment |= {"preset": "robust-low-bandwidth", "rounds": 3 * task.rounds}
+        experiment["step"] = {"learning_rate": 2.8}
 
     if run.rule == "server-only":
         devices["count"] = 1
