@@ -268,10 +268,8 @@ class FinishedRun:
         self._summary = reader.final_summary()
         self.verdict: Verdict | None = self._summary.verdict
         self.summary: dict[str, Any] = self._summary.to_json()
-        self.notices: list[Notice] = [
-            *read_start_facts(directory).notices,
-            *self._summary.all_notices,
-        ]
+        notices = (*read_start_facts(directory).notices, *self._summary.all_notices)
+        self.notices: list[Notice] = list(dict.fromkeys(notices))  # the summary repeats some
 
         self.site_metrics: dict[int, dict[str, Any]] = {}
         for record in reader.totals.by_device:

@@ -146,7 +146,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
 
     logged_by_runner = experiment_warnings(prepared.experiment)
     warnings = [notice.text for notice in prepared.warnings if notice not in logged_by_runner]
-    warnings += result.warnings
+    warnings += [text for text in result.warnings if text not in warnings]
     if not result.metrics and result.failure is None:
         if prepared.experiment.uses_scripts:
             fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"

@@ -169,6 +169,9 @@ class Job(Protocol):
     ) -> list[Notice]:
         """The warnings about stragglers and the final model, which has this recall by class."""
 
+    def short_run_warnings(self, rounds: int) -> list[Notice]:
+        """The warnings about the parameters that a run of this length never sends."""
+
 
 class _ResumableState(NamedTuple):
     """The resumable state of a run after one round."""
@@ -768,6 +771,9 @@ class Session:
             warnings += hook.warnings()
         if self.failure is not None:
             return warnings
+
+        length = recorded.state.round if self._stops_early else self.rounds
+        warnings += self._job.short_run_warnings(length)
 
         best = recorded.selection.best
         is_best_latest = best is not None and best.rounds == totals.sites.get("rounds")

@@ -43,6 +43,7 @@ from comlad_server.setup._features.weights import sample_counts
 from comlad_server.setup._job_summary import describe_remedies, result_warnings, summarize
 from comlad_server.setup._loaded import Feature, HookStates, LoadedRun, RunOutcome
 from comlad_server.setup._membership_changes import check_remaining_weight
+from comlad_server.setup._short_runs import short_run_warnings
 from comlad_server.setup._start import read_start, read_start_buffers
 from comlad_server.setup._warnings import run_warnings
 from comlad_server.stages import (
@@ -291,6 +292,9 @@ class PreparedRun(LoadedRun):
     def warnings(self) -> Sequence[Notice]:
         """The warnings about the settings and the data, which a program prints before the run."""
         return run_warnings(self, self.method, self.features)
+
+    def short_run_warnings(self, rounds: int) -> list[Notice]:
+        return list(short_run_warnings(self, self.method, rounds))
 
     def check_weights(self) -> list[Notice]:
         """Return the warnings about the sample weights.

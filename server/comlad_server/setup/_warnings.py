@@ -12,6 +12,7 @@ from comlad.experiment import ROBUST_LINE, Experiment, ExternalAttack
 from comlad.problems.datasets import SampleData, is_on_devices, weights_by_samples
 from comlad_server.setup._features import features_of
 from comlad_server.setup._loaded import Feature, LoadedRun
+from comlad_server.setup._short_runs import short_run_warnings
 from comlad_server.setup._sparse_updates import sparse_update_warnings
 from comlad_server.setup._start import encoding_warnings, start_warnings
 from comlad_server.stages import Method
@@ -28,6 +29,7 @@ def run_warnings(run: LoadedRun, method: Method, features: Iterable[Feature]) ->
     warnings.extend(encoding_warnings(run.experiment.start_from, run.data.encoding))
     warnings.extend(method.downlink.warnings(method.coding, run.objective.dimension))
     warnings.extend(sparse_update_warnings(run.experiment, method.width))
+    warnings.extend(short_run_warnings(run, method, run.experiment.rounds))
     for feature in features:
         warnings.extend(feature.method_warnings(method))
     return warnings

@@ -200,7 +200,7 @@ class TestNamedMean:
         assert read_experiment(BASE | tomllib.loads(advice)).aggregator == DEFAULT
 
     def test_gets_one_warning_with_top_k(self) -> None:
-        tables = exchanging("devices.tolerate=1", "aggregator.kind=mean")
+        tables = exchanging("devices.tolerate=1", "aggregator.kind=mean", rounds=20)
 
         (warning,) = all_warnings(read_experiment(tables))
 
