@@ -2,6 +2,14 @@
 
 A preset only fills in keys that the experiment leaves unset. The experiment.toml of a run contains
 the resulting settings instead of the preset. See docs/concepts/compression.md.
+
+A default must be stable even if local training reaches the optimum in every round. Suppose that a
+message contains s times a coordinate's distance to the optimum. The server's learning rate γ then
+multiplies that distance by 1 − γ s, which converges only if γ s < 2. With Nesterov momentum µ, the
+limit is 2 (1 + µ) / (1 + 2µ). Error feedback into the model keeps s at most 1. Error feedback into
+the update adds the same change in every round, so that s can approach 1 / (1 − decay).
+
+`python -m bench.defaults` runs every preset with its defaults.
 """
 
 from collections.abc import Mapping
@@ -96,6 +104,9 @@ class DiLoCo:
 
     Douillard et al., arXiv 2311.08105. Requires [local] optimizer.
 
+    The default server momentum is 0.3. The paper's value, step.momentum = 0.9, often trains faster,
+    but can diverge with fewer than ten local steps if the local optimizer also has momentum.
+
     Args:
         bits: Bits per value. Below 16 bits, devices use `ef14` error feedback with into = "model".
         downlink_bits: Bits per value on the downlink; 32 sends the exact model (default: `bits`,
@@ -128,6 +139,7 @@ class StreamingDiLoCo:
     Douillard et al., arXiv 2501.18512. Requires [local] optimizer. The fragments take turns, so to
     synchronize as often as diloco, divide its local steps by `fragments`, and multiply its rounds.
     Unlike in the paper, a fragment is spread over all layers, and the delay is always one round.
+    The default server momentum is 0.3, as for diloco.
 
     Args:
         fragments: The number of fragments, at least 2.
@@ -164,6 +176,10 @@ class SparseLoCo:
     Sarfi et al., arXiv 2508.15706. Requires [local] optimizer. Unlike in the paper, the server
     clips the updates and averages each coordinate over the devices that sent it.
 
+    A device also keeps its unsent change in its own model. The paper adds it to the next update, as
+    estimator.into = "update" does. That can train faster, but diverges if local training gets close
+    to the optimum.
+
     Args:
         bits_per_parameter: The update size in bits per model parameter, with indices and scales.
         bits: Bits per value.
@@ -190,7 +206,7 @@ class SparseLoCo:
 
         clipping = {"kind": "clipping", "limit": "median"}
         method = {
-            "estimator": {"kind": "ef14", "decay": self.decay},
+            "estimator": {"kind": "ef14", "decay": self.decay, "into": "model"},
             "compressor": stages,
             "aggregator": {"kind": "mean-of-senders", "before": [clipping]},
             "step": {"learning_rate": 0.3},
@@ -203,8 +219,11 @@ class RobustLowBandwidth:
     """Quantized round-robin sparsification with a robust aggregator, for untrusted devices.
 
     Requires [local] optimizer. All devices send the same coordinates in a round, so the aggregator
-    can compare them. Set [devices] tolerate to the number of Byzantine devices to withstand. The
-    default server learning rate follows the keys below, but not compressor.keep or estimator.decay.
+    can compare them. Set [devices] tolerate to the number of Byzantine devices to withstand.
+
+    The default server learning rate is 1. With few local steps, a higher rate makes up for the
+    decay, and trains faster: the fine-tuning examples use 2.8. A rate of 2 or more diverges if
+    local training gets close to the optimum.
 
     Args:
         bits_per_parameter: The update size in bits per model parameter, including scales.
@@ -228,9 +247,7 @@ class RobustLowBandwidth:
         method = {
             "estimator": {"kind": "ef14", "decay": decay, "into": "model"},
             "compressor": stages,
-            # Error feedback sends only about keep / (1 − decay) of a steady change, so the learning
-            # rate is raised by the inverse of that share.
-            "step": {"learning_rate": max(1.0, round((1 - decay) / keep, 1))},
+            "step": {"learning_rate": 1.0},
         }
         return _with_common_defaults(self, settings, method)
 
@@ -327,7 +344,9 @@ def _downlink_defaults(preset: _CompressingPreset, settings: UserSettings, step:
 
 def _outer_step(settings: UserSettings) -> Table:
     """The keys of DiLoCo's server optimizer."""
-    step: Table = {"learning_rate": 0.7, "momentum": 0.9}
+    # A local optimizer with momentum delays its response to the server's step. With one local step
+    # and a local momentum of 0.9, a server momentum of 0.4 already amplifies the oscillation.
+    step: Table = {"learning_rate": 0.7, "momentum": 0.3}
     if settings.tables.get("step", {}).get("momentum") != 0:
         step["nesterov"] = True
     return step

@@ -26,6 +26,7 @@ DIGITS: dict[str, Any] = {
     "problem": {"kind": "softmax-regression", "sizes": [10, 20, 70]},
 }
 SGD = 'local.optimizer={kind="sgd",learning_rate=0.1}'
+ENOUGH_ROUNDS = 20  # to send every parameter
 
 
 def prepared(settings: str = "", **changes: Any) -> Experiment:
@@ -109,7 +110,7 @@ def test_fedavg_omits_weights_that_are_not_supported(setting: str) -> None:
     ],
 )
 def test_chooses_components_without_a_warning(settings: str, aggregator: str) -> None:
-    tables = written(settings)
+    tables = written(settings, rounds=ENOUGH_ROUNDS)
 
     assert tables["aggregator"]["kind"] == aggregator
     assert not prepare(read_experiment(tables)).warnings
@@ -220,19 +221,14 @@ def test_compresses_the_downlink(settings: str, bits: int | None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("setting", "decay", "rate"),
-    [
-        ("bits_per_parameter=0.156", 0.796, 2.8),
-        ("bits_per_parameter=2", 0, 1.1),
-        ("decay=1", 1, 1),
-        ("decay=0.9", 0.9, 1.4),
-    ],
+    ("setting", "decay"),
+    [("bits_per_parameter=0.156", 0.796), ("bits_per_parameter=2", 0), ("decay=0.9", 0.9)],
 )
-def test_compensates_for_the_decay_of_round_robin(setting: str, decay: float, rate: float) -> None:
+def test_round_robin_has_a_rate_of_1_for_any_decay(setting: str, decay: float) -> None:
     tables = written(f"{ROBUST} preset.{setting}")
 
     assert tables["estimator"]["decay"] == pytest.approx(decay, abs=1e-3)
-    assert tables["step"]["learning_rate"] == rate
+    assert tables["step"]["learning_rate"] == 1
 
 
 @pytest.mark.parametrize(
@@ -279,7 +275,9 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
     ],
 )
 def test_warns(settings: str, code: str, fact: str) -> None:
-    (warning,) = prepare(read_experiment(exchanging(*settings.split()))).warnings
+    (warning,) = prepare(
+        read_experiment(exchanging(*settings.split(), rounds=ENOUGH_ROUNDS))
+    ).warnings
 
     assert warning.code == code
     assert fact in warning.text
@@ -288,13 +286,13 @@ def test_warns(settings: str, code: str, fact: str) -> None:
 def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
     settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
 
-    assert not prepare(read_experiment(exchanging(*settings))).warnings
+    assert not prepare(read_experiment(exchanging(*settings, rounds=ENOUGH_ROUNDS))).warnings
 
 
 def test_warns_without_an_optimizer_too() -> None:
     settings = "local.steps=2 local.learning_rate=0.1 step.learning_rate=1 compressor.index=common"
 
-    rate, mask = small(*settings.split(), estimator={"kind": "ef14"}).warnings
+    rate, mask = small(*settings.split(), estimator={"kind": "ef14"}, rounds=ENOUGH_ROUNDS).warnings
 
     assert "10 times" in rate.text
     assert mask.code == "error-feedback-with-common-mask"
