@@ -292,17 +292,24 @@ def test_says_that_every_rank_must_load_the_best_model() -> None:
     assert "call run.load_best() on every rank" in leader.error
 
 
+def _shift_weights(network: Network) -> None:
+    """Stand in for training, because a run whose model never changes fails."""
+    network.first.weight.data += 1
+
+
 def _count_rounds(rank: int, last_round: int) -> list[tuple[int, int]]:
     init_process_group()
+    network = Network()
     state = {"count": 100 * rank}
 
     counts = []
-    with comlad.join(Network(), keep_local=KEEP_LOCAL, state=state) as run:
+    with comlad.join(network, keep_local=KEEP_LOCAL, state=state) as run:
         for round in run:
             counts.append((round.number, state["count"]))
             if round.number == last_round:
                 break
             state["count"] += 1
+            _shift_weights(network)
             round.send(samples=24)
     return counts
 
@@ -322,12 +329,13 @@ def test_each_rank_gets_its_own_state_back_unless_the_number_of_ranks_changes() 
 
 def _draw_and_spend(rank: int, accepted: list[str]) -> list[tuple[int, float]]:
     init_process_group()
+    network = Network()
     rng = np.random.default_rng(rank)
     spent = {"rounds": 100 * rank}
 
     seen = []
     with comlad.join(
-        Network(),
+        network,
         keep_local=KEEP_LOCAL,
         state={"rng": rng},
         never_undo=spent,
@@ -337,6 +345,7 @@ def _draw_and_spend(rank: int, accepted: list[str]) -> list[tuple[int, float]]:
         for round in run:
             spent["rounds"] += 1
             seen.append((spent["rounds"], rng.random()))
+            _shift_weights(network)
             if rank == 1 and round.number == 1:
                 round.skip()
             else:
@@ -561,7 +570,9 @@ def _initialize_late(rank: int, devices: list[int], wrapper: str) -> Any:
             if wrapper and model is None:
                 init_process_group()
                 model = wrap(network, wrapper)
-            if model is not None:
+            if model is None:
+                _shift_weights(network)
+            else:
                 train(model, optimizer, run.device)
             round.send(samples=24)
     return run.device

@@ -136,7 +136,7 @@ def test_a_forged_state_fails_the_audit(name: str, value: float) -> None:
     case = replace(case, before=forged, sent=case.sent._replace(before=state_digest(forged)))
 
     assert not verdict.reason
-    assert audit.verifier.verify(case, 0.0).reason
+    assert auditor.verifier.verify(case, 0.0).reason
 
 
 def test_a_rate_of_one_averages_the_models() -> None:
