@@ -124,6 +124,22 @@ def test_fine_tuning_a_converged_model_gives_no_warning(tmp_path: Path) -> None:
     assert codes(tuned.summary) == []
 
 
+def test_the_last_model_of_an_early_stop_is_examined_like_any_other() -> None:
+    tables = {
+        "rounds": 50,
+        "devices": {"count": 3},
+        "problem": {"kind": "softmax-regression", "data": "wine", "data_seed": 0},
+        "step": {"learning_rate": 0.5},
+        "evaluation": {"maximize": "accuracy", "patience": 1, "every": 1},
+    }
+
+    stopped = comlad.run(tables, progress=False).summary
+    planned = comlad.run(tables | {"rounds": stopped["rounds"]}, progress=False).summary
+
+    assert stopped["stopped_early"]
+    assert (stopped["verdict"], stopped["recall"]) == (planned["verdict"], planned["recall"])
+
+
 def test_a_study_records_bad_verdicts_and_continues(tmp_path: Path) -> None:
     rates = {"frozen": FROZEN, "diverging": DIVERGING, "usual": SMALL}
     axis = {name: {"step": tables["step"]} for name, tables in rates.items()}

@@ -628,7 +628,6 @@ class Session:
 
         If the model has diverged, the run ends with this round even if later rounds have closed.
         """
-        self.totals.add(record)
         evaluated = self._state_in_evaluation
         self._state_in_evaluation = None
 
@@ -649,7 +648,8 @@ class Session:
             name = self._diverged_loss
             self._end_as_diverged(f"{name} is not finite on most devices in round {record.round}")
         if self.failure is None and self._stops_early and is_last_closed_round:
-            return structs.replace(record, stops_early=True)
+            record = structs.replace(record, stops_early=True)
+        self.totals.add(record)
         return record
 
     def _end_as_diverged(self, reason: str) -> None:
