@@ -6,12 +6,14 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 from scripts.stranger import Stranger, join, request
 from support.cluster import (
     PATIENCE_S,
+    SMALL,
     devices,
     read_rounds,
     run_summary,
@@ -20,10 +22,15 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import LoopbackServer, loopback_server
+from support.summaries import VERSIONS
 
 from comlad.experiment import read_experiment
+from comlad.rounds import MetricReport
 from comlad.wire import encode_report
 from comlad_lab.cli import main as comlad
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import EngineFacts, RecorderFacts
+from comlad_server.session import ClosedRound, OpenRound
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
@@ -195,6 +202,30 @@ def test_the_largest_report_of_a_process_with_many_devices_arrives(tmp_path: Pat
         wait_until(lambda: len(server.rounds()) > 0, "the first round")
 
     assert [each["metrics"] for each in claimed_metrics(server.out)] == [metrics] * len(ids)
+
+
+@pytest.mark.parametrize("round", [1, 3])
+def test_a_report_cannot_fail_a_run_whose_devices_have_nothing_to_evaluate(round: int) -> None:
+    """Audits need no f, so a single attacker would be more than f devices, and all that report."""
+    simulation = Simulation(prepare(read_experiment(SMALL | {"rounds": 3, "audit": {}})))
+    session = simulation.session
+    lie = {0: MetricReport(round, {}, not_finite=("loss",))}
+    close_round = session.close_round
+
+    def close_with_lie(opened: OpenRound) -> ClosedRound:
+        if opened.plan.round == round:
+            opened.reports = lie
+        return close_round(opened)
+
+    with patch.object(session, "close_round", close_with_lie):
+        while not session.is_over:
+            simulation.record(simulation.run_round())
+    if round == session.rounds:
+        session.add_final_reports(lie)
+
+    verdict = session.summary(EngineFacts("processes", 1.0), RecorderFacts(VERSIONS)).verdict
+    assert verdict is not None
+    assert verdict.kind == "trained"
 
 
 @pytest.mark.long

@@ -431,17 +431,26 @@ class Session:
                 changed_parameters=outcome.update_norm > 0,
                 changed_buffers=not np.array_equal(state.buffers, before.buffers),
             )
-        if opened.reports:
-            evidence = evidence.after_reports(opened.reports, trained=accepted)
+        reports = self._credible(opened.reports)
+        if reports:
+            evidence = evidence.after_reports(reports, trained=accepted)
         self._evidence = evidence
 
-        if any(report.not_finite for report in opened.reports.values()):
+        if any(report.not_finite for report in reports.values()):
             self._diverged_loss = diverged_reported_loss(
                 evidence,
                 has_server_loss="loss" in self._initial_metrics,
                 f=self.coordinator.devices.tolerated,
                 departed=self._departed,
             )
+
+    def _credible(self, reports: Mapping[int, MetricReport]) -> Mapping[int, MetricReport]:
+        """The reports that count for the verdict.
+
+        Without data of their own, honest devices report nothing. An attacker would then be the only
+        witness, and would outnumber f in a run with audits, whose f is often 0.
+        """
+        return reports if self._job.has_device_data else {}
 
     def add_final_reports(
         self, reports: Mapping[int, MetricReport], missing: _Ids = (), with_local_tensors: _Ids = ()
@@ -462,7 +471,7 @@ class Session:
         )
         self.totals.add_reports(state.round, reports, evaluation.combined())
         selection = self._select(state, evaluation, is_final=True)
-        evidence = self._recorded.evidence.after_reports(reports, trained=reports.keys())
+        evidence = self._recorded.evidence.after_reports(self._credible(reports), reports.keys())
         self._recorded = self._recorded._replace(selection=selection, evidence=evidence)
 
         if self._job.needs_metric_reports:
