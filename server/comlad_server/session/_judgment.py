@@ -38,6 +38,8 @@ _MAX_NOISE_FACTOR = 10
 # A metric such as an accuracy is clearly worse if it has fallen by more than this amount. Above 1,
 # as for a percentage, this is a share of the initial value.
 _MAX_FALL = 0.05
+# A metric has improved only if it has changed by more than this share of its initial value.
+_MIN_RELATIVE_GAIN = 1e-4
 
 _HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the devices test samples"
 
@@ -374,6 +376,11 @@ def _tolerance(name: str, first: float, sign: int) -> float:
     return max(_MAX_RELATIVE_RISE * size, min(noise, _NEGLIGIBLE_RISE))
 
 
+def _excess_gain(first: float, worsening: float) -> float:
+    """The amount by which a metric's improvement exceeds a negligible one."""
+    return -worsening - _MIN_RELATIVE_GAIN * abs(first)
+
+
 def _server_changes(run: RunFacts) -> Iterator[_Change]:
     for name in _compared_names(run.final, run.evaluation):
         first = run.initial.get(name)
@@ -390,7 +397,7 @@ def _server_changes(run: RunFacts) -> Iterator[_Change]:
             first,
             last,
             run.rounds,
-            is_better=worsening < 0,
+            is_better=_excess_gain(first, worsening) > 0,
             is_clearly_worse=worsening > tolerance,
         )
 
@@ -428,13 +435,16 @@ def _paired_change(name: str, values: Sequence[MetricEnds], sign: int, f: int) -
         worsening - _tolerance(name, first, sign)
         for worsening, first in zip(worsenings, firsts, strict=True)
     ]
+    gains = [
+        _excess_gain(first, worsening) for worsening, first in zip(worsenings, firsts, strict=True)
+    ]
     has_honest_witness = sum(excess > 0 for excess in excesses) > f
     return _Change(
         name,
         first=_trimmed_mean(firsts, f),
         last=_trimmed_mean(lasts, f),
         rounds=sorted(last_rounds, reverse=True)[f],
-        is_better=_trimmed_mean(worsenings, f) < 0,
+        is_better=_trimmed_mean(gains, f) > 0,
         is_clearly_worse=has_honest_witness and _trimmed_mean(excesses, f) > 0,
     )
 

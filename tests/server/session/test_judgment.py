@@ -59,6 +59,8 @@ def reported(
         ("loss", 0.77, 0.01, "trained"),
         ("loss", 0.77, 156, "worse"),
         ("loss", 2.3, 2.9, "worse"),
+        ("loss", 719, 718.9999, "not-improved"),
+        ("loss", 719, 717.3, "trained"),
         ("loss", 0.30, 0.33, "not-improved"),
         ("loss", 0.002, 0.006, "not-improved"),
         ("loss", 1e-5, 1e-3, "worse"),
