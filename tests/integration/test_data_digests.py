@@ -115,6 +115,14 @@ def test_rejects_a_wrong_number_of_digests() -> None:
         check_data_digests({0: 1}, [])
 
 
+def test_the_refusal_fits_into_a_grpc_status_if_thousands_of_subsets_differ() -> None:
+    count = 10_000
+    with pytest.raises(MessageError) as raised:
+        check_data_digests(dict.fromkeys(range(count), 0), [0, 1] * (count // 2))
+
+    assert len(str(raised.value)) < 1000  # a client drops a status above 8 KiB
+
+
 @pytest.mark.parametrize("has_digest", [True, False])
 def test_a_ban_points_to_the_digest_if_there_is_none(
     tables: dict[str, Any], tmp_path: Path, has_digest: bool

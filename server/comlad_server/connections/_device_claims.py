@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 from comlad.algorithms.coding import DecodableCoding
 from comlad.algorithms.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
-from comlad.config import format_ids
-from comlad.errors import MessageError, Status
+from comlad.errors import MessageError, Status, join_names
 from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.system.printable import printable
@@ -115,7 +114,7 @@ def check_data_digests(expected: Mapping[int, int], claimed: Sequence[int]) -> N
     if differing:
         noun = "subset" if len(differing) == 1 else "subsets"
         reason = (
-            f"this host's data differs from the server's in {noun} {format_ids(differing)}; "
+            f"this host's data differs from the server's in {noun} {join_names(differing)}; "
             "give both the same files, and start the device again"
         )
         raise MessageError(reason, Status.FAILED_PRECONDITION, key=key, code="mismatch")
