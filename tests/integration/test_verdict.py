@@ -107,7 +107,7 @@ def test_an_evaluation_is_not_an_untrained_run() -> None:
     assert comlad.run(SMALL | {"rounds": 0}).summary["verdict"]["kind"] == "evaluated"
 
 
-def test_fine_tuning_a_converged_model_gives_no_warning(tmp_path: Path) -> None:
+def test_fine_tuning_a_converged_model_does_not_count_as_worse(tmp_path: Path) -> None:
     tables = {
         "rounds": 150,
         "devices": {"count": 3},
@@ -121,7 +121,7 @@ def test_fine_tuning_a_converged_model_gives_no_warning(tmp_path: Path) -> None:
     tuned = comlad.run(tables | noise, start_from=tmp_path, progress=False)
 
     assert tuned.summary["verdict"]["kind"] in ("trained", "not-improved")
-    assert codes(tuned.summary) == []
+    assert codes(tuned.summary) == ["parameters-never-updated"]  # true, and not about the quality
 
 
 def test_the_last_model_of_an_early_stop_is_examined_like_any_other() -> None:
