@@ -22,6 +22,9 @@ _PRIVACY_FIX = (
 class NeverUndone:
     """The values that one process of a script saves, but never rolls back.
 
+    Attributes:
+        saves: The number of results of `capture` in this run, including earlier processes.
+
     Raises:
         ConfigError: `values` is not a dict, or contains a value that cannot be saved.
     """
@@ -33,7 +36,8 @@ class NeverUndone:
             raise ConfigError(message, key="never_undo", code="wrong-type")
         self._values = {} if values is None else values
         self._anchors = Anchors("never_undo", self._values, mismatch_fix=_MISMATCH_FIX)
-        self.capture()  # fail now, and not after the first round
+        self._anchors.pickled(self._anchors.contents())  # fail now, and not after the first round
+        self.saves = 0
 
     def begin(self, saved: bytes | None, state: Anchors) -> None:
         """Continue from a result of `capture`, if any. New entries keep their initial values."""
@@ -47,14 +51,26 @@ class NeverUndone:
             return
 
         initial = dict(self._values)
-        contents = self._anchors.unpickled(saved)
+        self.saves, contents = self._anchors.unpickled(saved)
         self._anchors.restore(contents, paths=contents)
         for key, value in initial.items():
             self._values.setdefault(key, value)
 
     def capture(self) -> bytes:
         self._anchors.require_no_new_objects()
-        return self._anchors.pickled(self._anchors.contents())
+        self.saves += 1
+        return self._anchors.pickled((self.saves, self._anchors.contents()))
+
+    def require_saves(self, count: int) -> None:
+        """Raise ConfigError if the values are older than a state that followed `count` saves."""
+        if self.saves < count:
+            message = (
+                "the saved values of never_undo are missing, or are older than the saved state, so "
+                "the script could repeat its noise or forget its privacy spending; restore the "
+                "folder notes of the --state directory, or begin a new run. With `comlad run`, "
+                "that folder is in the output directory"
+            )
+            raise ConfigError(message, key="never_undo", code="mismatch")
 
 
 def refuse_privacy_in(state: Anchors, model: Any) -> None:

@@ -28,6 +28,7 @@ class _Snapshot(NamedTuple):
     local: dict[str, Any]  # the `keep_local` tensors by name
     origin: Origin
     round: int | None
+    never_undo_saves: int
 
 
 class ScriptState:
@@ -46,6 +47,7 @@ class ScriptState:
         origin: The values with which the current state has begun, perhaps in an earlier process.
         round: The round that has produced the latest captured or restored snapshot; None for the
             initial state.
+        never_undo_saves: The number of times that `never_undo` was saved before that snapshot.
 
     Raises:
         ConfigError: The state contains a value that cannot be saved or restored.
@@ -58,6 +60,7 @@ class ScriptState:
         self.own_origin = Origin(facts={}, settings={})
         self.origin = self.own_origin
         self.round: int | None = None
+        self.never_undo_saves = 0
         self._initial: bytes | None = None  # the snapshot from the start of the loop
 
         self.signature = ""
@@ -76,12 +79,14 @@ class ScriptState:
         self.origin = self.own_origin
         self._initial = self.capture()
 
-    def capture(self, round: int | None = None) -> bytes:
+    def capture(self, round: int | None = None, never_undo_saves: int = 0) -> bytes:
         """Return a snapshot; raises ConfigError if the script has added an unsupported value."""
         self.anchors.require_no_new_objects()
         self.round = round
+        self.never_undo_saves = never_undo_saves
         local = {name: copy_of(tensor) for name, tensor in self._local_tensors().items()}
-        return self.anchors.pickled(_Snapshot(self.anchors.contents(), local, self.origin, round))
+        snapshot = _Snapshot(self.anchors.contents(), local, self.origin, round, never_undo_saves)
+        return self.anchors.pickled(snapshot)
 
     def restore(self, snapshot: bytes | None) -> None:
         """Return to a result of `capture`, or to the initial state if `snapshot` is None.
@@ -96,6 +101,7 @@ class ScriptState:
         self._restore_local_tensors(saved.local)
         self.origin = saved.origin
         self.round = saved.round
+        self.never_undo_saves = saved.never_undo_saves
 
     def _local_tensors(self) -> dict[str, Any]:
         if not self._keep_local:

@@ -149,7 +149,8 @@ class StateKeeper:
         for warning in self._references.end_round():
             self._warn(warning)
         if is_snapshot_due:
-            snapshots = self._communicator.gather(self._state.capture(self._round))
+            snapshot = self._state.capture(self._round, self._never_undone.saves)
+            snapshots = self._communicator.gather(snapshot)
             vectors = [np.frombuffer(snapshot, np.uint8) for snapshot in snapshots]
             self._communicator.send("snapshot", *vectors)
 
@@ -192,6 +193,8 @@ class StateKeeper:
         counters = find_counters(anchors) if self._has_failed else {}
         with self._references.restoring():
             self._state.restore(snapshot)
+        if self._has_never_undo:
+            self._never_undone.require_saves(self._state.never_undo_saves)
         self._is_restored = True
 
         if counters:

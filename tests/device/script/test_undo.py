@@ -166,6 +166,18 @@ class TestNeverUndo:
         with raises("wrong-type", "never_undo"):
             Script({"rng": rng}, never_undo={"noise": rng})
 
+    @pytest.mark.parametrize("has_old_copy", [False, True])
+    def test_values_that_are_older_than_the_state_are_refused(self, has_old_copy: bool) -> None:
+        script = Script(None, never_undo={"steps": 0})
+        for round in range(2):
+            old_copy = script.notes.in_memory()
+            script.begin(round)
+            script.update()
+        script.notes = old_copy if has_old_copy else ScriptNotes()
+
+        with raises("mismatch", "never_undo"):
+            Script(None, script, never_undo={"steps": 0}).begin(2)
+
     def test_a_damaged_file_is_refused(self, tmp_path: Path) -> None:
         script = Script(None)
         ScriptNotes(tmp_path).save("never-undo", np.zeros(3, np.uint8))
