@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from threading import Lock
 from typing import Self
 
 import numpy as np
@@ -38,6 +39,7 @@ class ScriptNotes:
         self._directory = None if parent is None else parent / "notes"
         self._owner = sha256(f"{run_id} {device}".encode()).hexdigest()[:16]
         self._latest: dict[str, bytes] = {}
+        self._writing = Lock()  # the thread that saves the states also writes deleted notes
 
     def in_memory(self) -> Self:
         """A copy of the notes that this process has received, which is never saved."""
@@ -47,22 +49,37 @@ class ScriptNotes:
 
     def vectors(self) -> list[Array]:
         """The latest notes; a missing one is empty. Raises ConfigError if a file is unreadable."""
-        return [np.frombuffer(self._read(name), np.uint8) for name in _NAMES]
+        notes = {name: self._read(name) for name in _NAMES}
+        self._latest.update({name: data for name, data in notes.items() if data})
+        return [np.frombuffer(data, np.uint8) for data in notes.values()]
 
     def save(self, name: str, vector: Array) -> None:
         """Replace a note; raises ConfigError if `never_undo` cannot be written to disk."""
         self._latest[name] = vector.tobytes()
-        if self._directory is None:
-            return
         try:
-            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with replacing(self._directory / f"{self._owner}-{name}") as file:
-                file.write(self._latest[name])
+            self._write(name)
         except OSError as error:
             if name == NEVER_UNDO:  # a lost list of failed rounds costs at most one more failure
                 problem = f"cannot save never_undo ({error}), so the update is not sent"
                 fix = "free some space, or pass a writable directory with --state"
                 raise ConfigError(f"{problem}; {fix}", key="--state", code="unwritable") from error
+
+    def save_deleted(self) -> None:
+        """Write the notes whose files have been deleted again, if possible."""
+        if self._directory is None:
+            return
+        for name in list(self._latest):
+            with suppress(OSError):
+                if not (self._directory / f"{self._owner}-{name}").exists():
+                    self._write(name)
+
+    def _write(self, name: str) -> None:
+        if self._directory is None:
+            return
+        with self._writing:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with replacing(self._directory / f"{self._owner}-{name}") as file:
+                file.write(self._latest[name])
 
     def _read(self, name: str) -> bytes:
         if name in self._latest or self._directory is None:

@@ -170,6 +170,7 @@ class KeptStates:
         return self._committed(group.devices, payloads, before, after)
 
     def _save_round(self) -> None:
+        self.script_notes.save_deleted()
         if self._files is None or self._is_ahead_of_files:
             return
         # The first deferred round is saved too. This marks the files as incomplete, and deletes the
@@ -178,6 +179,7 @@ class KeptStates:
         self._is_ahead_of_files = self._defers
 
     def _save_deferred_rounds(self) -> None:
+        self.script_notes.save_deleted()
         if self._files is not None and (self._is_ahead_of_files or self._files.has_lost_files):
             self._files.save(self.history)
         self._is_ahead_of_files = False

@@ -1,6 +1,7 @@
 """An unused round is undone, except for `never_undo` and for the batches of a failed round."""
 
 import random
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from support.script_state import Script
 
 from comlad.errors import ComladError, ConfigError
 from comlad_device.script import ScriptNotes
+from comlad_device.storage.kept_states import KeptStates
 
 DRAWS = np.random.default_rng(0).random(5).tolist()
 
@@ -177,6 +179,17 @@ class TestNeverUndo:
 
         with raises("mismatch", "never_undo"):
             Script(None, script, never_undo={"steps": 0}).begin(2)
+
+    def test_a_deleted_file_is_written_again_before_the_device_exits(self, tmp_path: Path) -> None:
+        ScriptNotes(tmp_path).save("never-undo", np.ones(3, np.uint8))
+        states = KeptStates(tmp_path)
+        states.script_notes = ScriptNotes(tmp_path)
+        states.script_notes.vectors()
+        shutil.rmtree(tmp_path / "notes")
+
+        states.close()
+
+        assert ScriptNotes(tmp_path).vectors()[0].tolist() == [1, 1, 1]
 
     def test_a_damaged_file_is_refused(self, tmp_path: Path) -> None:
         script = Script(None)
