@@ -9,7 +9,7 @@ from collections.abc import MutableMapping
 from typing import Any
 
 from comlad.errors import ConfigError
-from comlad_device.script._anchors import Anchors, has_state_dict, is_torch_generator
+from comlad_device.script._anchors import Anchors, has_state_dict, is_random_generator
 
 _MISMATCH_FIX = "undo the change to the script, or begin a new run"
 _PRIVACY_FIX = (
@@ -23,6 +23,7 @@ class NeverUndone:
     """The values that one process of a script saves, but never rolls back.
 
     Attributes:
+        anchors: The containers, arrays and objects in `values`.
         saves: The number of results of `capture` in this run, including earlier processes.
 
     Raises:
@@ -35,31 +36,31 @@ class NeverUndone:
             message = f"{problem}; pass never_undo={{'name': value}}"
             raise ConfigError(message, key="never_undo", code="wrong-type")
         self._values = {} if values is None else values
-        self._anchors = Anchors("never_undo", self._values, mismatch_fix=_MISMATCH_FIX)
-        self._anchors.pickled(self._anchors.contents())  # fail now, and not after the first round
+        self.anchors = Anchors("never_undo", self._values, mismatch_fix=_MISMATCH_FIX)
+        self.anchors.pickled(self.anchors.contents())  # fail now, and not after the first round
         self.saves = 0
 
     def begin(self, saved: bytes | None, state: Anchors) -> None:
         """Continue from a result of `capture`, if any. New entries keep their initial values."""
-        self._anchors.refresh()
+        self.anchors.refresh()
         state_paths = {id(anchor): path for path, anchor in state.by_path.items()}
-        for path, anchor in self._anchors.by_path.items():
+        for path, anchor in self.anchors.by_path.items():
             if id(anchor) in state_paths:
                 problem = f"{path} is also {state_paths[id(anchor)]}, which is undone"
-                raise self._anchors.error(f"{problem}; remove it from state=")
+                raise self.anchors.error(f"{problem}; remove it from state=")
         if saved is None:
             return
 
         initial = dict(self._values)
-        self.saves, contents = self._anchors.unpickled(saved)
-        self._anchors.restore(contents, paths=contents)
+        self.saves, contents = self.anchors.unpickled(saved)
+        self.anchors.restore(contents, paths=contents)
         for key, value in initial.items():
             self._values.setdefault(key, value)
 
     def capture(self) -> bytes:
-        self._anchors.require_no_new_objects()
+        self.anchors.require_no_new_objects()
         self.saves += 1
-        return self._anchors.pickled((self.saves, self._anchors.contents()))
+        return self.anchors.pickled((self.saves, self.anchors.contents()))
 
     def require_saves(self, count: int) -> None:
         """Raise ConfigError if the values are older than a state that followed `count` saves."""
@@ -73,18 +74,20 @@ class NeverUndone:
             raise ConfigError(message, key="never_undo", code="mismatch")
 
 
-def refuse_privacy_in(state: Anchors, model: Any) -> None:
-    """Raise ConfigError if undoing a round would rewind an accountant or the noise of Opacus."""
+def refuse_privacy_in(state: Anchors, model: Any, never_undo: Anchors) -> None:
+    """Raise ConfigError if undoing a round would rewind an accountant or the noise."""
+    has_accountant = any(map(_contains_accountant, never_undo.by_path.values()))
     for path, anchor in state.by_path.items():
         if _contains_accountant(anchor):
             problem = (
                 f"{path} holds a privacy accountant, which must count every round, but state= is "
                 "undone if the server does not use an update"
             )
-        elif is_torch_generator(anchor) and _is_trained_by_opacus(model):
+        elif is_random_generator(anchor) and (has_accountant or _is_trained_by_opacus(model)):
             problem = (
-                f"{path} is a random generator of a script that uses Opacus, and state= is undone "
-                "if the server does not use an update, so the same noise could be sent twice"
+                f"{path} is a random generator of a script that uses Opacus or a privacy "
+                "accountant, and state= is undone if the server does not use an update, so the "
+                "same noise could be sent twice"
             )
         else:
             continue

@@ -63,7 +63,7 @@ class StateKeeper:
         self._never_undone = NeverUndone(never_undo)
         self._accepted = AcceptedChanges(accept_changes)
         self._references = StaleReferences(self._state.anchors)
-        refuse_privacy_in(self._state.anchors, model)
+        self._refuse_privacy_in_state()
 
         self._has_never_undo = never_undo is not None  # on any rank, after `welcome`
         self._signature = ""  # of all ranks; empty if none has a state
@@ -98,9 +98,9 @@ class StateKeeper:
             return
         self._has_begun = True
         self._state.begin(facts)
-        refuse_privacy_in(self._state.anchors, self._model)
         if self._has_never_undo:
             self._never_undone.begin(self._notes.take(NEVER_UNDO), self._state.anchors)
+        self._refuse_privacy_in_state()
 
     def next_task(self) -> Message:
         """End the previous round, and return the device's next message once the state fits it."""
@@ -145,7 +145,7 @@ class StateKeeper:
             return
 
         self._save_never_undo()
-        refuse_privacy_in(self._state.anchors, self._model)  # the loop may have set Opacus up
+        self._refuse_privacy_in_state()  # the loop may have set Opacus up
         for warning in self._references.end_round():
             self._warn(warning)
         if is_snapshot_due:
@@ -217,6 +217,9 @@ class StateKeeper:
             self._has_compared_settings = True
             for warning in replaced_setting_warnings(saved, own):
                 self._warn(warning)
+
+    def _refuse_privacy_in_state(self) -> None:
+        refuse_privacy_in(self._state.anchors, self._model, self._never_undone.anchors)
 
     def _save_never_undo(self) -> None:
         if self._has_never_undo:

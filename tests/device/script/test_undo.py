@@ -162,6 +162,13 @@ class TestNeverUndo:
             with pytest.raises(ConfigError, match="from state= to never_undo="):
                 Script({"privacy": [value]})
 
+    @pytest.mark.parametrize("generator", [random.Random(0), np.random.default_rng(0)])
+    def test_a_generator_in_the_state_of_a_private_script_is_refused(self, generator: Any) -> None:
+        with pytest.raises(ConfigError, match="the same noise could be sent twice"):
+            Script({"noise": generator}, never_undo={"accountant": StepAccountant()})
+
+        Script(None, never_undo={"accountant": StepAccountant(), "noise": generator})
+
     def test_a_value_that_is_also_in_the_state_is_refused(self) -> None:
         rng = np.random.default_rng()
 
