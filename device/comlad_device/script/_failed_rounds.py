@@ -124,7 +124,7 @@ class FailedRounds:
 
 def find_counters(anchors: Anchors) -> dict[str, int]:
     """The integers in a state that may be positions, by path."""
-    skipped = set(_position_paths(anchors))
+    skipped = set()
     counters = {}
     for path, anchor in anchors.by_path.items():
         modules = [kind.__module__ for kind in type(anchor).__mro__]

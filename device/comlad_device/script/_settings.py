@@ -14,7 +14,13 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from comlad.errors import ComladError, ConfigError, Notice
-from comlad_device.script._anchors import Anchors, contents_of, has_state_dict, is_object
+from comlad_device.script._anchors import (
+    Anchors,
+    contents_of,
+    has_state_dict,
+    is_data_loader,
+    is_object,
+)
 from comlad_device.script._facts import Readings, RunFacts, is_experiment_key
 
 
@@ -97,7 +103,7 @@ def _replaced_settings(saved: Origin, own: Origin) -> list[str]:
 
 
 def find_settings(anchors: Anchors, skipped: Collection[str] = ()) -> dict[str, Any]:
-    """The plain values in a state by path, except in random generators and `skipped` anchors."""
+    """The plain values in a state by path, except in generators, loaders and `skipped` anchors."""
     anchor_ids = {id(anchor) for anchor in anchors.by_path.values()}
 
     def visit(path: str, container: Any) -> Iterator[tuple[str, Any]]:
@@ -113,8 +119,10 @@ def find_settings(anchors: Anchors, skipped: Collection[str] = ()) -> dict[str, 
 
     settings: dict[str, Any] = {}
     for path, anchor in anchors.by_path.items():
+        if path in skipped or is_data_loader(anchor):  # a loader may draw a seed at each start
+            continue
         is_container = isinstance(anchor, Mapping | list) and not is_object(anchor)
-        if path not in skipped and (is_container or has_state_dict(anchor)):
+        if is_container or has_state_dict(anchor):
             settings.update(visit(path, contents_of(anchor)))
     return settings
 

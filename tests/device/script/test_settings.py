@@ -5,6 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from scripts.undo_script import Loader
 from support.expected_errors import raises
 from support.notices import codes
 from support.script_state import FACTS, Script
@@ -96,3 +97,16 @@ def test_warns_once_if_the_saved_state_replaces_a_new_setting() -> None:
 
     assert codes(edited.warnings) == ["setting-replaced-by-state"]
     assert "sets state['rate'] to 0.5 instead of 0.05" in edited.warnings[0].text
+
+
+def test_the_random_start_of_a_loader_is_not_a_setting() -> None:
+    first = Script({"loader": Loader()})
+    first.begin(0)
+    first.update()
+    loader = Loader()
+    loader.load_state_dict({"position": 7})  # like the seed of a StatefulDataLoader with workers
+    restarted = Script({"loader": loader}, first)
+
+    restarted.begin(1)
+
+    assert not restarted.warnings
