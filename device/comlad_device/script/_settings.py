@@ -80,8 +80,8 @@ class AcceptedChanges:
         return (
             f"{problem}. To continue with this state, pass {argument} to comlad.join. comlad never "
             "adjusts the state, so a restored optimizer or scheduler keeps its old schedule: if "
-            "the learning rate depends on the value, also compute it from round.number at the "
-            "start of every round. Otherwise, resume with the old value"
+            "the learning rate depends on the value, also remove any scheduler.step(), and compute "
+            "the rate from round.number in every round. Otherwise, resume with the old value"
         )
 
 

@@ -110,3 +110,12 @@ def test_the_random_start_of_a_loader_is_not_a_setting() -> None:
     restarted.begin(1)
 
     assert not restarted.warnings
+
+
+def test_the_refusal_says_that_a_scheduler_would_overwrite_the_new_rate() -> None:
+    first = Script({"steps": 0}, seen={"run.rounds": "5"})
+    first.begin(0)
+    first.update()
+
+    with pytest.raises(ComladError, match=r"remove any scheduler\.step\(\)"):
+        Script({"steps": 0}, first).begin(1)
