@@ -122,8 +122,8 @@ class FailedRounds:
         self._notes.send(FAILED_ROUNDS, pickle.dumps(failures))
 
 
-def find_counters(anchors: Anchors) -> dict[str, int]:
-    """The integers in a state that may be positions, by path."""
+def find_counters(anchors: Anchors) -> dict[str, int | str]:
+    """The integers and strings, such as file names, in a state that may be positions, by path."""
     skipped = set()
     counters = {}
     for path, anchor in anchors.by_path.items():
@@ -134,7 +134,7 @@ def find_counters(anchors: Anchors) -> dict[str, int]:
             counters[path] = anchor.item()
 
     settings = find_settings(anchors, skipped)
-    return counters | {path: value for path, value in settings.items() if type(value) is int}
+    return counters | {path: value for path, value in settings.items() if type(value) in (int, str)}
 
 
 def _position_paths(anchors: Anchors) -> list[str]:

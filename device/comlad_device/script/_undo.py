@@ -190,17 +190,17 @@ class StateKeeper:
 
     def _restore(self, snapshot: bytes | None) -> None:
         anchors = self._state.anchors
-        counters = find_counters(anchors) if self._has_failed else {}
+        counters = find_counters(anchors) if self._has_failed else None
         with self._references.restoring():
             self._state.restore(snapshot)
         if self._has_never_undo:
             self._never_undone.require_saves(self._state.never_undo_saves)
         self._is_restored = True
 
-        if counters:
+        if counters is not None:
             restored = find_counters(anchors)
             self._undone_counters = [
-                path for path, value in counters.items() if restored.get(path) != value
+                path for path in counters | restored if restored.get(path) != counters.get(path)
             ]
 
     def _move_to(self, positions: dict[str, Any]) -> None:

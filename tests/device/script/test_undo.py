@@ -103,6 +103,17 @@ class TestFailedRound:
         with pytest.raises(ComladError, match=r"reset state\['position'\].*never_undo="):
             script.begin(5)
 
+    @pytest.mark.parametrize("queue", [[1, 2], ["a.csv", "b.csv"], ["a.csv"]])
+    def test_stops_a_script_whose_queue_is_undone_again_and_again(self, queue: list[Any]) -> None:
+        script = Script({"queue": queue})
+        for round in range(5):
+            script.begin(round)
+            queue.pop()
+            script.fail()
+
+        with pytest.raises(ComladError, match=r"reset state\['queue'\].*never_undo="):
+            script.begin(5)
+
     def test_a_script_may_skip_any_number_of_rounds_without_training(self) -> None:
         script = Script({"steps": 0, "rng": np.random.default_rng(0)})
         for round in range(20):
