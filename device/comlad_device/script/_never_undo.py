@@ -9,7 +9,13 @@ from collections.abc import MutableMapping
 from typing import Any
 
 from comlad.errors import ConfigError
-from comlad_device.script._anchors import Anchors, has_state_dict, is_random_generator
+from comlad_device.script._anchors import (
+    Anchors,
+    contents_of,
+    has_state_dict,
+    is_data_loader,
+    is_random_generator,
+)
 
 _MISMATCH_FIX = "undo the change to the script, or begin a new run"
 _PRIVACY_FIX = (
@@ -40,22 +46,28 @@ class NeverUndone:
         self.anchors.pickled(self.anchors.contents())  # fail now, and not after the first round
         self.saves = 0
 
-    def begin(self, saved: bytes | None, state: Anchors) -> None:
-        """Continue from a result of `capture`, if any. New entries keep their initial values."""
+    def begin(self, state: Anchors) -> None:
+        """Take the values at the start of the loop, none of which may also be in `state`."""
         self.anchors.refresh()
         state_paths = {id(anchor): path for path, anchor in state.by_path.items()}
         for path, anchor in self.anchors.by_path.items():
             if id(anchor) in state_paths:
                 problem = f"{path} is also {state_paths[id(anchor)]}, which is undone"
                 raise self.anchors.error(f"{problem}; remove it from state=")
-        if saved is None:
-            return
 
+    def restore(self, saved: bytes) -> None:
+        """Continue from a result of `capture`. New entries keep their initial values."""
         initial = dict(self._values)
         self.saves, contents = self.anchors.unpickled(saved)
         self.anchors.restore(contents, paths=contents)
         for key, value in initial.items():
             self._values.setdefault(key, value)
+
+    def reload_loaders(self) -> None:
+        """Let the next iterator of each data loader continue from the loader's current position."""
+        paths = [path for path, anchor in self.anchors.by_path.items() if is_data_loader(anchor)]
+        positions = {path: contents_of(self.anchors.by_path[path]) for path in paths}
+        self.anchors.restore(self.anchors.unpickled(self.anchors.pickled(positions)), paths)
 
     def capture(self) -> bytes:
         self.anchors.require_no_new_objects()

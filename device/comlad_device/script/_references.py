@@ -31,11 +31,16 @@ _MAX_SEARCHES = 2
 
 
 class StaleReferences:
-    """Watches the references into the state of one process of a script."""
+    """Watches the references into the state of one process of a script.
 
-    def __init__(self, anchors: Anchors) -> None:
+    Args:
+        anchors: The values that may be restored.
+        searches: The number of restorations that also look for iterators over plain anchors.
+    """
+
+    def __init__(self, anchors: Anchors, searches: int = _MAX_SEARCHES) -> None:
         self._anchors = anchors
-        self._searches = 0
+        self._searches_left = searches
         self._has_searched = False  # for the next round
         self._warned: set[str] = set()
         # Each entry begins with the path of an anchor.
@@ -64,9 +69,9 @@ class StaleReferences:
             for part_id, part in parts.items():
                 if part_id not in kept_ids:
                     self._watch_replaced(path, part)
-        if self._searches < _MAX_SEARCHES and not self._has_searched:
+        if self._searches_left and not self._has_searched:
             self._has_searched = True
-            self._searches += 1
+            self._searches_left -= 1
             self._find_iterators()
 
     def end_round(self) -> list[Notice]:

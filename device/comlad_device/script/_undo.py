@@ -63,6 +63,7 @@ class StateKeeper:
         self._never_undone = NeverUndone(never_undo)
         self._accepted = AcceptedChanges(accept_changes)
         self._references = StaleReferences(self._state.anchors)
+        self._never_undone_references = StaleReferences(self._never_undone.anchors, searches=0)
         self._refuse_privacy_in_state()
 
         self._has_never_undo = never_undo is not None  # on any rank, after `welcome`
@@ -99,7 +100,12 @@ class StateKeeper:
         self._has_begun = True
         self._state.begin(facts)
         if self._has_never_undo:
-            self._never_undone.begin(self._notes.take(NEVER_UNDO), self._state.anchors)
+            saved = self._notes.take(NEVER_UNDO)
+            self._never_undone.begin(self._state.anchors)
+            if saved is not None:
+                with self._never_undone_references.restoring():
+                    self._never_undone.restore(saved)
+                self._is_restored = True
         self._refuse_privacy_in_state()
 
     def next_task(self) -> Message:
@@ -126,6 +132,9 @@ class StateKeeper:
         if positions := self._failures.begin_round(round):
             self._move_to(self._state.anchors.unpickled(positions))
         self._failures.require_progress(self._undone_counters)
+        if self._is_restored:  # the script now renews all of its iterators
+            with self._never_undone_references.restoring():
+                self._never_undone.reload_loaders()
 
         is_restored = self._is_restored
         self._round = round
@@ -146,8 +155,9 @@ class StateKeeper:
 
         self._save_never_undo()
         self._refuse_privacy_in_state()  # the loop may have set Opacus up
-        for warning in self._references.end_round():
-            self._warn(warning)
+        for references in (self._references, self._never_undone_references):
+            for warning in references.end_round():
+                self._warn(warning)
         if is_snapshot_due:
             snapshot = self._state.capture(self._round, self._never_undone.saves)
             snapshots = self._communicator.gather(snapshot)

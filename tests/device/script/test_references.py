@@ -148,3 +148,27 @@ def test_an_optimizer_keeps_its_groups_but_not_its_tensors(holds_tensor: bool) -
     train()
     script.update()
     assert codes(script.warnings) == (["stale-reference-into-state"] if holds_tensor else [])
+
+
+class TestLoaderInNeverUndo:
+    def test_its_old_iterator_is_refused_after_a_restart(self) -> None:
+        first = Script(None, never_undo={"loader": Loader()})
+        first.begin(0)
+        first.update(is_accepted=False)
+        loader = Loader()
+        batches = iter(loader)
+        restarted = Script(None, first, never_undo={"loader": loader})
+
+        assert restarted.begin(1)
+        next(batches)
+        with pytest.raises(ComladError, match=r"never_undo\['loader'\] was restored"):
+            restarted.update()
+
+    def test_a_renewed_iterator_continues_after_an_undone_round(self) -> None:
+        loader = Loader()
+        batches = iter(loader)
+        script = Script(None, never_undo={"loader": loader})
+
+        undo_a_round(script, lambda: next(batches))
+
+        assert next(iter(loader)) == 2
