@@ -1,6 +1,7 @@
 """Failed rounds, privacy budgets, iterators and schedules across real restarts."""
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +15,7 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError
+from comlad.system.locks import lock
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -114,6 +116,44 @@ def test_noise_is_never_reused_after_kills_of_the_script_and_the_server(tmp_path
     batches, noise = np.loadtxt("updates", unpack=True)
     assert batches.tolist() == [0, 1, 2, 0, 1, 2, 3, 4, 5]
     assert noise.tolist() == np.random.default_rng(0).random(9).tolist()
+
+
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_a_resumed_local_run_continues_its_noise(engine: str) -> None:
+    tables = experiment(rounds=2, command=[*SCRIPT, "counter"])
+    options: dict[str, Any] = {"out": "out", "engine": engine, "progress": False}
+
+    comlad.run(tables, **options)
+    comlad.run(tables, {"rounds": 4}, resume=True, **options)
+
+    _, noise = np.loadtxt("updates", unpack=True)
+    assert noise.tolist() == np.random.default_rng(0).random(4).tolist()
+
+
+def test_lost_notes_are_refused_and_a_lost_directory_is_a_warning() -> None:
+    with loopback_server(experiment(rounds=6, quorum=1, too_few="wait"), Path()) as server:
+        assert not succeeds(server.address, *SCRIPT, "counter", "kill:3")
+        wait_until(_has_no_device, "the device's exit")
+        shutil.rmtree("state/comlad/notes")
+        assert not succeeds(server.address, *SCRIPT, "counter")
+        assert "the saved values of never_undo are missing" in site_log()
+
+        wait_until(_has_no_device, "the device's exit")
+        shutil.rmtree("state")
+        assert succeeds(server.address, *SCRIPT, "counter"), site_log()
+        server.finish()
+
+    assert "may have repeated its noise" in (server.out / "summary.json").read_text("utf-8")
+
+
+def _has_no_device() -> bool:
+    """Return True if no device holds its state, and could therefore write deleted files again."""
+    try:
+        for directory in Path("state/comlad").iterdir():
+            lock(directory).close()
+    except BlockingIOError:
+        return False
+    return True
 
 
 def test_no_update_leaves_if_never_undo_cannot_be_saved() -> None:

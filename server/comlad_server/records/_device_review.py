@@ -345,7 +345,9 @@ def describe_lost_states(lost: Collection[int], devices: Devices) -> list[Notice
     text = (
         f"{name_devices(lost, devices)} continued without the saved state, so the results may "
         "differ from those of an uninterrupted run; restart a device with the same --state "
-        "directory, and a script with the same state= and keep_local"
+        "directory, and a script with the same state= and keep_local. If the directory itself was "
+        "lost, so was any never_undo=, and a script may have repeated its noise or undercounted "
+        "its privacy spending"
     )
     return [Notice("run-has-lost-state", text, devices=tuple(sorted(lost)))]
 
