@@ -43,7 +43,7 @@ class ReplyHistory(Protocol):
 class Confirmation:
     """Verifies replies like a `Verifier`, but reports only the mismatches that it can confirm.
 
-    The constructor computes one gradient for each data subset.
+    The constructor computes one gradient for each data subset, and repeats the first one.
 
     Args:
         verifier: Recomputes the replies.
@@ -63,7 +63,7 @@ class Confirmation:
         self._verifier = verifier
         self._probe = probe
         # A resumed run may be on a different machine, so neither value comes from a checkpoint.
-        self._references = [probe.fingerprint(subset) for subset in range(probe.local.device_count)]
+        self._references = _reference_gradients(probe)
         self._stops_at = miscomputations + _MAX_MISCOMPUTATIONS
 
     def verify(self, case: Case, scale: float) -> Verdict:
@@ -87,7 +87,7 @@ class Confirmation:
 
     def check_server(self, subsets: Iterable[int]) -> None:
         """Raise RoundError unless the server reproduces the reference gradients of the subsets."""
-        for subset in sorted(subsets):
+        for subset in sorted(self._references.keys() & subsets):
             reference = self._references[subset]
             if self._probe.fingerprint(subset) == reference:
                 continue
@@ -115,6 +115,16 @@ class Confirmation:
                 "banned; check the server's hardware, which also computes the model",
             )
         ]
+
+
+def _reference_gradients(probe: ArithmeticProbe) -> dict[int, bytes]:
+    """The digest of each subset's gradient; empty if the problem's rounding errors vary.
+
+    Such references would differ at every check, so any attacker's mismatch would stop the run.
+    """
+    references = {subset: probe.fingerprint(subset) for subset in range(probe.local.device_count)}
+    is_repeatable = any(probe.fingerprint(0) == references[0] for _ in range(_REPETITIONS))
+    return references if is_repeatable else {}
 
 
 def blames_server(failed: Collection[int], lost: Collection[int], devices: Devices) -> bool:

@@ -1,5 +1,6 @@
 """A faulty server bans no honest device, and attackers cannot make a server suspect itself."""
 
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -94,6 +95,18 @@ def test_frequent_miscomputations_stop_the_run(
         run_simulated(audited(), tmp_path)
 
     assert not summary_in(tmp_path)["audit"]["caught"]
+
+
+def test_an_attacker_cannot_stop_a_run_whose_gradients_are_not_repeatable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = itertools.count()
+    monkeypatch.setattr(ArithmeticProbe, "fingerprint", lambda *_: b"%d" % next(calls))
+
+    summary = run_simulated(audited(attackers=(3,)), tmp_path)
+
+    assert banned(summary) == [3]
+    assert "stopped" not in summary
 
 
 @pytest.mark.parametrize("subsets", [range(5), [2]])
