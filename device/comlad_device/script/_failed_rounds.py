@@ -111,7 +111,10 @@ class FailedRounds:
                 f"{self.count} rounds in a row have ended without an update, and undoing each has "
                 f"reset {join_names(undone_counters[:3])}"
             )
-            other_fix = "If the script skips rounds on purpose, change no counter in these rounds"
+            other_fix = (
+                "If every batch gives NaN, lower the learning rate. If the script skips rounds on "
+                "purpose, change no counter in these rounds"
+            )
             raise ComladError(f"{problem}; {POSITION_FIX}. {other_fix}", code="stopped")
 
     def _from_current_state(self) -> list[_FailedRound]:
