@@ -9,24 +9,30 @@
 5. No training has changed the parameters: "untrained".
 6. The metrics decide between "worse", "trained" and "not-improved". Without any, it is "unchecked".
 
-Up to f devices may lie, so a finding needs more than f devices, and f devices cannot veto it. Each
-device's latest value is compared with its own first value, because honest devices differ from each
-other much more than a run changes them.
+Up to f devices may lie. A bad finding therefore needs 2f + 1 devices, or all but f if there are
+fewer: attackers can neither veto the honest devices, nor turn one unusual device into a finding.
+Each device's latest value is compared with its own first value, because honest devices differ from
+each other much more than a run changes them.
 """
 
 import math
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from comlad.config import format_ids
 from comlad.errors import Notice, RoundError
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, Evaluation, is_local_metric
 from comlad.system.printable import printable
 from comlad_server.records import BestModel, Metrics, SkippedRounds, Verdict
 from comlad_server.session._training_evidence import MetricEnds, TrainingEvidence
 
-# The standard names. The direction of any other metric is known only from [evaluation].
-_LOWER_IS_BETTER = ("loss", "held_out_loss", "rmse", "perplexity")
-_HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2")
+# The standard names, which may have a prefix as in "val_loss". The direction of any other metric is
+# known only from [evaluation].
+_LOWER_IS_BETTER = ("loss", "rmse", "perplexity")
+_HIGHER_IS_BETTER = ("accuracy", "r2", "f1", "auc")
+# These metrics come first in a verdict.
+_MAIN_NAMES = ("loss", "held_out_loss", "balanced_accuracy", "accuracy", "r2")
 
 # A metric such as a loss is clearly worse if it has risen by more than this share.
 _MAX_RELATIVE_RISE = 0.2
@@ -40,6 +46,8 @@ _MAX_NOISE_FACTOR = 10
 _MAX_FALL = 0.05
 # A metric has improved only if it has changed by more than this share of its initial value.
 _MIN_RELATIVE_GAIN = 1e-4
+# A good score counts only if its model has at least this share of the run's rounds.
+_MIN_EVALUATED_SHARE = 0.5
 
 _HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the devices test samples"
 
@@ -97,6 +105,7 @@ class _Change(NamedTuple):
     last: float
     rounds: int  # the number of rounds that produced the model with the last value
     is_better: bool
+    is_clearly_better: bool
     is_clearly_worse: bool
 
 
@@ -113,12 +122,12 @@ def judge_run(run: RunFacts) -> Judgment:
         for name, values in run.evidence.by_metric(run.departed).items()
         if len(values) > f
     }
-    finiteness = _finiteness(run.final, reported, f, rounds=run.rounds)
+    finiteness = _finiteness(run, reported)
     if problem := _describe_divergence(finiteness, is_model_finite=run.is_model_finite):
         fix = f"; {run.remedies}" if run.rounds else ""
         return Judgment(Verdict.of("diverged", f"{problem} after {run.rounds} rounds{fix}"))
 
-    warnings = list(_warn_of_other_metrics(finiteness))
+    warnings = [*_warn_of_other_metrics(finiteness), *_warn_of_devices_without_loss(run)]
     if run.rounds == 0:
         verdict = Verdict.of("evaluated", "the run has no rounds, so the model is unchanged")
     elif reason := _describe_too_many_skips(run):
@@ -134,23 +143,37 @@ def judge_run(run: RunFacts) -> Judgment:
 
 
 def diverged_reported_loss(
-    evidence: TrainingEvidence, *, has_server_loss: bool, f: int, departed: Collection[int]
+    evidence: TrainingEvidence,
+    *,
+    has_server_loss: bool,
+    devices: Devices,
+    departed: Collection[int],
 ) -> str | None:
     """Return the name of a reported loss that must end the run at once; None if there is none.
 
     Args:
         evidence: Has the devices' latest metrics.
         has_server_loss: Whether the server measures a loss itself.
-        f: The number of devices that may lie.
+        devices: The [devices] table.
         departed: The devices whose metrics do not count.
     """
     by_metric = evidence.by_metric(departed)
     # The loss of the devices' own weights matters only if nothing measures the global model's.
-    has_global_loss = has_server_loss or len(by_metric.get("loss", ())) > f
+    has_global_loss = has_server_loss or len(by_metric.get("loss", ())) > devices.tolerated
     name = "loss" if has_global_loss else f"{LOCAL_PREFIX}loss"
-    if _is_mostly_not_finite(by_metric.get(name, ()), f, from_round=1):
+
+    values = by_metric.get(name, [])
+    if any(ends.last is not None for ends in values):
+        # A loss that was never finite may have a harmless cause, such as an empty test set.
+        values = [ends for ends in values if ends.first is not None or ends.last is not None]
+    if _is_mostly_not_finite(values, devices, departed, from_round=1):
         return SITE_PREFIX + name
     return None
+
+
+def _needed_witnesses(device_count: int, f: int) -> int:
+    """The number of devices, out of `device_count`, that must agree on a bad finding."""
+    return max(min(2 * f + 1, device_count - f), f + 1)
 
 
 def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
@@ -177,24 +200,25 @@ def _earliest(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
 # Metrics that are not finite.
 
 
-def _is_mostly_not_finite(values: Collection[MetricEnds], f: int, *, from_round: int) -> bool:
-    """Return True if the latest value is not finite at more than f devices, and at most devices.
-
-    A single honest device may have NaN for a harmless reason, such as an empty test set.
-    """
+def _is_mostly_not_finite(
+    values: Collection[MetricEnds], devices: Devices, departed: Collection[int], *, from_round: int
+) -> bool:
+    """Return True if the latest value is not finite at enough devices, and at most reporters."""
     not_finite = sum(ends.last is None and ends.last_round >= from_round for ends in values)
     finite = sum(ends.last is not None for ends in values)
-    return not_finite > max(f, finite)
+    remaining_count = len(set(devices.members).difference(departed))
+    needed = _needed_witnesses(remaining_count, devices.tolerated)
+    return not_finite >= needed and not_finite > finite
 
 
-def _finiteness(
-    final: Metrics, reported: Mapping[str, Sequence[MetricEnds]], f: int, *, rounds: int
-) -> dict[str, bool]:
+def _finiteness(run: RunFacts, reported: Mapping[str, Sequence[MetricEnds]]) -> dict[str, bool]:
     """Map the name of each metric to whether its final value is finite."""
-    finiteness = {name: value is not None for name, value in final.items()}
-    from_round = min(rounds, 1)  # training may well begin with an infinite loss
+    finiteness = {name: value is not None for name, value in run.final.items()}
+    from_round = min(run.rounds, 1)  # training may well begin with an infinite loss
     for name, values in reported.items():
-        finiteness[name] = not _is_mostly_not_finite(values, f, from_round=from_round)
+        finiteness[name] = not _is_mostly_not_finite(
+            values, run.devices, run.departed, from_round=from_round
+        )
     return finiteness
 
 
@@ -221,6 +245,26 @@ def _warn_of_other_metrics(finiteness: Mapping[str, bool]) -> Iterator[Notice]:
         yield Notice(
             "final-metric-not-finite",
             f"the final value of {', '.join(names)} is not finite; check how it is computed",
+        )
+
+
+def _warn_of_devices_without_loss(run: RunFacts) -> Iterator[Notice]:
+    """Name the devices whose latest loss is not finite, if they are too few for a bad verdict."""
+    named = []
+    for device, by_name in sorted(run.evidence.metrics.items()):
+        losses = [ends for name, ends in by_name.items() if name.endswith("loss")]
+        from_round = min(run.rounds, 1)
+        lacks_loss = any(ends.last is None and ends.last_round >= from_round for ends in losses)
+        if lacks_loss and device not in run.departed:
+            named.append(device)
+
+    if named:
+        noun = "device" if len(named) == 1 else "devices"
+        yield Notice(
+            "device-loss-not-finite",
+            f"{noun} {printable(format_ids(named), max_length=60)} reported a loss that is not "
+            "finite; check the data and the evaluation there",
+            devices=tuple(named),
         )
 
 
@@ -279,17 +323,26 @@ def _describe_missing_training(evidence: TrainingEvidence, f: int) -> str | None
 def _judge_quality(run: RunFacts, changes: Sequence[_Change], names: Collection[str]) -> Verdict:
     """Judge a model that has changed. `names` are those of all its metrics."""
     if worse := _clearly_worse(changes):
-        return Verdict.of("worse", _describe_changes(worse, run.rounds))
+        better = [change for change in changes if change.is_clearly_better]
+        return Verdict.of("worse", _describe_changes([worse[0], *better, *worse[1:]], run.rounds))
 
     # Local metrics can reveal a divergence, but not that the global model is good.
     scores = [change for change in changes if not is_local_metric(change.name)]
-    if not scores:
+    recent = [change for change in scores if change.rounds >= _MIN_EVALUATED_SHARE * run.rounds]
+    if not recent:
         cause = _describe_missing_score(run.evaluation, names)
+        if scores:
+            cause = f"its last evaluation came after {scores[0].rounds} of {run.rounds} rounds"
         return Verdict.of("unchecked", f"the model's quality was not checked, because {cause}")
 
-    reason = _describe_changes(scores, run.rounds)
-    if any(change.is_better for change in scores):
-        return Verdict.of("trained", reason)
+    # The main metric decides. A different one can overrule it only with a clear gain.
+    main, *others = recent
+    if main.is_better:
+        return Verdict.of("trained", _describe_changes(recent, run.rounds))
+    if better := [change for change in others if change.is_clearly_better]:
+        return Verdict.of("trained", _describe_changes([main, *better], run.rounds))
+
+    reason = _describe_changes(recent, run.rounds)
     if run.best is not None and run.best.rounds > 0:
         return Verdict.of("trained", f"{reason}; {_describe_best(run.best)}")
     return Verdict.of("not-improved", reason)
@@ -344,25 +397,30 @@ def _sign_of_worsening(name: str, evaluation: Evaluation) -> int:
     """Return 1 if a higher value is worse, −1 if it is better, and 0 if that is unknown."""
     if name == evaluation.monitored:
         return 1 if evaluation.minimize else -1
-    standard_name = name.removeprefix(SITE_PREFIX).removeprefix(LOCAL_PREFIX)
-    if standard_name in _LOWER_IS_BETTER:
+    last_word = re.split("[_/]", name)[-1]
+    if last_word in _LOWER_IS_BETTER:
         return 1
-    return -1 if standard_name in _HIGHER_IS_BETTER else 0
+    return -1 if last_word in _HIGHER_IS_BETTER else 0
 
 
 def _compared_names(names: Collection[str], evaluation: Evaluation, prefix: str = "") -> list[str]:
-    """The monitored metric, followed by the standard ones that begin with `prefix`."""
-    standard = [prefix + name for name in (*_LOWER_IS_BETTER, *_HIGHER_IS_BETTER)]
+    """The scores whose direction is known, the main one first. All names begin with `prefix`."""
+    misleading = []
     if f"{prefix}balanced_accuracy" in names:
         # With rare classes, a model that always predicts one class has a high plain accuracy.
-        standard.remove(f"{prefix}accuracy")
-    if f"{prefix}loss" in names:
+        misleading.append(f"{prefix}accuracy")
+    if f"{prefix}loss" in names and f"{prefix}accuracy" in names:
         # A classifier's held-out loss rises with its confidence, even while its accuracy improves.
-        has_accuracy = f"{prefix}accuracy" in names
-        redundant = ["rmse", "perplexity", *(["held_out_loss"] if has_accuracy else [])]
-        standard = [name for name in standard if name.removeprefix(prefix) not in redundant]
+        misleading.append(f"{prefix}held_out_loss")
+
+    main_names = [prefix + name for name in _MAIN_NAMES]
+    standard = [
+        name
+        for name in (*main_names, *sorted(names))
+        if name not in misleading and not is_local_metric(name)
+    ]
     candidates = dict.fromkeys([evaluation.monitored or "", *standard])
-    return [name for name in candidates if name in names]
+    return [name for name in candidates if name in names and _sign_of_worsening(name, evaluation)]
 
 
 def _tolerance(name: str, first: float, sign: int) -> float:
@@ -391,14 +449,15 @@ def _server_changes(run: RunFacts) -> Iterator[_Change]:
         worsening = sign * (last - first)
         # Only a model that has already converged can lose a little by chance.
         is_exact = run.starts_untrained and name == "loss"
-        tolerance = 0 if is_exact else _tolerance(name, first, sign)
+        tolerance = _tolerance(name, first, sign)
         yield _Change(
             name,
             first,
             last,
             run.rounds,
             is_better=_excess_gain(first, worsening) > 0,
-            is_clearly_worse=worsening > tolerance,
+            is_clearly_better=-worsening > tolerance,
+            is_clearly_worse=worsening > (0 if is_exact else tolerance),
         )
 
 
@@ -431,21 +490,21 @@ def _paired_change(name: str, values: Sequence[MetricEnds], sign: int, f: int) -
         return None
 
     worsenings = [sign * (last - first) for first, last in zip(firsts, lasts, strict=True)]
-    excesses = [
-        worsening - _tolerance(name, first, sign)
-        for worsening, first in zip(worsenings, firsts, strict=True)
-    ]
+    tolerances = [_tolerance(name, first, sign) for first in firsts]
+    excesses = [each - limit for each, limit in zip(worsenings, tolerances, strict=True)]
+    clear_gains = [-each - limit for each, limit in zip(worsenings, tolerances, strict=True)]
     gains = [
         _excess_gain(first, worsening) for worsening, first in zip(worsenings, firsts, strict=True)
     ]
-    has_honest_witness = sum(excess > 0 for excess in excesses) > f
+    has_witnesses = sum(excess > 0 for excess in excesses) >= _needed_witnesses(len(firsts), f)
     return _Change(
         name,
         first=_trimmed_mean(firsts, f),
         last=_trimmed_mean(lasts, f),
         rounds=sorted(last_rounds, reverse=True)[f],
         is_better=_trimmed_mean(gains, f) > 0,
-        is_clearly_worse=has_honest_witness and _trimmed_mean(excesses, f) > 0,
+        is_clearly_better=_trimmed_mean(clear_gains, f) > 0,
+        is_clearly_worse=has_witnesses and _trimmed_mean(excesses, f) > 0,
     )
 
 

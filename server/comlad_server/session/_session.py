@@ -440,7 +440,7 @@ class Session:
             self._diverged_loss = diverged_reported_loss(
                 evidence,
                 has_server_loss="loss" in self._initial_metrics,
-                f=self.coordinator.devices.tolerated,
+                devices=self.coordinator.devices,
                 departed=self._departed,
             )
 

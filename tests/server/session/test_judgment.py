@@ -20,9 +20,9 @@ INF = math.inf
 Ends = tuple[float | None, float | None]
 
 
-def judge(*, f: int = 0, max_skipped: float = 0.25, **changes: Any) -> Judgment:
+def judge(*, f: int = 0, count: int = 9, max_skipped: float = 0.25, **changes: Any) -> Judgment:
     facts = RunFacts(
-        devices=Devices(count=9, tolerate=f, max_skipped=max_skipped),
+        devices=Devices(count=count, tolerate=f, max_skipped=max_skipped),
         evaluation=Evaluation(),
         rounds=ROUNDS,
         evidence=MOVED,
@@ -34,6 +34,12 @@ def judge(*, f: int = 0, max_skipped: float = 0.25, **changes: Any) -> Judgment:
 
 def kind(**changes: Any) -> str:
     return judge(**changes).verdict.kind
+
+
+def stops(evidence: TrainingEvidence, *, f: int = 0, count: int = 9) -> bool:
+    devices = Devices(count=count, tolerate=f)
+    name = diverged_reported_loss(evidence, has_server_loss=False, devices=devices, departed=())
+    return name is not None
 
 
 def report(round: int, metrics: Mapping[str, float]) -> MetricReport:
@@ -71,6 +77,11 @@ def reported(
         ("accuracy", 0.95, 0.85, "worse"),
         ("accuracy", 95, 93, "not-improved"),
         ("accuracy", 95, 85, "worse"),
+        ("val_loss", 1, 1001, "worse"),
+        ("test/accuracy", 0.9, 0.1, "worse"),
+        ("f1", 0.9, 0.1, "worse"),
+        ("auc", 0.5, 0.9, "trained"),
+        ("loss_scale", 1, 100, "unchecked"),
         ("error", 1, 100, "unchecked"),
         ("error", 1, math.nan, "diverged"),
     ],
@@ -84,6 +95,33 @@ def test_judges_the_servers_and_the_devices_metrics_alike(
     for verdict, warnings in (on_server, on_devices):
         assert (verdict.kind, verdict.exit_status) == (expected, int(expected == "diverged"))
         assert [each.code for each in warnings] == ["worse-than-at-start"] * (expected == "worse")
+
+
+@pytest.mark.parametrize(
+    ("last_loss", "name", "first", "last", "expected"),
+    [
+        (0.99, "rmse", 1, 100, "worse"),
+        (0.99, "auc", 0.95, 0.5, "worse"),
+        (2, "accuracy", 0.5, 0.9, "worse"),
+        (1.1, "accuracy", 0.1, 0.101, "not-improved"),
+        (1.1, "accuracy", 0.5, 0.9, "trained"),
+    ],
+)
+def test_shows_both_of_two_conflicting_metrics(
+    last_loss: float, name: str, first: float, last: float, expected: str
+) -> None:
+    verdict = judge(initial={"loss": 1, name: first}, final={"loss": last_loss, name: last}).verdict
+
+    assert verdict.kind == expected
+    assert f"{name} {first} -> {last}" in verdict.reason
+
+
+def test_an_early_score_does_not_show_that_the_final_model_is_good() -> None:
+    evidence = reported([(2, 1)])
+
+    assert kind(evidence=evidence, rounds=2 * ROUNDS) == "trained"
+    assert kind(evidence=evidence, rounds=3 * ROUNDS) == "unchecked"
+    assert kind(evidence=reported([(1, 9)]), rounds=3 * ROUNDS) == "worse"
 
 
 def test_any_rise_of_an_untrained_models_loss_is_worse() -> None:
@@ -120,7 +158,7 @@ def test_a_local_loss_can_only_reveal_a_failure(last: float, expected: str) -> N
 
 def test_the_local_loss_of_a_dropped_update_does_not_count() -> None:
     evidence = MOVED.after_reports({0: report(3, {"local/loss": math.nan})}, trained=[])
-    assert diverged_reported_loss(evidence, has_server_loss=False, f=0, departed=()) is None
+    assert not stops(evidence)
 
 
 def test_only_warns_if_a_secondary_metric_is_not_finite() -> None:
@@ -132,7 +170,7 @@ def test_tolerates_an_infinite_initial_loss_and_one_device_without_test_samples(
     for devices in ([(INF, None)] * 3, [(math.nan, math.nan), (2, 1), (2, 1)]):
         evidence = reported(devices)
         assert judge(evidence=evidence).verdict.exit_status == 0
-        assert diverged_reported_loss(evidence, has_server_loss=False, f=0, departed=()) is None
+        assert not stops(evidence)
 
 
 def test_a_model_that_is_not_finite_has_diverged() -> None:
@@ -153,9 +191,39 @@ def test_attackers_can_neither_cause_nor_hide_a_bad_verdict(
         evidence = reported([*[lie] * f, *honest])
         evidence = reported([(1, INF)] * f, "own_loss", earlier=evidence)
 
-        assert kind(evidence=evidence, f=f) == expected, lie
-        stops = diverged_reported_loss(evidence, has_server_loss=False, f=f, departed=())
-        assert bool(stops) == (expected == "diverged"), lie
+        count = honest_count + f
+        assert kind(evidence=evidence, f=f, count=count) == expected, lie
+        assert stops(evidence, f=f, count=count) == (expected == "diverged"), lie
+
+
+@pytest.mark.parametrize("unusual", [(math.nan, math.nan), (2, INF), (2, 1000)])
+@pytest.mark.parametrize("usual", [(2, 1), (None, None)])
+def test_an_attacker_cannot_turn_one_unusual_device_into_a_bad_verdict(
+    unusual: Ends, usual: Ends
+) -> None:
+    lies = [None, math.nan, 1e-9, 1e308]
+    accuracies = reported([(0.1, 0.9)] * 3, "accuracy")
+
+    for lie in itertools.product(lies, lies):
+        evidence = reported([unusual, usual, usual, lie], earlier=accuracies)
+
+        verdict = judge(evidence=evidence, f=1, count=4).verdict
+        assert verdict.exit_status == 0, lie
+        assert verdict.kind == "trained" or usual == (None, None), lie
+        assert not stops(evidence, f=1, count=4), lie
+
+
+@pytest.mark.parametrize("lie", [(None, None), (1, None), (1, INF), (INF, INF)])
+def test_an_attacker_cannot_stop_a_run_with_devices_whose_loss_was_never_finite(lie: Ends) -> None:
+    evidence = reported([(math.nan, math.nan), (math.nan, math.nan), (2, 1), lie])
+    assert not stops(evidence, f=1, count=4)
+
+
+def test_names_the_few_devices_whose_loss_is_not_finite() -> None:
+    verdict, (warning,) = judge(evidence=reported([(2, 1), (math.nan, math.nan), (2, 1)]))
+
+    assert verdict.kind == "trained"
+    assert (warning.code, warning.devices) == ("device-loss-not-finite", (1,))
 
 
 @pytest.mark.parametrize("lie", [(1, INF), (1, 1e308), (9, 1)])
