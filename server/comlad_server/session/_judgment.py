@@ -10,13 +10,11 @@
 6. The metrics decide between "worse", "trained" and "not-improved". Without any, it is "unchecked".
 
 Up to f devices may lie. A bad finding therefore needs 2f + 1 devices, or all but f if there are
-fewer: attackers can neither veto the honest devices, nor turn one unusual device into a finding.
-Each device's latest value is compared with its own first value, because honest devices differ from
-each other much more than a run changes them.
+fewer. Attackers can then neither veto the honest devices, nor team up with one unusual device
+against the others. `_metric_changes.py` decides whether a metric is better or worse.
 """
 
 import math
-import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -25,27 +23,15 @@ from comlad.errors import Notice, RoundError
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, Evaluation, is_local_metric
 from comlad.system.printable import printable
 from comlad_server.records import BestModel, Metrics, SkippedRounds, Verdict
+from comlad_server.session._metric_changes import (
+    MetricChange,
+    needed_witnesses,
+    reported_changes,
+    server_changes,
+    sign_of_worsening,
+)
 from comlad_server.session._training_evidence import MetricEnds, TrainingEvidence
 
-# The standard names, which may have a prefix as in "val_loss". The direction of any other metric is
-# known only from [evaluation].
-_LOWER_IS_BETTER = ("loss", "rmse", "perplexity")
-_HIGHER_IS_BETTER = ("accuracy", "r2", "f1", "auc")
-# These metrics come first in a verdict.
-_MAIN_NAMES = ("loss", "held_out_loss", "balanced_accuracy", "accuracy", "r2")
-
-# A metric such as a loss is clearly worse if it has risen by more than this share.
-_MAX_RELATIVE_RISE = 0.2
-# The loss of a converged model is near zero, and fluctuates by a larger share. A rise below this
-# amount therefore counts only if it also exceeds `_MAX_NOISE_FACTOR`.
-_NEGLIGIBLE_RISE = 0.01
-# The factor by which a tiny loss, or the loss of a single batch, can rise by chance.
-_MAX_NOISE_FACTOR = 10
-# A metric such as an accuracy is clearly worse if it has fallen by more than this amount. Above 1,
-# as for a percentage, this is a share of the initial value.
-_MAX_FALL = 0.05
-# A metric has improved only if it has changed by more than this share of its initial value.
-_MIN_RELATIVE_GAIN = 1e-4
 # A good score counts only if its model has at least this share of the run's rounds.
 _MIN_EVALUATED_SHARE = 0.5
 
@@ -97,18 +83,6 @@ class Judgment(NamedTuple):
     warnings: Sequence[Notice] = ()
 
 
-class _Change(NamedTuple):
-    """The change of one metric during a run."""
-
-    name: str
-    first: float
-    last: float
-    rounds: int  # the number of rounds that produced the model with the last value
-    is_better: bool
-    is_clearly_better: bool
-    is_clearly_worse: bool
-
-
 def judge_run(run: RunFacts) -> Judgment:
     """Return the verdict on a run that has ended."""
     if run.failure is not None:
@@ -135,7 +109,7 @@ def judge_run(run: RunFacts) -> Judgment:
     elif reason := _describe_missing_training(run.evidence, f):
         verdict = Verdict.of("untrained", reason)
     else:
-        changes = [*_server_changes(run), *_reported_changes(run, reported)]
+        changes = _metric_changes(run, reported)
         verdict = _judge_quality(run, changes, names=finiteness.keys())
         if verdict.kind == "worse":
             warnings.insert(0, _warn_of_worse_model(run, changes))
@@ -171,11 +145,6 @@ def diverged_reported_loss(
     return None
 
 
-def _needed_witnesses(device_count: int, f: int) -> int:
-    """The number of devices, out of `device_count`, that must agree on a bad finding."""
-    return max(min(2 * f + 1, device_count - f), f + 1)
-
-
 def _judge_failure(failure: RoundError, *, is_resumable: bool) -> Verdict:
     reason = str(failure)
     if failure.code == "diverged":
@@ -190,24 +159,17 @@ def _most_recent(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
     return [ends for ends in values if ends.last_round >= oldest_kept]
 
 
-def _earliest(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
-    """Drop the devices that began to report late, but keep enough for an honest majority."""
-    oldest_first = sorted(ends.first_round for ends in values)
-    newest_kept = oldest_first[: 2 * f + 1][-1]
-    return [ends for ends in values if ends.first_round <= newest_kept]
-
-
 # Metrics that are not finite.
 
 
 def _is_mostly_not_finite(
     values: Collection[MetricEnds], devices: Devices, departed: Collection[int], *, from_round: int
 ) -> bool:
-    """Return True if the latest value is not finite at enough devices, and at most reporters."""
+    """Return True if enough devices, and a majority of the reporters, end with NaN or infinity."""
     not_finite = sum(ends.last is None and ends.last_round >= from_round for ends in values)
     finite = sum(ends.last is not None for ends in values)
     remaining_count = len(set(devices.members).difference(departed))
-    needed = _needed_witnesses(remaining_count, devices.tolerated)
+    needed = needed_witnesses(remaining_count, devices.tolerated)
     return not_finite >= needed and not_finite > finite
 
 
@@ -250,10 +212,10 @@ def _warn_of_other_metrics(finiteness: Mapping[str, bool]) -> Iterator[Notice]:
 
 def _warn_of_devices_without_loss(run: RunFacts) -> Iterator[Notice]:
     """Name the devices whose latest loss is not finite, if they are too few for a bad verdict."""
+    from_round = min(run.rounds, 1)
     named = []
     for device, by_name in sorted(run.evidence.metrics.items()):
         losses = [ends for name, ends in by_name.items() if name.endswith("loss")]
-        from_round = min(run.rounds, 1)
         lacks_loss = any(ends.last is None and ends.last_round >= from_round for ends in losses)
         if lacks_loss and device not in run.departed:
             named.append(device)
@@ -320,7 +282,25 @@ def _describe_missing_training(evidence: TrainingEvidence, f: int) -> str | None
 # The quality of a trained model.
 
 
-def _judge_quality(run: RunFacts, changes: Sequence[_Change], names: Collection[str]) -> Verdict:
+def _metric_changes(
+    run: RunFacts, reported: Mapping[str, Sequence[MetricEnds]]
+) -> list[MetricChange]:
+    """The changes of all comparable metrics, the main one first."""
+    on_server = server_changes(
+        run.initial,
+        run.final,
+        run.evaluation,
+        rounds=run.rounds,
+        starts_untrained=run.starts_untrained,
+    )
+    on_devices = reported_changes(reported, run.evaluation, run.devices.tolerated)
+    changes = [*on_server, *on_devices]
+    return sorted(changes, key=lambda change: change.name != run.evaluation.monitored)
+
+
+def _judge_quality(
+    run: RunFacts, changes: Sequence[MetricChange], names: Collection[str]
+) -> Verdict:
     """Judge a model that has changed. `names` are those of all its metrics."""
     if worse := _clearly_worse(changes):
         better = [change for change in changes if change.is_clearly_better]
@@ -348,13 +328,13 @@ def _judge_quality(run: RunFacts, changes: Sequence[_Change], names: Collection[
     return Verdict.of("not-improved", reason)
 
 
-def _clearly_worse(changes: Sequence[_Change]) -> list[_Change]:
+def _clearly_worse(changes: Sequence[MetricChange]) -> list[MetricChange]:
     """The metrics that are clearly worse. Local ones count only if there are no others."""
     scores = [change for change in changes if not is_local_metric(change.name)]
     return [change for change in scores or changes if change.is_clearly_worse]
 
 
-def _warn_of_worse_model(run: RunFacts, changes: Sequence[_Change]) -> Notice:
+def _warn_of_worse_model(run: RunFacts, changes: Sequence[MetricChange]) -> Notice:
     change = _clearly_worse(changes)[0]
     verb = "rose" if change.last > change.first else "fell"
     text = (
@@ -370,7 +350,7 @@ def _describe_best(best: BestModel) -> str:
     return f"best/ has {best.metric} {best.value:.4g}, after {best.rounds} rounds"
 
 
-def _describe_changes(changes: Sequence[_Change], rounds: int) -> str:
+def _describe_changes(changes: Sequence[MetricChange], rounds: int) -> str:
     """Describe the first two metrics. The summary has all of them."""
     texts = []
     for change in changes[:2]:
@@ -385,131 +365,9 @@ def _describe_missing_score(evaluation: Evaluation, names: Collection[str]) -> s
     scores = [name for name in names if not is_local_metric(name)]
     if not scores:
         return f"no metric describes the global model; {_HOW_TO_CHECK}"
-    if any(_sign_of_worsening(name, evaluation) for name in scores):
+    if any(sign_of_worsening(name, evaluation) for name in scores):
         return "too few devices have evaluated both an early model and a later one"
     return (
         f"comlad does not know whether a higher {printable(scores[0])} is better; name it in "
         "evaluation.minimize or evaluation.maximize"
     )
-
-
-def _sign_of_worsening(name: str, evaluation: Evaluation) -> int:
-    """Return 1 if a higher value is worse, −1 if it is better, and 0 if that is unknown."""
-    if name == evaluation.monitored:
-        return 1 if evaluation.minimize else -1
-    last_word = re.split("[_/]", name)[-1]
-    if last_word in _LOWER_IS_BETTER:
-        return 1
-    return -1 if last_word in _HIGHER_IS_BETTER else 0
-
-
-def _compared_names(names: Collection[str], evaluation: Evaluation, prefix: str = "") -> list[str]:
-    """The scores whose direction is known, the main one first. All names begin with `prefix`."""
-    misleading = []
-    if f"{prefix}balanced_accuracy" in names:
-        # With rare classes, a model that always predicts one class has a high plain accuracy.
-        misleading.append(f"{prefix}accuracy")
-    if f"{prefix}loss" in names and f"{prefix}accuracy" in names:
-        # A classifier's held-out loss rises with its confidence, even while its accuracy improves.
-        misleading.append(f"{prefix}held_out_loss")
-
-    main_names = [prefix + name for name in _MAIN_NAMES]
-    standard = [
-        name
-        for name in (*main_names, *sorted(names))
-        if name not in misleading and not is_local_metric(name)
-    ]
-    candidates = dict.fromkeys([evaluation.monitored or "", *standard])
-    return [name for name in candidates if name in names and _sign_of_worsening(name, evaluation)]
-
-
-def _tolerance(name: str, first: float, sign: int) -> float:
-    """The largest worsening of a metric that may be noise."""
-    size = abs(first)
-    if sign < 0:
-        return _MAX_FALL * max(size, 1)
-    noise = (_MAX_NOISE_FACTOR - 1) * size
-    if is_local_metric(name):  # it is often the loss of one batch
-        return max(noise, _NEGLIGIBLE_RISE)
-    return max(_MAX_RELATIVE_RISE * size, min(noise, _NEGLIGIBLE_RISE))
-
-
-def _excess_gain(first: float, worsening: float) -> float:
-    """The amount by which a metric's improvement exceeds a negligible one."""
-    return -worsening - _MIN_RELATIVE_GAIN * abs(first)
-
-
-def _server_changes(run: RunFacts) -> Iterator[_Change]:
-    for name in _compared_names(run.final, run.evaluation):
-        first = run.initial.get(name)
-        last = run.final[name]
-        if first is None or last is None:
-            continue
-        sign = _sign_of_worsening(name, run.evaluation)
-        worsening = sign * (last - first)
-        # Only a model that has already converged can lose a little by chance.
-        is_exact = run.starts_untrained and name == "loss"
-        tolerance = _tolerance(name, first, sign)
-        yield _Change(
-            name,
-            first,
-            last,
-            run.rounds,
-            is_better=_excess_gain(first, worsening) > 0,
-            is_clearly_better=-worsening > tolerance,
-            is_clearly_worse=worsening > (0 if is_exact else tolerance),
-        )
-
-
-def _reported_changes(
-    run: RunFacts, reported: Mapping[str, Sequence[MetricEnds]]
-) -> Iterator[_Change]:
-    names = _compared_names(reported, run.evaluation, SITE_PREFIX)
-    names += [name for name in (f"{SITE_PREFIX}{LOCAL_PREFIX}loss",) if name in reported]
-    for name in names:
-        sign = _sign_of_worsening(name, run.evaluation)
-        if change := _paired_change(name, reported[name], sign, run.devices.tolerated):
-            yield change
-
-
-def _paired_change(name: str, values: Sequence[MetricEnds], sign: int, f: int) -> _Change | None:
-    """Compare each device with itself; None if at most f devices have two values.
-
-    If the metric is clearly worse on all honest devices, or on none, attackers cannot change that
-    finding.
-    """
-    firsts = []
-    lasts = []
-    last_rounds = []
-    for ends in _earliest(values, f):
-        if ends.first is not None and ends.first_round < ends.last_round:
-            firsts.append(ends.first)
-            lasts.append(sign * math.inf if ends.last is None else ends.last)
-            last_rounds.append(ends.last_round)
-    if len(firsts) <= f:
-        return None
-
-    worsenings = [sign * (last - first) for first, last in zip(firsts, lasts, strict=True)]
-    tolerances = [_tolerance(name, first, sign) for first in firsts]
-    excesses = [each - limit for each, limit in zip(worsenings, tolerances, strict=True)]
-    clear_gains = [-each - limit for each, limit in zip(worsenings, tolerances, strict=True)]
-    gains = [
-        _excess_gain(first, worsening) for worsening, first in zip(worsenings, firsts, strict=True)
-    ]
-    has_witnesses = sum(excess > 0 for excess in excesses) >= _needed_witnesses(len(firsts), f)
-    return _Change(
-        name,
-        first=_trimmed_mean(firsts, f),
-        last=_trimmed_mean(lasts, f),
-        rounds=sorted(last_rounds, reverse=True)[f],
-        is_better=_trimmed_mean(gains, f) > 0,
-        is_clearly_better=_trimmed_mean(clear_gains, f) > 0,
-        is_clearly_worse=has_witnesses and _trimmed_mean(excesses, f) > 0,
-    )
-
-
-def _trimmed_mean(values: Sequence[float], f: int) -> float:
-    """The mean without the f lowest and f highest values; the median if there are too few."""
-    trim = min(f, (len(values) - 1) // 2)
-    kept = sorted(values)[trim : len(values) - trim]
-    return sum(value / len(kept) for value in kept)

@@ -136,6 +136,14 @@ def test_takes_the_direction_of_an_unknown_metric_from_the_experiment() -> None:
     assert kind(evidence=evidence, evaluation=Evaluation(maximize="site_error")) == "trained"
 
 
+def test_the_monitored_metric_is_the_main_one() -> None:
+    facts: dict[str, Any] = {"initial": {"loss": 1.0}, "final": {"loss": 0.99}}
+    facts["evidence"] = reported([(1, 1.01)], "error")
+
+    assert kind(**facts) == "trained"
+    assert kind(**facts, evaluation=Evaluation(minimize="site_error")) == "not-improved"
+
+
 def test_a_lower_plain_accuracy_is_harmless_if_the_balanced_one_has_risen() -> None:
     initial = {"accuracy": 0.9, "balanced_accuracy": 0.5}
     assert kind(initial=initial, final={"accuracy": 0.8, "balanced_accuracy": 0.8}) == "trained"
