@@ -6,6 +6,7 @@ client starves itself at that number.
 
 import asyncio
 import resource
+import struct
 from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import suppress
 
@@ -26,6 +27,7 @@ _SPARE_FILES = 200  # file descriptors that are not available for connections
 # A process is idle if it uses at most this much CPU time between two polls.
 _IDLE_CPU_SECONDS = 0.015
 _POLL_SECONDS = 0.3
+_UPDATE = struct.pack("<f", 1.0) * _KEPT  # a run with only zero updates would fail
 _TRAIN = "/comlad.v1.TrainingService/Train"
 _FETCH = "/comlad.v1.TrainingService/FetchDataset"
 
@@ -171,7 +173,7 @@ class _Device:
                 raise RuntimeError(response.rejection.reason)
 
             round = response.round
-            part = pb.DevicePart(values=bytes(4 * _KEPT))  # float32 zeros
+            part = pb.DevicePart(values=_UPDATE)
             self._reply = pb.Reply(round=round.round, plan_id=round.plan_id, parts=[part])
             return response
         raise ConnectionError("the server ended the stream")

@@ -170,7 +170,10 @@ class TestRun:
 
         for rounds in (3, 5):
             assert f"{rounds} rounds without the devices' [estimator] momentum" in caplog.text
-        assert "3 of the devices lost" in repr(result)
+        (warning,) = [each for each in result.notices if each.code == "run-has-lost-state"]
+        assert warning.devices == (0, 1, 2)
+        assert "script" not in warning.text
+        assert warning.text in repr(result)
 
     def test_raises_if_it_diverges(self) -> None:
         with raises("diverged", error=RoundError):

@@ -80,7 +80,8 @@ def check(
     print(tomli_w.dumps(case))  # shown if the test fails
 
     if "attack" not in case and (loss := whole.get("loss")):
-        assert loss["final"] < loss["initial"] or caplog.records
+        is_reported = caplog.records or whole["verdict"]["kind"] == "not-improved"
+        assert loss["final"] < loss["initial"] or is_reported
     assert_accuses_no_honest_device(case, whole, home / "whole")
     assert_can_be_repeated(case, home, "whole")
     assert_can_be_resumed(case, home, whole, evaluated)

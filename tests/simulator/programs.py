@@ -21,7 +21,7 @@ import numpy as np
 from scripts.filter_program import filter_table
 
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
-from comlad.errors import RoundError
+from comlad.errors import ConfigError, RoundError
 from comlad.rounds import NO_STATE, Assignment, DeviceGroup, Devices, DeviceStates
 from comlad_device.client import Client, ClientOptions, keep_running
 from comlad_device.client._attempt import Attempt
@@ -42,6 +42,7 @@ from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.setup import PreparedRun, prepare
+from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
 from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Connection, Link, Listener
@@ -134,6 +135,7 @@ class Server(Program):
         self.listener = Listener(self.process)
         self.after_event: Callable[[], None] = lambda: None
         self._prepared = prepared
+        self._before_edits: list[PreparedRun] = []
         self._stop: asyncio.Future[str] = asyncio.Future()
 
     @property
@@ -147,7 +149,9 @@ class Server(Program):
 
     def change_experiment(self, **changes: Any) -> None:
         """Edit the experiment file, which takes effect at the next start."""
-        self._prepared = prepare(replace(self._prepared.experiment, **changes))
+        edited = prepare(replace(self._prepared.experiment, **changes))
+        self._before_edits.append(self._prepared)
+        self._prepared = edited
 
     def terminate(self) -> None:
         """Send SIGTERM."""
@@ -183,6 +187,16 @@ class Server(Program):
             summary = await serve(self._prepared, options, self._observe, self._stop)
             if bad_verdict := summary.error():
                 raise bad_verdict
+        except ConfigError as error:
+            # The server refuses an edit that came too late for any round. The operator undoes it.
+            last_round = self._prepared.experiment.rounds
+            has_all_rounds = checkpoint_path(self.directory, last_round).exists()
+            if error.key != "rounds" or not has_all_rounds or not self._before_edits:
+                raise
+            if is_alive():
+                self.log(f"exits with 2: {error}")
+                self._prepared = self._before_edits.pop()
+            return True
         except RoundError as error:
             if is_alive():
                 self.log(f"exits with 1: {error}")

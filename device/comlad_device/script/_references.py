@@ -15,6 +15,7 @@ from operator import length_hint
 from typing import Any
 
 from comlad.arrays.tensors import is_torch
+from comlad.arrays.torch_internals import yielded_batches
 from comlad.errors import ComladError, Notice
 from comlad_device.script._anchors import (
     Anchors,
@@ -166,7 +167,7 @@ def _parts_of(anchor: Any, anchor_ids: set[int]) -> dict[int, Any]:
 
 def _position_of(iterator: Any) -> object:
     """A value that changes when PyTorch's iterators, or those over a sequence, advance."""
-    return getattr(iterator, "_num_yielded", None), length_hint(iterator)
+    return yielded_batches(iterator), length_hint(iterator)
 
 
 def _has_position(generator: Any) -> bool:

@@ -335,7 +335,9 @@ def _describe_identical(identical: IdenticalUpdates, devices: Devices) -> Notice
     return Notice("identical-updates", text, devices=tuple(named))
 
 
-def describe_lost_states(lost: Collection[int], devices: Devices) -> list[Notice]:
+def describe_lost_states(
+    lost: Collection[int], devices: Devices, *, has_scripts: bool
+) -> list[Notice]:
     """Warn if any devices have lost a state that the server cannot restore.
 
     Only a device itself can report such a loss.
@@ -345,10 +347,14 @@ def describe_lost_states(lost: Collection[int], devices: Devices) -> list[Notice
     text = (
         f"{name_devices(lost, devices)} continued without the saved state, so the results may "
         "differ from those of an uninterrupted run; restart a device with the same --state "
-        "directory, and a script with the same state= and keep_local. If the directory itself was "
-        "lost, so was any never_undo=, and a script may have repeated its noise or undercounted "
-        "its privacy spending"
+        "directory"
     )
+    if has_scripts:
+        text += (
+            ", and a script with the same state= and keep_local. If the directory itself was lost, "
+            "so was any never_undo=, and a script may have repeated its noise or undercounted its "
+            "privacy spending"
+        )
     return [Notice("run-has-lost-state", text, devices=tuple(sorted(lost)))]
 
 

@@ -105,8 +105,9 @@ def _compared_names(names: Collection[str], evaluation: Evaluation, prefix: str 
     """The scores whose direction is known, the main one first. All names begin with `prefix`."""
     misleading = []
     if f"{prefix}balanced_accuracy" in names:
-        # With rare classes, a model that always predicts one class has a high plain accuracy.
-        misleading.append(f"{prefix}accuracy")
+        # With rare classes, a model that always predicts one class has a high plain accuracy, and
+        # one that guesses can have a higher F1 score than a trained model.
+        misleading += [f"{prefix}accuracy", f"{prefix}f1"]
     if f"{prefix}loss" in names and f"{prefix}accuracy" in names:
         # A classifier's held-out loss rises with its confidence, even while its accuracy improves.
         misleading.append(f"{prefix}held_out_loss")

@@ -773,7 +773,9 @@ class Session:
         if totals.skipped:
             warnings.append(describe_skipped(totals))
         warnings += review.warnings()
-        warnings += describe_lost_states(job.lost_states, self.coordinator.devices)
+        warnings += describe_lost_states(
+            job.lost_states, self.coordinator.devices, has_scripts=self.method.state.has_script
+        )
         if (weighting := self.coordinator.weighting()) is not None:
             warnings += weighting.distortion_warnings()
         for hook in self.hooks:

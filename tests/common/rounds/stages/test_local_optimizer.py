@@ -80,17 +80,19 @@ class TestEveryPreset:
         compressor = prepared.experiment.compressor
         z, labels = (data[name][-data["sizes"][4] :] for name in ("features", "targets"))
 
+        decay = {"round-robin": (1 - 0.7 / 2.125) ** 3, "top-k": 0.95, "all": 0}[coordinates]
+
         kept = np.zeros(Q), np.zeros(Q), 0
         for assignment, sent in messages(prepared, participation):
             (error, momentum, steps) = kept
             w = assignment.model
-            y = w - (1 - 0.7 / 2.125) ** 3 * error if coordinates == "round-robin" else w
+            y = w - decay * error
             for _ in range(3):
                 gradient = (z @ y - labels) @ z / len(z)
                 steps = steps + 1
                 momentum = 0.5 * momentum + gradient / max(1, np.linalg.norm(gradient))
                 y = y - 0.01 * min(steps / 8, 1) * momentum
-            change = w - y + (0.95 * error if coordinates == "top-k" else 0)
+            change = w - y
             message = decoded(compressor.compress(change, draws(0, assignment.common_mask_key)))
 
             assert sent[4] == pytest.approx(factor * message, rel=1e-6)
