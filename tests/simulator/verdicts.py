@@ -6,7 +6,9 @@ metrics" replaces the attackers' reports.
 
 from collections.abc import Callable
 
-from comlad_server.records import RoundRecord, Summary
+import numpy as np
+
+from comlad_server.records import RoundRecord, Summary, model_sha256
 from simulator.scenario import Scenario
 
 # The round whose loss a script reports for the final model.
@@ -38,7 +40,11 @@ class VerdictOracle:
     def judged(self, summary: Summary, honest: set[int]) -> None:
         verdict = summary.verdict
         assert verdict is not None
-        if verdict.kind in ("untrained", "diverged"):
+        # The median of sparse updates can be zero in every round. The initial model is all zeros.
+        is_unchanged = summary.model_sha256 == model_sha256(np.zeros(self._scenario.dimension))
+        if is_unchanged and verdict.exit_status == 0:
+            self._violate(f"the model has never changed, but the verdict is {verdict}")
+        if verdict.kind == "diverged" or (verdict.kind == "untrained" and not is_unchanged):
             self._violate(f"the honest devices have trained, but the verdict is {verdict}")
         if not self._scenario.uses_scripts or verdict.exit_status:
             return
