@@ -31,9 +31,10 @@ from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import ScriptError
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
-from comlad_server.records import RoundRecord
+from comlad_server.records import RoundRecord, standing_bans
 from comlad_server.rounds import Replies
 from comlad_server.session import ClosedRound, OpenRound, Session
+from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.run_file import RUN_FILE
 from simulator.limits import honest_devices_suffice, wait_for_needed_device_s
 from simulator.machine import is_alive, now
@@ -111,6 +112,7 @@ class Oracles:
         self._bases = defaultdict[tuple[int, bytes], set[bytes]](set)  # by device id and update
         self._exposed: set[int] = set()  # the attackers that the server has named as faulty
         self._may_be_suspended: set[int] = set()  # honest devices that may have lost their state
+        self._suspended_until: dict[int, float] = {}  # by device id; infinite until it delivers
         self._gone: set[int] = set()  # the devices that were told that the run is over
 
         # The current server process.
@@ -180,6 +182,9 @@ class Oracles:
         self._devices = experiment.devices
         members = self.members.server_started(experiment.devices)
         self._honest = members - self._attackers
+        # The server may have died after it had saved a ban, but before it had logged it.
+        banned = {ban.device for ban in standing_bans(read_findings(directory))}
+        self._exposed |= banned & self._attackers
         self._exposed &= members  # an attacker that has retired no longer lowers f
         self._directory = directory
         self._started_at = now()
@@ -193,6 +198,7 @@ class Oracles:
 
     def server_logged(self, event: Mapping[str, Any]) -> None:
         kind = event["event"]
+        self._note_suspension(event)
         if kind == "round":
             self._check_recorded_tasks(event["record"])
             self._verdicts.recorded(event["record"])
@@ -218,6 +224,12 @@ class Oracles:
             self._notify()
         elif kind == "finished" and self._round is not None:
             self._check_ending(self._round)
+
+    def _note_suspension(self, event: Mapping[str, Any]) -> None:
+        if event["event"] == "caught" and not event["out"]:
+            self._suspended_until[event["device"]] = math.inf
+        elif event["event"] == "reinstated":
+            self._suspended_until[event["device"]] = now()
 
     def _check_recorded_tasks(self, record: RoundRecord) -> None:
         """The dashboard draws the recorded subsets, so they must be those of the round's plan."""
@@ -477,7 +489,9 @@ class Oracles:
         """The longest time for which attackers can keep a round open."""
         if self._devices.deadline_s is None:
             return self._patience_s
-        return 2 * self._honest_s + self._devices.deadline_s + _SLACK_S
+        # A late site first finishes its earlier round. With overlap, it has also trained ahead.
+        computations = 3 if self.scenario.overlaps else 2
+        return computations * self._honest_s + self._devices.deadline_s + _SLACK_S
 
     @property
     def _patience_s(self) -> float:
@@ -538,7 +552,9 @@ class Oracles:
             return
         if skipped and not self._attackers and not devices.per_round:
             self._violate("promise 6", f"a round was skipped instead of waiting: {skipped}")
-        needed = (self._honest & devices.indispensable) - self._may_be_suspended
+        # No round waits for a device that an audit has suspended.
+        suspended = {each for each, end in self._suspended_until.items() if end >= round.opened_at}
+        needed = (self._honest & devices.indispensable) - self._may_be_suspended - suspended
         if participants is not None:
             needed.intersection_update(participants)
         if not skipped and (dropped := needed - round.replies.keys()):
