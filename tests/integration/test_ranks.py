@@ -292,7 +292,7 @@ def test_says_that_every_rank_must_load_the_best_model() -> None:
     assert "call run.load_best() on every rank" in leader.error
 
 
-def _shift_weights(network: Network) -> None:
+def _shift_weights(network: Any) -> None:
     """Stand in for training, because a run whose model never changes fails."""
     network.first.weight.data += 1
 
