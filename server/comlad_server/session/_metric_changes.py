@@ -9,6 +9,7 @@ each other much more than a run changes them.
 
 import math
 import re
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -127,7 +128,8 @@ def _tolerance(name: str, first: float, sign: int) -> float:
     size = abs(first)
     if sign < 0:
         return _MAX_FALL * max(size, 1)
-    noise = (_MAX_NOISE_FACTOR - 1) * size
+    # An infinite tolerance could give NaN, which would defeat the trimming of false metrics.
+    noise = min((_MAX_NOISE_FACTOR - 1) * size, sys.float_info.max)
     if is_local_metric(name):  # it is often the loss of one batch
         return max(noise, _NEGLIGIBLE_RISE)
     return max(_MAX_RELATIVE_RISE * size, min(noise, _NEGLIGIBLE_RISE))

@@ -299,3 +299,11 @@ def test_the_share_of_skipped_rounds_decides(skipped: int, max_skipped: float, f
 def test_a_run_that_cannot_be_resumed_has_failed() -> None:
     verdict = judge(failure=RoundError("no reports"), is_resumable=False).verdict
     assert (verdict.kind, verdict.reason, verdict.exit_status) == ("failed", "no reports", 1)
+
+
+@pytest.mark.parametrize("position", range(4))
+def test_an_overflowing_local_loss_cannot_hide_a_worse_model(position: int) -> None:
+    devices: list[Ends] = [(1, 50)] * 3
+    devices.insert(position, (1e308, INF))
+
+    assert kind(evidence=reported(devices, "local/loss"), f=1, count=4) == "worse"
