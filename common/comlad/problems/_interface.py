@@ -138,7 +138,7 @@ class Objective(Protocol):
         but only for the subsets that it can be assigned, and is refused if a result differs.
 
         Returns:
-            A hash of the subset's files, for example. None means that there is no such data.
+            A digest, such as a hash of the subset's files; None if the subset reads no files.
         """
         return None
 

@@ -238,11 +238,8 @@ def is_object(value: Any) -> bool:
 def is_random_generator(value: Any) -> bool:
     """Return True for a random generator of Python, numpy or PyTorch."""
     is_standard = isinstance(value, np.random.Generator | np.random.RandomState | random.Random)
-    return is_standard or is_torch_generator(value)
-
-
-def is_torch_generator(value: Any) -> bool:
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
+    is_pytorch = "torch" in sys.modules and isinstance(value, sys.modules["torch"].Generator)
+    return is_standard or is_pytorch
 
 
 def is_data_loader(value: Any) -> bool:

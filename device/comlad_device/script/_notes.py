@@ -6,6 +6,7 @@ writes a note to disk before it reads the script's next message. An update waits
 so a note that precedes the snapshot is on disk before the update leaves.
 """
 
+import os
 import pickle
 from collections.abc import Sequence
 from contextlib import suppress
@@ -85,15 +86,14 @@ class ScriptNotes:
         if name in self._latest or self._directory is None:
             return self._latest.get(name, b"")
         path = self._directory / f"{self._owner}-{name}"
-        with suppress(OSError):
-            if not path.exists():
-                return b""
-            try:
-                return path.read_bytes()
-            except OSError as error:
-                message = f"cannot read {path} ({error}); make it readable, or change --state"
-                raise ConfigError(message, key="--state", code="unavailable") from error
-        return b""  # the directory is inaccessible, so `save` fails before any update is sent
+        # If the directory is inaccessible, `save` fails before any update is sent.
+        if not os.path.exists(path):
+            return b""
+        try:
+            return path.read_bytes()
+        except OSError as error:
+            message = f"cannot read {path} ({error}); make it readable, or change --state"
+            raise ConfigError(message, key="--state", code="unavailable") from error
 
 
 class NoteSender:

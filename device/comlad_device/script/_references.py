@@ -188,9 +188,8 @@ def _describe_old_iterator(path: str) -> str:
 def _alias_warning(path: str) -> Notice:
     return Notice(
         "stale-reference-into-state",
-        f"restoring {path} has replaced the values inside it, but the script still holds an old "
-        "one, which is no longer part of the state; look such a value up in every round, or again "
-        "when round.restored is true",
+        f"restoring {path} replaced its values, but the script still holds a reference to an old "
+        "value; fetch the value from the state in every round, or whenever round.restored is true",
     )
 
 

@@ -100,7 +100,7 @@ def state_root(option: Path | Literal["auto"] | None) -> Path | None:
         return option
     try:
         return _default_root()
-    except RuntimeError:  # there is no home directory, about which `open_state_files` warns
+    except RuntimeError:  # no home directory; `open_state_files` logs the warning
         return None
 
 

@@ -45,7 +45,7 @@ class Finding(Struct, frozen=True):
 
 
 def with_bans_lifted(findings: Iterable[Finding]) -> list[Finding]:
-    """Copy chronological findings; a ban that a later finding has cleared is no longer a ban."""
+    """Copy chronological findings, and set `out` to False for each ban that was lifted."""
     updated: list[Finding] = []
     for finding in findings:
         if finding.kind == "cleared":

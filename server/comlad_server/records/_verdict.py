@@ -31,7 +31,7 @@ _ERROR_CODES: dict[VerdictKind, ErrorCode] = {
 
 
 class Verdict(Struct, frozen=True):
-    """Whether a run has trained its model. Create it with `Verdict.of`."""
+    """The outcome of a run, with its reason and exit status. Create it with `Verdict.of`."""
 
     kind: VerdictKind
     reason: str  # the evidence, and for a failure the fix
