@@ -38,7 +38,15 @@ logger = logging.getLogger(__name__)
 # Warn if the range of unscaled samples differs from the range in training by more than this factor.
 _MAX_RANGE_RATIO = 20
 # The keys of [problem] that describe the training data, which a prediction must not depend on.
-_DATA_KEYS = {"data", "label", "owner", "standardize", "class_weights", *SampleData.DEVICE_KEYS}
+_DATA_KEYS = {
+    "data",
+    "test",
+    "label",
+    "owner",
+    "standardize",
+    "class_weights",
+    *SampleData.DEVICE_KEYS,
+}
 
 
 @dataclass(frozen=True, slots=True, eq=False)

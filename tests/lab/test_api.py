@@ -220,6 +220,17 @@ class TestStartFrom:
         assert caplog.text.count("problem.held_out = 0.2") == 1
 
     @pytest.mark.long
+    def test_warns_if_the_test_set_is_dropped(self, caplog: pytest.LogCaptureFixture) -> None:
+        experiment = tables(problem=DIGITS, compressor=None)
+        comlad.run(experiment, {"problem.test": "digits"}, out="a")
+
+        comlad.run(experiment, {"problem.test": "digits", "problem.data_seed": 9}, start_from="a")
+        assert not [code for code in codes(caplog) if code.startswith("start-")]
+
+        comlad.run(experiment, start_from="a")
+        assert "set problem.test = 'digits'" in caplog.text
+
+    @pytest.mark.long
     @pytest.mark.usefixtures("no_figures")
     @pytest.mark.parametrize("name", ["clean-{size}.npy", "clean-{size}-{seed}.npy"])
     def test_is_one_row_for_each_saved_model(self, name: str) -> None:

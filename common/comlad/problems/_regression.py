@@ -80,7 +80,8 @@ class LogisticRegression(SampleData):
         regularizer: r, "l2" or "non-convex".
         regularization: λ (default: the value that Byz-DM21's released code uses for a9a).
         unit_rows: Normalize each nonzero sample to Euclidean norm 1, as Byz-DM21's released code
-            does.
+            does. This happens after standardization, which that code does not use; to match it,
+            also set `standardize = false`.
         bias: Append a constant feature of 1 after normalization. It is regularized like the other
             features. Byz-DM21's released code has no bias.
     """

@@ -81,7 +81,7 @@ def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[
             )
             log_notice(logger, notice)
 
-    samples = problem.read(devices)
+    samples = problem.read_with_test_set(devices)
     parts = problem.split_into(devices, 0, samples)
     boundaries = np.cumsum(parts.train["sizes"])[:-1].tolist()
     device_features = np.split(parts.train["features"], boundaries)

@@ -75,6 +75,8 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
     """Warn if the saved model may have been trained on samples that are now held out."""
     if start_from is None or is_on_devices(problem):
         return
+    if isinstance(problem, SampleData) and problem.test is not None:  # nothing is held out
+        return
     data_seed = getattr(problem, "data_seed", None)
     if data_seed is None:
         data_seed = seed
@@ -83,7 +85,14 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
     with suppress(KeyError):  # the model is a standalone file
         tables = start_tables(start_from)
         earlier_seed = tables["problem"].get("data_seed", tables["seed"])
-        if earlier_seed != data_seed:
+        earlier_test = tables["problem"].get("test")
+        if earlier_test is not None and tables["problem"].get("data") != "devices":
+            yield Notice(
+                "start-held-out-less",
+                f"{prefix} held out no samples, so it may have trained on those that are now held "
+                f"out; set problem.test = {earlier_test!r}",
+            )
+        elif earlier_seed != data_seed:
             yield Notice(
                 "start-has-different-split",
                 f"{prefix} split its data with seed {earlier_seed}, so it may have trained on "

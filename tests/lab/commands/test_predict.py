@@ -1,5 +1,6 @@
 """The model of a run, applied by `comlad predict`, in Python, and without comlad."""
 
+import bz2
 import json
 import pickle
 from pathlib import Path
@@ -49,6 +50,19 @@ def trained(problem: dict[str, Any], on_devices: bool = False) -> dict[str, Any]
     for file in ("all.csv", "device-0.csv", "device-1.csv"):
         Path(file).unlink()
     return summary
+
+
+def test_scores_a_compressed_libsvm_test_file_as_the_run_did() -> None:
+    Path("train.bz2").write_bytes(bz2.compress(b"+1 1:1 3:1\n-1 2:1\n" * 20))
+    Path("test.bz2").write_bytes(bz2.compress(b"+1 1:1\n-1 2:1\n-1 1:1\n+1 1:2\n"))
+    problem = {"kind": "logistic-regression", "data": "train.bz2", "test": "test.bz2"}
+    summary = run_on(Path.cwd(), problem | {"standardize": False}, rounds=5, rate=0.02)
+    Path("test.bz2").rename("new.bz2")
+
+    prediction = load_model("out").predict("new.bz2")
+
+    assert prediction.labels.tolist() == [1, -1, 1, 1]
+    assert prediction.metrics["accuracy"] == summary["accuracy"] == 0.75
 
 
 def test_covers_every_kind_with_samples() -> None:

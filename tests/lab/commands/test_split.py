@@ -21,6 +21,17 @@ def sorted_rows(parts: list[Samples]) -> np.ndarray:
     return rows[np.lexsort(rows.T)]
 
 
+def test_holds_out_a_separate_test_set(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train").write_text("1 1:1 3:3\n-1 2:2\n")
+    Path("test").write_text("1 1:5\n")
+
+    split_data("train", 1, ["test=test"], tmp_path)
+
+    assert read_samples("held-out.npz").features.tolist() == [[5, 0, 0]]
+    assert len(read_samples("device-0.npz").labels) == 2
+
+
 def test_splits_the_data_of_a_function(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     Path("own.py").write_text(

@@ -14,7 +14,14 @@ from zipfile import is_zipfile
 import numpy as np
 
 from comlad.errors import ConfigError
-from comlad.problems.datasets._samples import Array, Samples, as_data_error, check_data, data_error
+from comlad.problems.datasets._samples import (
+    Array,
+    Samples,
+    as_data_error,
+    check_data,
+    data_error,
+    zero_matrix,
+)
 
 _NPZ_NAMES = ("features", "labels", "owners", "test_features", "test_labels")
 _OBJECT_ARRAY_HINT = (
@@ -26,12 +33,11 @@ _IDX_NAME = re.compile(
 )
 # Maps each type code in the header of an IDX file to its numpy dtype.
 _IDX_TYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
-# A LIBSVM file is expanded to a dense matrix of at most this size. This excludes the dataset rcv1,
-# whose 47,236 features would need 7.1 GiB.
-_MAX_DENSE_GIB = 4
 _MAX_QUOTED_CHARACTERS = 40  # an error message truncates a longer malformed token
 _MAX_INDEX_DIGITS = 9
 _GZIP_MAGIC = b"\x1f\x8b"
+_BZIP2_MAGIC = b"BZh"
+_XZ_MAGIC = b"\xfd7zXZ\0"
 
 
 def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
@@ -164,9 +170,11 @@ def _read_idx(path: Path) -> Array:
 
 
 def read_libsvm(source: str) -> Samples:
-    """Read a plain or gzipped LIBSVM file; the largest index determines the number of features.
+    """Read a LIBSVM file, which may be compressed with bzip2, gzip or xz.
 
-    Each line is a sample, `label index:value index:value …`, with indices ascending from 1.
+    Each line is a sample, `label index:value index:value …`, with indices ascending from 1. The
+    largest index determines the number of features.
+
     scikit-learn's reader is not used because it does not report which line is malformed.
     """
     is_idx = _IDX_NAME.fullmatch(Path(source).name)
@@ -177,7 +185,7 @@ def read_libsvm(source: str) -> Samples:
     counts = array("q")  # the number of index:value pairs of each sample
     columns = array("q")
     values = array("d")
-    problem = "cannot be read as a plain or gzipped LIBSVM file"
+    problem = "cannot be read as a plain or compressed LIBSVM file"
     with as_data_error(source, problem), open(source, "rb") as file:
         for number, line in enumerate(_decompressed(file), start=1):
             content, _, _comment = line.partition(b"#")
@@ -218,11 +226,8 @@ def _dense_matrix(
     check_data(len(columns) > 0, source, "the samples have no features", "missing")
     height = len(counts)
     width = int(np.max(columns)) + 1
-    gibibytes = height * width * 8 / 2**30  # a float64 has 8 bytes
-    problem = f"{height} samples of {width} features need {gibibytes:.1f} GiB"
-    check_data(gibibytes <= _MAX_DENSE_GIB, source, f"{problem}; the limit is {_MAX_DENSE_GIB} GiB")
 
-    matrix = np.zeros((height, width))
+    matrix = zero_matrix(source, height, width)
     rows = np.repeat(np.arange(height), counts)
     matrix[rows, np.asarray(columns)] = np.asarray(values)
     return matrix
@@ -231,6 +236,11 @@ def _dense_matrix(
 def _token_error(
     source: str, line_number: int, line: bytes, token: bytes, *, expected: str
 ) -> ConfigError:
+    if line_number == 1 and b"\0" in line:
+        problem = "the file is binary, but a LIBSVM file is text"
+        fix = "if it is an archive such as .zip or .tar, unpack it first"
+        return data_error(source, f"{problem}; {fix}", "unreadable")
+
     text = token.decode("ascii", "backslashreplace")
     if len(text) > _MAX_QUOTED_CHARACTERS:
         text = text[: _MAX_QUOTED_CHARACTERS - 1] + "…"
@@ -249,6 +259,17 @@ def _parse_number(token: bytes) -> float:
 
 
 def _decompressed(file: BufferedReader) -> BufferedIOBase:
-    if file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+    """Recognize a compressed file by its first bytes, whatever its name is."""
+    start = file.peek(len(_XZ_MAGIC))
+    if start.startswith(_GZIP_MAGIC):
         return gzip.GzipFile(fileobj=file)
+    # Python can be built without bz2 and lzma, so import them only for a file that needs them.
+    if start.startswith(_BZIP2_MAGIC):
+        import bz2
+
+        return bz2.BZ2File(file)
+    if start.startswith(_XZ_MAGIC):
+        import lzma
+
+        return lzma.LZMAFile(file)
     return file

@@ -72,8 +72,26 @@ def read_device_samples(
         device_source = source.replace(DEVICE_ID, str(device))
         # This executes a Python file only if the local option --data names one.
         device_source = load_references({"data": device_source})["data"]
-        samples[device] = arrange(device_source, replace(read(device_source), test=None))
+        raw = replace(read(device_source), test=None)
+        if not private:  # the width of a LIBSVM file can depend on a single sample
+            _check_model_is_wide_enough(device_source, raw, encoding)
+        samples[device] = arrange(device_source, raw)
     return samples
+
+
+def _check_model_is_wide_enough(source: str, samples: Samples, encoding: Encoding) -> None:
+    """Explain surplus unnamed features, whose usual cause is the server's LIBSVM test set."""
+    shape = samples.features.shape[1:]
+    are_unnamed = samples.columns is None and encoding.columns is None
+    if not are_unnamed or len(shape) != 1 or len(encoding.shape) != 1:
+        return
+
+    problem = (
+        f"samples have shape {shape}, but the model expects {encoding.shape}; a LIBSVM file in "
+        "[problem] test omits trailing features that are 0, so if this data is correct, set "
+        f"[problem] shape = [{shape[0]}] on the server"
+    )
+    check_data(shape[0] <= encoding.shape[0], source, problem, "mismatch")
 
 
 def device_column_warnings(problem: SampleData, samples: Mapping[int, Samples]) -> list[Notice]:

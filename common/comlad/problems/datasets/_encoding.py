@@ -234,11 +234,9 @@ class Encoding:
         problem = "the columns have names, so they must be listed in [problem] columns"
         check_data(samples.columns is None, source, problem, "mismatch")
 
+        if len(self.shape) == 1:
+            samples = samples.padded(source, width=self.shape[0])
         features = samples.features
-        if samples.omits_zeros and len(self.shape) == 1:
-            omitted = self.shape[0] - features.shape[1]
-            if omitted > 0:
-                features = np.pad(features, ((0, 0), (0, omitted)))
         problem = f"samples have shape {features.shape[1:]}, but the model expects {self.shape}"
         check_data(features.shape[1:] == self.shape, source, problem, "mismatch")
         return features

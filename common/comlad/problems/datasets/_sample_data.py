@@ -20,6 +20,7 @@ from comlad.problems.datasets._samples import Array, Samples, reading_test_set
 from comlad.problems.datasets._sources import NAMED, read_samples
 from comlad.problems.datasets._splits import SplitKind, split_samples
 from comlad.problems.datasets._table_files import is_table_file, read_private_table
+from comlad.problems.datasets._test_set import with_test_set
 from comlad.rng import RandomStream, server_generator
 
 DEVICES = "devices"  # the value of the key `data` for federated data
@@ -28,6 +29,12 @@ _SOURCE_KEYS = ("data", "label", "owner")
 _SPLIT_KEYS = ("split", "split_among", "alpha", "similarity", "sizes", "held_out", "data_seed")
 _DEFAULT_HELD_OUT_FRACTION = 0.2
 _MAX_CLASSES = 10**6
+
+_HeldOutFraction = Annotated[
+    float,
+    lambda fraction: 0 < fraction < 1,
+    "must be between 0 and 1 (to train on all samples, set test instead)",
+]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +45,7 @@ class SampleData(Validated):
         data: A scikit-learn dataset ("digits", "breast-cancer", "diabetes", "iris" or "wine");
             "fashion-mnist"; a directory of IDX files; a .csv, .tsv, .parquet, .npz or LIBSVM file;
             or FILE.py:FUNCTION. "devices" means federated data, which never leaves the devices.
-            `test` and the keys listed after it require "devices".
+            `columns` and the keys listed after it require "devices".
         label: The label column of a table.
         owner: The column of a table that names each sample's owner, such as a user or a hospital.
             It is not used as a feature.
@@ -59,8 +66,8 @@ class SampleData(Validated):
         similarity: γ, the fraction of samples that split = "similarity" assigns at random.
         sizes: The number of training samples in each subset; surplus samples are dropped (default:
             all samples are used).
-        held_out: The fraction of samples held out for evaluation (default: 0.2, or the dataset's
-            own test set). With "devices", each device that reports metrics holds out this fraction.
+        held_out: The fraction of samples held out for evaluation if there is no test set. With
+            "devices", each device that reports metrics holds out this fraction (default: 0.2).
         standardize: Scale features and regression targets to mean 0 and variance 1 over the
             training samples; constant features become 0. With "devices", the statistics are
             aggregated from the devices, or taken from the test set if the value is "test"
@@ -72,10 +79,11 @@ class SampleData(Validated):
             total weight; with "devices", classes are counted in `test` (default: 1).
         validation: The server's validation set, in any form that `data` accepts, for an aggregator
             such as "validated-weights". It must be separate from the test set.
-        test: The server's test set, in any form that `data` accepts.
+        test: The server's test set, in any form that `data` accepts. If it is set, the server holds
+            out no samples of `data` (default: the dataset's own test set, if it has one).
         columns: The feature columns of the devices' tables (default: the columns of `test`).
-        shape: The shape of one sample, for devices whose data is not a table (default: as in
-            `test`).
+        shape: The shape of one sample, for devices whose data is not a table. Set it if `test` is a
+            LIBSVM file that lacks the last features (default: as in `test`).
         means: The mean of each feature, for standardization (default: see `standardize`).
         deviations: The standard deviation of each feature; 0 disables the feature (default: see
             `standardize`).
@@ -88,7 +96,7 @@ class SampleData(Validated):
     # Keys that are never sent to devices.
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = ("test", "validation")
     # Keys that require federated data.
-    DEVICE_KEYS: ClassVar[tuple[str, ...]] = ("test", "columns", "shape", *SCALE_KEYS)
+    DEVICE_KEYS: ClassVar[tuple[str, ...]] = ("columns", "shape", *SCALE_KEYS)
 
     data: str = "digits"
     label: str = "label"
@@ -99,7 +107,7 @@ class SampleData(Validated):
     alpha: PositiveFloat = 0.5
     similarity: Probability = 0.5
     sizes: tuple[int, ...] | None = None
-    held_out: Annotated[float, lambda x: 0 < x < 1, "must be between 0 and 1"] | None = None
+    held_out: _HeldOutFraction | None = None
     standardize: bool | Literal["test"] | None = None
     data_seed: NonNegativeInt | None = None
     classes: int | tuple[int | str, ...] | None = None
@@ -122,6 +130,8 @@ class SampleData(Validated):
             self._check_scales()
             return
 
+        if self.standardize == "test":
+            raise _conflict("standardize", '= "test" requires data = "devices"; set it to true')
         if not is_table_file(self.data):
             reason = "can only be set if data is a CSV, TSV or Parquet file"
             if self.label != "label":
@@ -265,13 +275,12 @@ class SampleData(Validated):
         Raises:
             ConfigError: The data cannot be read, or cannot be split as configured.
         """
-        samples = self.read(subsets)
-        if self.test is not None:  # only a language model allows `test` with the server's data
-            with reading_test_set():
-                test = self.read_source(self.test)
-            samples = replace(samples, test=(test.features, test.labels))
-
+        samples = self.read_with_test_set(subsets)
         encoding = self._unscaled_encoding(samples)
+        if self.test is not None:
+            with reading_test_set():  # check these labels first, so that an error names their file
+                encoding.arranged_labels(self.test, samples.test_set().labels)
+
         samples = encoding.arranged(self.data, samples)
         data = self.split_into(subsets, seed, samples)
         if self.standardizes(encoding.shape):
@@ -296,9 +305,10 @@ class SampleData(Validated):
         return Data(train, held_out, encoding=encoding, warnings=tuple(warnings))
 
     def _unscaled_encoding(self, samples: Samples) -> Encoding:
-        """The shape, columns and classes of the samples, including their test set."""
+        """The shape, columns and classes of the samples, including the source's own test set."""
         labels = samples.labels
-        if samples.test:
+        # A separate test set adds no classes, because its new labels may be misspelled old ones.
+        if samples.test and self.test is None:
             labels = np.append(labels, samples.test_set().labels)
         return Encoding(
             label=self.label,
@@ -380,6 +390,15 @@ class SampleData(Validated):
         """Return True if numeric labels are used as they are, unless the key `classes` is set."""
         return False
 
+    def read_with_test_set(self, subsets: int) -> Samples:
+        """Like `read`, but with the samples of `test` as the test set if that key is set."""
+        samples = self.read(subsets)
+        if self.test is None:
+            return samples
+        with reading_test_set():
+            test = self.read_source(self.test).test_set()
+            return with_test_set(samples, test, source=self.test, label=self.label)
+
     def read(self, subsets: int) -> Samples:
         """Read the samples of `data` with their original labels.
 
@@ -412,7 +431,7 @@ class SampleData(Validated):
     def split_into(self, subsets: int, seed: int, samples: Samples) -> Data:
         """Split arranged samples into subsets and a held-out set, without scaling them."""
         if samples.test:
-            self._forbid(("held_out",), "cannot be set, because the data includes a test set")
+            self._forbid(("held_out",), "has no effect, because there is a test set; remove it")
 
         data_seed = seed if self.data_seed is None else self.data_seed
         return split_samples(

@@ -18,6 +18,9 @@ Array = NDArray[Any]
 MISSING_VALUES = frozenset(
     {"", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "NULL", "null", "?"}
 )
+# A LIBSVM file is expanded to a dense matrix of at most this size. This excludes the dataset rcv1,
+# whose 47,236 features would need 7.1 GiB.
+_MAX_DENSE_GIB = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +95,27 @@ class Samples:
             return self
         features, labels = self.test
         return replace(self, features=features, labels=labels, owners=None, test=None)
+
+    def padded(self, source: str, width: int) -> "Samples":
+        """Restore the trailing zeros that the file format omits, up to `width` features.
+
+        Raises:
+            ConfigError: The result would be too large. The message blames `source`.
+        """
+        if not self.omits_zeros or self.features.shape[1] >= width:
+            return self
+        height, old_width = self.features.shape
+        features = zero_matrix(source, height, width)
+        features[:, :old_width] = self.features
+        return replace(self, features=features)
+
+
+def zero_matrix(source: str, height: int, width: int) -> Array:
+    """Allocate the float64 features of a sparse source; raises ConfigError if they are too many."""
+    gibibytes = height * width * 8 / 2**30  # a float64 has 8 bytes
+    problem = f"{height} samples of {width} features need {gibibytes:.1f} GiB"
+    check_data(gibibytes <= _MAX_DENSE_GIB, source, f"{problem}; the limit is {_MAX_DENSE_GIB} GiB")
+    return np.zeros((height, width))
 
 
 def data_error(source: str, problem: str, code: ErrorCode = "invalid-value") -> ConfigError:

@@ -1,5 +1,9 @@
+import bz2
 import gzip
+import lzma
+import shutil
 import tracemalloc
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -42,10 +46,11 @@ def test_reads_samples_and_labels(tmp_path: Path) -> None:
     assert samples.features.dtype == np.float64
 
 
-def test_reads_gzip_files(tmp_path: Path) -> None:
+@pytest.mark.parametrize("compress", [gzip.compress, bz2.compress, lzma.compress])
+def test_reads_compressed_files(tmp_path: Path, compress: Callable[[bytes], bytes]) -> None:
     plain = read_libsvm(written(tmp_path, TEXT))
 
-    zipped = read_libsvm(written(tmp_path, gzip.compress(TEXT)))
+    zipped = read_libsvm(written(tmp_path, compress(TEXT)))
 
     assert plain.features.tobytes() == zipped.features.tobytes()
     assert plain.labels.tobytes() == zipped.labels.tobytes()
@@ -137,11 +142,22 @@ ZIPPED = gzip.compress(TEXT * 20)
         ZIPPED[:-8] + b"\0\0\0\0" + ZIPPED[-4:],
         ZIPPED + b"and more",
         b"\x1f\x8b\x07 is another method",
+        bz2.compress(TEXT * 20)[:-9],
+        lzma.compress(TEXT * 20)[:-9],
     ],
-    ids=["header", "cut off", "corrupted", "checksum", "more", "another method"],
+    ids=["header", "cut off", "corrupted", "checksum", "more", "another method", "bzip2", "xz"],
 )
 def test_rejects_a_corrupted_archive(tmp_path: Path, content: bytes) -> None:
     assert "LIBSVM" in error_for(written(tmp_path, content))
+
+
+@pytest.mark.parametrize("kind", ["zip", "tar", "bztar"])
+def test_asks_to_unpack_an_archive_of_several_files(tmp_path: Path, kind: str) -> None:
+    written(tmp_path, TEXT)
+
+    archive = shutil.make_archive(str(tmp_path / "all"), kind, tmp_path, "data")
+
+    assert "unpack it" in error_for(archive)
 
 
 def test_missing_file_is_an_error(tmp_path: Path) -> None:

@@ -194,6 +194,20 @@ def test_libsvm_files_may_lack_the_last_features(write: Write) -> None:
     assert "(4,)" in error_for(problem, write("own", "1 4:5\n"), "mismatch")
 
 
+def test_a_narrow_libsvm_test_set_requires_the_shape(write: Write) -> None:
+    problem = SampleData(data="devices", test=write("test", "1 1:5\n-1 2:7\n"))
+    source = write("own", "1 3:5\n")
+
+    error = error_for(read_test_samples(problem)[0], source, "mismatch")
+    fixed, test, _ = read_test_samples(replace(problem, shape=(3,)))
+
+    assert "[problem] test" in error
+    assert "shape = [3]" in error
+    assert test is not None
+    assert test.features.tolist() == [[5, 0, 0], [0, 7, 0]]
+    assert read_device_data(fixed, source, (0,), 1)["features"].tolist() == [[0, 0, 5]]
+
+
 def test_columns_are_not_used_without_their_names(write: Write) -> None:
     source = write("own.csv", OWN)
 
@@ -248,7 +262,8 @@ def test_the_test_set_of_a_source_is_used_if_it_has_one(tmp_path: Path) -> None:
         ({"test": "x", "classes": (1, "1")}, "invalid-value", "classes"),
         ({"test": "x", "classes": 1}, "invalid-value", "classes"),
         ({"test": "x", "shape": (2,), "means": (1,), "deviations": (1,)}, "mismatch", "deviations"),
-        ({"data": "digits", "test": "x"}, "conflict", "test"),
+        ({"data": "digits", "shape": (2,)}, "conflict", "shape"),
+        ({"data": "digits", "test": "x", "standardize": "test"}, "conflict", "standardize"),
     ],
 )
 def test_keys_must_fit_each_other(keys: dict[str, Any], code: ErrorCode, key: str) -> None:

@@ -1,0 +1,44 @@
+"""Attach a test set from a separate source to the server's training samples."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from comlad.problems.datasets._encoding import Encoding
+from comlad.problems.datasets._samples import Samples, check_data
+
+
+def with_test_set(samples: Samples, test: Samples, *, source: str, label: str) -> Samples:
+    """Give both sets the same features in the same order, and return them as one value.
+
+    Named columns are matched by name. A LIBSVM file does not state its number of features, so it is
+    padded with zeros to the width of the other set. The labels are left as they were read.
+
+    Args:
+        samples: The training samples. Any test set of their own is replaced.
+        test: The test samples.
+        source: The name of the test set's source, for error messages.
+        label: The name of the label column in tables.
+
+    Raises:
+        ConfigError: The test samples do not fit the training samples.
+    """
+    has_only_test_names = test.columns is not None and samples.columns is None
+    problem = "the columns have names, but those of data do not; use the same format for both"
+    check_data(not has_only_test_names, source, problem, "mismatch")
+
+    if test.features.ndim == 2:
+        samples = samples.padded(source, width=test.features.shape[1])
+    layout = Encoding(label=label, shape=samples.features.shape[1:], columns=samples.columns)
+    features = layout.arranged_features(source, test)
+
+    # Only uint8 pixels are divided by 255, so mixing them with floats would mix two scales.
+    has_same_scale = (features.dtype == np.uint8) == (samples.features.dtype == np.uint8)
+    problem = f"the samples are {features.dtype}, but those of data are {samples.features.dtype}"
+    check_data(has_same_scale, source, f"{problem}; save both with the same type", "mismatch")
+
+    test_shape = test.labels.shape[1:]
+    train_shape = samples.labels.shape[1:]
+    problem = f"each label has shape {test_shape}, but those of data have shape {train_shape}"
+    check_data(test_shape == train_shape, source, problem, "mismatch")
+    return replace(samples, test=(features, test.labels))
