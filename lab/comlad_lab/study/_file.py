@@ -205,13 +205,13 @@ class Study(_Settings):
         tables = {"name": self.name, **self.experiment}
         last_tables_with_attackers = tables
         for axis, label in labels_by_axis.items():
-            tables = _with_overrides(tables, self.axes[axis][label])
+            tables = with_overrides(tables, self.axes[axis][label])
             if _subtable(tables, "devices").get("byzantine"):
                 last_tables_with_attackers = tables
 
         if labels in self.chosen:
             _, overrides = self.chosen[labels]
-            tables = _with_overrides(tables, overrides)
+            tables = with_overrides(tables, overrides)
 
         # A label that removes the attackers must not also weaken the defense. Keep the number of
         # tolerated devices from the last version of the experiment that still had attackers.
@@ -248,7 +248,7 @@ class Study(_Settings):
             # Reapply the later axes, so that the result is exactly the experiment that was tuned.
             later_labels = variant[position:]  # `variant` has no label for the tuned axis
             for later_axis, later_label in zip(later_axes, later_labels, strict=True):
-                overrides = _with_overrides(overrides, later_axis[later_label])
+                overrides = with_overrides(overrides, later_axis[later_label])
             chosen[variant] = (label, overrides)
 
         other_axes = {axis: table for axis, table in self.axes.items() if axis != self.tune.axis}
@@ -317,7 +317,7 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
             _subtable(tables, "experiment"), directory, key="[experiment] from"
         )
         if "network" in tables:
-            experiment = _with_overrides(experiment, {"network": _subtable(tables, "network")})
+            experiment = with_overrides(experiment, {"network": _subtable(tables, "network")})
         experiment = changed_tables(experiment, assignments, experiment_directory)
 
         result_tables = tables.get("table")
@@ -412,7 +412,7 @@ def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[di
     path = directory / source
     base = read_toml(path)
     require("from" not in base, key, source, "must be a file that does not use `from` itself")
-    return _with_overrides(base, changes), path.parent
+    return with_overrides(base, changes), path.parent
 
 
 def _table_options(table: Tables, directory: Path) -> TableOptions:
@@ -478,7 +478,7 @@ def require_known(key: str, name: str, known: Collection[str], hint: str = "") -
     require(name in known, key, name, f"must be one of {list(known)}", hint, code="unknown-name")
 
 
-def _with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:
+def with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:
     """Apply overrides: a table with a `kind` replaces the old table; other tables are merged.
 
     `parent` is "script." inside [script], where `kind` is an ordinary setting.
@@ -493,7 +493,7 @@ def _with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[s
         are_tables = isinstance(old, Mapping) and isinstance(change, Mapping)
         if are_tables and not _replaces(parent + key, old, change):
             inner_parent = "script." if key == "script" else parent
-            result[key] = _with_overrides(old, change, inner_parent)
+            result[key] = with_overrides(old, change, inner_parent)
         else:
             result[key] = change
     return result

@@ -23,7 +23,15 @@ from comlad_lab.engines.interrupts import interrupt_on_signals
 from comlad_lab.engines.run import Engine
 from comlad_lab.output.progress import progress_bar
 from comlad_lab.study._federation import check_variants, federation_warnings
-from comlad_lab.study._file import Study, Variant, leaves, require_free_axis_names, require_known
+from comlad_lab.study._file import (
+    Study,
+    Tables,
+    Variant,
+    leaves,
+    require_free_axis_names,
+    require_known,
+    with_overrides,
+)
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._simulator import read_variant
@@ -412,10 +420,23 @@ def _overridden_keys(
         exempt_prefixes.append("devices.byzantine")
 
     for axis, label in variant.labels.items():
-        for key, value in leaves(study.axes[axis][label]):
-            if settings.get(key) != value and not key.startswith(tuple(exempt_prefixes)):
-                yield axis, key
-                break
+        overrides = study.axes[axis][label]
+        undone_keys = [
+            key
+            for key, value in leaves(overrides)
+            if settings.get(key) != value and not key.startswith(tuple(exempt_prefixes))
+        ]
+        if undone_keys and _can_apply(overrides, variant, study):
+            yield axis, undone_keys[0]
+
+
+def _can_apply(overrides: Tables, variant: Variant, study: Study) -> bool:
+    """Return False if the overrides have no meaning for a variant, such as `trim` for the mean."""
+    try:
+        read_variant(with_overrides(variant.tables, overrides), study.directory, study.engine)
+    except ConfigError:
+        return False
+    return True
 
 
 class _StartAttempt(NamedTuple):
