@@ -229,15 +229,20 @@ COMMANDS = (
         "comlad_lab.commands.reproduce:reproduce",
         "reproduce two papers and check their claims",
         "Reproduce figures of the LAD paper or the experiments of the Byz-DM21 paper, and check "
-        "the papers' claims. Writes one directory per report, and the index reproduction.md. "
+        "the papers' claims. Writes one directory per report, and the overview reproduction.md. "
         "Finished runs are reused.",
-        option("figures", "FIGURE", "fig2 to fig6 (LAD), dm21 (Byz-DM21), or all", nargs="+"),
-        option("--rounds", "T", "rounds (default: 5000; 800 for dm21 without --full)", type=int),
-        option("--seeds", "K", "number of seeds (default: 5; 3 for dm21 without --full)", type=int),
+        option(
+            "figures",
+            "FIGURE",
+            "fig2 to fig6, lad (its other claims), dm21 (Byz-DM21), or all",
+            nargs="+",
+        ),
+        option("--rounds", "T", "number of rounds (default: as in each study)", type=int),
+        option("--seeds", "K", "run seeds 0 to K − 1 (default: as in each study)", type=int),
         option("--out", "DIR", "output directory", type=Path, default=Path("out/reproduction")),
         _JOBS,
         flag("--extras", "add curves that are not in the paper"),
-        flag("--full", "run dm21 with all aggregators and compressors; takes hours"),
+        flag("--full", "run fig4 to fig6 ten times as long, and add a tuned dm21; takes hours"),
         _JSON,
         packages=(*STUDY_PACKAGES, "sklearn"),
     ),

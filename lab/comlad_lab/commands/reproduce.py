@@ -1,26 +1,50 @@
 """`comlad reproduce`: reproduce the figures of two papers and check their claims."""
 
 import json
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from comlad.config import require, unknown_name_error
 from comlad.system.files import write_file
-from comlad_lab.output.tables import Table
+from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
 from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_file
-from comlad_lab.study.shipped.lad_theory import fig2, fig3, write_theory
+from comlad_lab.study.shipped import dm21_rates, lad_theory
+from comlad_lab.study.shipped.calculation import Calculation
+from comlad_lab.study.shipped.verdicts import findings_of
 
-_THEORY_FIGURES = {"fig2": fig2, "fig3": fig3}
-_STUDIES_BY_FIGURE: Mapping[str, Sequence[str]] = {
+# The reports of each figure, in the order of the overview. A report is either a calculation or a
+# built-in study.
+_REPORTS_BY_FIGURE: Mapping[str, Sequence[str]] = {
+    "fig2": ["fig2"],
+    "fig3": ["fig3"],
     "fig4": ["fig4"],
     "fig5": ["fig5"],
     "fig6": ["fig6"],
-    "dm21": ["dm21", "dm21-batches", "dm21-rates", "dm21-linear", "dm21-variance", "dm21-redrawn"],
+    "lad": ["lad-trimming", "lad-error", "lad-history"],
+    "dm21": [
+        "dm21",
+        "dm21-step-limit",
+        "dm21-batches",
+        "dm21-neighborhood",
+        "dm21-variance",
+        "dm21-rates",
+        "dm21-linear",
+        "dm21-extended",
+    ],
 }
-FIGURES = (*_THEORY_FIGURES, *_STUDIES_BY_FIGURE)
-_INDEX_TEMPLATE = Path(__file__).with_name("reproduction.md.in")
+REPORTS = tuple(name for names in _REPORTS_BY_FIGURE.values() for name in names)
+_CALCULATIONS: Mapping[str, Callable[[], Calculation]] = {
+    "fig2": lad_theory.fig2,
+    "fig3": lad_theory.fig3,
+    "dm21-rates": dm21_rates.rates,
+}
+
+# --full runs these studies for more rounds, and adds those reports.
+_FULL_ROUNDS = {"fig4": 5000, "fig5": 5000, "fig6": 5000}
+_ONLY_FULL = ("dm21-extended",)
+_MAX_EVALUATIONS = 200
 
 
 def reproduce(
@@ -34,88 +58,94 @@ def reproduce(
     full: bool,
     as_json: bool,
 ) -> None:
-    """Write a report for each figure, and an index page, to `out`.
+    """Write the reports of some figures, and an overview of all reports in `out`.
 
     Args:
-        figures: Names from `FIGURES`, or "all".
+        figures: "fig2" to "fig6", "lad", "dm21" or "all".
         rounds: The number of rounds (default: as in each study).
         seeds: The number of seeds (default: as in each study).
         out: The output directory. Each report gets a subdirectory.
         jobs: The number of parallel runs (default: one per core).
         extras: Whether to run fig6-extended.toml instead of fig6.toml.
-        full: Whether to run dm21-extended.toml instead of dm21.toml.
-        as_json: Whether to print the results as JSON.
-    """
-    known = [*FIGURES, "all"]
-    for name in figures:
-        if name not in known:
-            raise unknown_name_error("figure", name, known)
-    selected = [name for name in FIGURES if name in figures or "all" in figures]
+        full: Whether to run the long version.
+        as_json: Whether to print the findings as JSON.
 
-    assignments = []
-    # This does not affect the studies that measure convergence rates, whose axes set the rounds.
+    Raises:
+        ConfigError: A figure is unknown, or an option is out of range.
+    """
+    names = select_reports(figures, full=full)
     if rounds is not None:
         require(20 <= rounds < 2**32, "--rounds", rounds, "must be between 20 and 2^32 − 1")
-        assignments = [f"rounds={rounds}", f"evaluation.every={max(1, rounds // 200)}"]
-    changes = Changes(assignments, seeds=seeds)
+    if seeds is not None:
+        require(seeds >= 1, "--seeds", seeds, "must be at least 1")
     options = RunOptions(jobs=jobs, hidden=as_json)
 
-    results = []
-    for name in selected:
-        if name in _THEORY_FIGURES:
-            figure = _THEORY_FIGURES[name]()
-            results.append(write_theory(figure, out / name, is_quiet=as_json))
-            continue
-
-        is_extended = (name == "fig6" and extras) or (name == "dm21" and full)
-        studies = {}
-        claims = []
-        for file in study_files(name, is_extended=is_extended):
-            study = _complete(file, changes, options, out)
-            claims += study.pop("claims")
-            studies[study["name"]] = study
-        results.append({"figure": name, "claims": claims, "studies": studies})
-
-    write_file(out / "reproduction.md", index_page(out))
-    print(json.dumps(results, indent=2) if as_json else out / "reproduction.md")
-
-
-def index_page(out: Path) -> str:
-    """The page that links to the reports in `out`, including those from earlier calls."""
-    names = list(_THEORY_FIGURES)
-    for figure in _STUDIES_BY_FIGURE:
-        files = study_files(figure, is_extended=False) + study_files(figure, is_extended=True)
-        names += dict.fromkeys(file.stem for file in files)
-
-    rows = []
+    entries = []
     for name in names:
-        page = out / name / f"{name}.md"
-        if not page.exists():
-            continue
-        text = page.read_text("utf-8")
-        title = text.partition("\n")[0].removeprefix("# ")
-        summary = re.search(r"^(\d+ of \d+) claims hold", text, re.MULTILINE)
-        paper = "LAD" if name.startswith("fig") else "Byz-DM21"
-        rows.append([paper, f"[{title}]({name}/{name}.md)", summary[1] if summary else "–"])
+        if name in _CALCULATIONS:
+            entry = _calculate(name, out / name, is_quiet=as_json)
+        else:
+            file = study_file("fig6-extended" if extras and name == "fig6" else name)
+            changes = study_changes(name, rounds=rounds, seeds=seeds, full=full)
+            entry = _run_study(file, changes, options, out / name)
+        save_entry(entry, out)
+        entries.append(entry)
 
-    table = Table(["paper", "report", "claims that hold"], rows, text_columns=2)
-    return _INDEX_TEMPLATE.read_text("utf-8").format(table=table.to_markdown())
-
-
-def study_files(figure: str, is_extended: bool) -> list[Path]:
-    """Return the study files of a figure. With `is_extended`, the first is its larger version."""
-    first, *others = _STUDIES_BY_FIGURE[figure]
-    if is_extended:
-        first = f"{first}-extended"
-    return [study_file(name) for name in (first, *others)]
+    overview = out / "reproduction.md"
+    write_file(overview, overview_page(out, REPORTS))
+    print(json.dumps(msgspec.to_builtins(entries), indent=2) if as_json else overview)
 
 
-def _complete(file: Path, changes: Changes, options: RunOptions, out: Path) -> dict[str, Any]:
-    """Complete a study and write its report; return its results as JSON."""
+def select_reports(figures: Sequence[str], *, full: bool) -> list[str]:
+    """Return the names of the figures' reports; raises ConfigError for an unknown figure."""
+    known = [*_REPORTS_BY_FIGURE, "all"]
+    for figure in figures:
+        if figure not in known:
+            raise unknown_name_error("figure", figure, known)
+
+    names: list[str] = []
+    for figure, reports in _REPORTS_BY_FIGURE.items():
+        if figure in figures or "all" in figures:
+            names += reports
+    return [name for name in names if full or name not in _ONLY_FULL]
+
+
+def study_changes(name: str, *, rounds: int | None, seeds: int | None, full: bool) -> Changes:
+    """Translate the command's options into the overrides of one study."""
+    if rounds is None and full:
+        rounds = _FULL_ROUNDS.get(name)
+    if rounds is None:
+        return Changes(seeds=seeds)
+
+    every = max(1, rounds // _MAX_EVALUATIONS)
+    return Changes([f"rounds={rounds}", f"evaluation.every={every}"], seeds=seeds)
+
+
+def _calculate(name: str, directory: Path, is_quiet: bool) -> ReportEntry:
+    calculation = _CALCULATIONS[name]()
+    calculation.write(directory)
+    if not is_quiet:
+        calculation.print()
+    return ReportEntry(
+        name=name,
+        title=calculation.title,
+        conditions="exact calculation",
+        findings=tuple(calculation.findings),
+    )
+
+
+def _run_study(file: Path, changes: Changes, options: RunOptions, directory: Path) -> ReportEntry:
     study = changes.read(file)
-    directory = out / study.name
     report = Report(complete_study(study, directory, options), changes.command(file))
     report.write(directory)
     if not options.hidden:
         report.print(directory)
-    return report.to_json(curves=False)
+
+    noun = "seed" if len(study.seeds) == 1 else "seeds"
+    seeds = ", ".join(map(str, study.seeds))
+    return ReportEntry(
+        name=study.name,
+        title=study.title,
+        conditions=f"{study.experiment['rounds']:,} rounds, {noun} {seeds}",
+        findings=tuple(findings_of(report.claims)),
+    )

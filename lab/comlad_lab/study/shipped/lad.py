@@ -1,277 +1,419 @@
-"""The LAD paper's claims about Figures 4 to 6. Where it gives no criterion, we state our own.
+"""The LAD paper's claims about its experiments, and our own observations.
 
 The paper is by Li, Allouah, Guerraoui, Skoglund and Xiao (arXiv 2603.28780). The labels follow its
 figures: VA is vanilla averaging, CWTM the coordinate-wise trimmed mean, NNM nearest-neighbor
 mixing, and TGN thresholding on gradient norms. The prefix "Com-" marks a method that compresses.
 The load d is the number of data subsets per device, and σ_H sets the heterogeneity of the data.
 
-Each `_REASON` is an explanation that the report shows if a comparison fails.
+The paper states no number of rounds T. We therefore compare the *loss reduction* F(x_0) − F(x_T),
+whose ratios depend much less on T than those of the losses. The paper states no criteria either, so
+all limits here are ours. They were fixed before the published seeds were run.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.coding import CODINGS
-from comlad_lab.study._claims import Claim, Comparison
+from comlad_lab.study._claims import Comparison
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
+from comlad_lab.study.shipped.dm21 import final_gradient
+from comlad_lab.study.shipped.verdicts import CheckedStatement, Statement, untestable
 
-# Figure 4.
-_LAD_METHODS = [f"LAD-CWTM, d = {load}" for load in (5, 10, 20)]
-_LAD_NNM_METHODS = [f"LAD-CWTM-NNM, d = {load}" for load in (5, 10, 20)]
-_ROBUST_METHODS = ["CWTM", "CWTM-NNM", *_LAD_METHODS, *_LAD_NNM_METHODS]
-_TRIM_TOO_SMALL_REASON = (
-    "Derived: trimming 10 of 100 values at each end keeps 10 of the 20 Byzantine values. Even at "
-    "d = N, where every honest vector is the true mean, the result is (70 − 2·10)/80 = 0.625 times "
-    "the true mean."
-)
-_NNM_WEIGHTS_REASON = (
-    "Measured at initialization: with d = 1, the 20 largest gradients account for about two "
-    "thirds of the sum of squared norms. Compared with the mean, NNM gives them less than half "
-    "the weight, and all other gradients 1.25 times the weight."
-)
+Checks = Iterator[CheckedStatement]
 
-# Figure 5.
-_LOW_HETEROGENEITY = "σ_H = 0"
-_HIGH_HETEROGENEITY = "σ_H = 0.1"
-_RULES = ("CWTM", "CWTM-NNM")
-_HETEROGENEITY_REASON = (
-    "Derived: the subsets differ at σ_H = 0 too, since each has its own model x̂_k. σ_H = 0.1 only "
-    "scales the labels of subset k by √(1 + k/10), 1.05 to 3.3."
-)
+_in_paper = partial(Statement, paper="LAD")
+_about_fig4 = partial(_in_paper, place="Sec. VII-A, Fig. 4")
+_about_fig5 = partial(_in_paper, place="Sec. VII-A, Fig. 5")
+_about_fig6 = partial(_in_paper, place="Sec. VII-B, Fig. 6")
 
-# Figure 6.
-_VA = "Com-VA"
-_TGN = "Com-TGN"
-_CWTM = "Com-CWTM"
-_NNM = "Com-CWTM-NNM"
-_LAD = "Com-LAD-CWTM"
-_LAD_NNM = "Com-LAD-CWTM-NNM"
-_SUPPRESSION_REASON = (
-    "Measured at initialization: with d = 1, NNM and TGN suppress honest devices with large "
-    "gradients. TGN drops about half of the honest gradients that are among the 20 largest."
-)
-_SPARSE_TRIM_REASON = (
-    "Derived: with 30 of 100 coordinates sent, a coordinate has about 30 values and 70 zeros, so "
-    "trimming 10 at each end removes most of the values sent. Measured at initialization: the "
-    "expected step of Com-CWTM is a smaller multiple of the true mean than that of Com-VA."
+UNTESTABLE = (
+    untestable(
+        _about_fig6("Com-TGN beats Com-LAD-CWTM because its rule suits compressed vectors better"),
+        "The paper gives no measure of how well a rule suits them.",
+    ),
+    untestable(
+        _in_paper("The additional computation is negligible", place="Sec. VII-B"),
+        "With d = 3 a device computes three times as many gradients, and the paper names no "
+        "workload or limit.",
+    ),
 )
 
 
-def fig4_claims(results: StudyResults) -> Iterator[Claim]:
+def fig4_claims(results: StudyResults) -> Checks:
     """The claims about LAD without compression, compared with robust aggregation and DRACO."""
-    losses = Losses(results)
-    below = losses.below
-    yield Claim("The attack increases the loss of VA", below("no attack", "VA"))
-    yield _mean_is_worst(
-        losses,
-        mean_method="VA",
-        others=[*_ROBUST_METHODS, "DRACO"],
-        attackers=20,
-        reasons={"CWTM": _TRIM_TOO_SMALL_REASON, "CWTM-NNM": _NNM_WEIGHTS_REASON},
-    )
-
-    yield Claim(
-        "LAD-CWTM has a lower loss than CWTM", *(below(name, "CWTM") for name in _LAD_METHODS)
-    )
-    yield Claim(
-        "The loss of LAD-CWTM falls as d grows",
-        *(below(larger, smaller) for smaller, larger in pairwise(_LAD_METHODS)),
-    )
-    yield Claim(
-        "LAD-CWTM-NNM has a lower loss than CWTM-NNM",
-        *(below(name, "CWTM-NNM") for name in _LAD_NNM_METHODS),
-    )
-    yield Claim(
-        "LAD-CWTM-NNM has a lower loss than LAD-CWTM",
-        *(below(nnm, plain) for nnm, plain in zip(_LAD_NNM_METHODS, _LAD_METHODS, strict=True)),
-    )
-
-    yield Claim(
-        "DRACO has the lowest loss of all methods",
-        *(below("DRACO", name) for name in ["VA", *_ROBUST_METHODS]),
-    )
-    yield Claim(
-        "DRACO removes the attack completely (criterion: its loss matches the no-attack loss "
-        "to a relative error below 10⁻⁶)",
-        losses.same("DRACO", "no attack", tolerance=1e-6),
-    )
-    for name, variant, reason in (
-        ("LAD-CWTM-NNM, d = 20", "NNM", ""),
-        ("LAD-CWTM, d = 20", "without NNM", _TRIM_TOO_SMALL_REASON),
-    ):
-        yield Claim(
-            f"LAD with d = 20 and {variant} is very close to DRACO (criterion: at least 90 % of "
-            "DRACO's loss reduction)",
-            losses.missing_decrease(name, "DRACO", fraction=0.1, reason=reason),
-        )
-    yield Claim(
-        "A device computes 41 gradients with DRACO and half as many with LAD at d = 20 (criterion: "
-        "45 to 55 % of them)",
-        Comparison("|d of LAD / d of DRACO − 0.5|", _load_difference(results), limit=0.05),
-    )
+    return _for_each_reading(results, _fig4_claims)
 
 
-def fig5_claims(results: StudyResults) -> Iterator[Claim]:
+def fig5_claims(results: StudyResults) -> Checks:
     """The claims about LAD's advantage at two levels of heterogeneity."""
-    losses = Losses(results)
-
-    def ratio(rule: str, heterogeneity: str) -> NDArray[np.float64]:
-        return losses.final[heterogeneity, f"LAD-{rule}"] / losses.final[heterogeneity, rule]
-
-    def difference(rule: str, heterogeneity: str) -> NDArray[np.float64]:
-        return losses.final[heterogeneity, rule] - losses.final[heterogeneity, f"LAD-{rule}"]
-
-    def by_ratio(rule: str) -> Comparison:
-        what = f"LAD-{rule} / {rule} at 0.1, divided by its value at 0"
-        return Comparison(
-            what,
-            ratio(rule, _HIGH_HETEROGENEITY) / ratio(rule, _LOW_HETEROGENEITY),
-            reason=_HETEROGENEITY_REASON,
-        )
-
-    def by_difference(rule: str) -> Comparison:
-        what = f"({rule} − LAD-{rule}) at 0 minus its value at 0.1, over the initial loss"
-        change = difference(rule, _LOW_HETEROGENEITY) - difference(rule, _HIGH_HETEROGENEITY)
-        return Comparison(what, change / losses.initial[_HIGH_HETEROGENEITY, rule], limit=0.0)
-
-    for heterogeneity in (_LOW_HETEROGENEITY, _HIGH_HETEROGENEITY):
-        yield Claim(
-            f"LAD has a lower loss than the same aggregator without redundancy at {heterogeneity}",
-            *(Comparison(f"LAD-{rule} / {rule}", ratio(rule, heterogeneity)) for rule in _RULES),
-        )
-    for criterion, compare in (
-        ("ratio of losses, the distance on a logarithmic axis", by_ratio),
-        ("difference of losses, the distance on a linear axis", by_difference),
-    ):
-        text = f"LAD's advantage is larger at σ_H = 0.1 than at 0 (criterion: {criterion})"
-        yield Claim(text, *(compare(rule) for rule in _RULES))
+    return _for_each_reading(results, _fig5_claims)
 
 
-def fig6_claims(results: StudyResults) -> Iterator[Claim]:
+def fig6_claims(results: StudyResults) -> Checks:
     """The claims about Com-LAD, compared with the baselines that also compress."""
-    losses = Losses(results)
-    below = losses.below
-    yield _mean_is_worst(
-        losses,
-        mean_method=_VA,
-        others=[_CWTM, _NNM, _TGN, _LAD, _LAD_NNM],
-        attackers=30,
-        reasons={_NNM: _SUPPRESSION_REASON, _TGN: _SUPPRESSION_REASON, _CWTM: _SPARSE_TRIM_REASON},
+    return _for_each_reading(results, _fig6_claims)
+
+
+def _for_each_reading(results: StudyResults, check: Callable[[StudyResults], Checks]) -> Checks:
+    """Check the claims under each reading of the paper's trimming parameter, 0.1."""
+    readings = list(results.study.axes["trimming"])
+    by_reading = [check(results.where(trimming=reading)) for reading in readings]
+    for claims in zip(*by_reading, strict=True):
+        for reading, claim in zip(readings, claims, strict=True):
+            yield claim.under_reading(reading)
+
+
+def _fig4_claims(results: StudyResults) -> Checks:
+    reductions = Reductions(results)
+    share = reductions.share
+    plain = [f"LAD-CWTM, d = {load}" for load in (5, 10, 20)]
+    mixed = [f"LAD-CWTM-NNM, d = {load}" for load in (5, 10, 20)]
+
+    yield CheckedStatement(
+        _about_fig4(
+            "The attack degrades VA significantly",
+            criterion="it loses a quarter of its loss reduction",
+        ),
+        share("VA", "no attack", limit=0.75),
+        evidence="VA keeps {0} of its loss reduction.",
     )
-    for better, worse in ((_LAD_NNM, _LAD), (_LAD, _CWTM), (_LAD_NNM, _NNM)):
-        yield Claim(f"{better} has a lower loss than {worse}", below(better, worse))
-
-    with_nnm = losses.ratio(_LAD_NNM, _NNM)
-    without_nnm = losses.ratio(_LAD, _CWTM)
-    yield Claim(
-        "Redundancy helps more with NNM than without (criterion: ratio of losses)",
-        Comparison(f"({_LAD_NNM} / {_NNM}) / ({_LAD} / {_CWTM})", with_nnm / without_nnm),
+    yield CheckedStatement(
+        _about_fig4("LAD-CWTM beats CWTM"),
+        *(share("CWTM", name) for name in plain),
+        evidence="CWTM achieves {0} of the reduction of LAD-CWTM with d = 5.",
     )
-    yield Claim(
-        "Even d = 3 yields significant gains (criterion: the loss reduction is at least 25 % "
-        "larger than without redundancy)",
-        losses.less_decrease(_CWTM, _LAD, fraction=0.8),
-        losses.less_decrease(_NNM, _LAD_NNM, fraction=0.8),
+    yield CheckedStatement(
+        _about_fig4("The gain of LAD-CWTM grows with d"),
+        *(share(smaller, larger) for smaller, larger in pairwise(plain)),
+        evidence="d = 5 achieves {0} of the reduction of d = 10, which achieves {1} of d = 20.",
     )
-
-    yield Claim(
-        "Com-TGN has a slightly lower loss than Com-LAD-CWTM (criterion: by at most 5 %)",
-        below(_TGN, _LAD, reason=_SUPPRESSION_REASON),
-        below(_LAD, _TGN, factor=1.05),
+    yield CheckedStatement(
+        _about_fig4("LAD-CWTM-NNM beats CWTM-NNM"),
+        *(share("CWTM-NNM", name) for name in mixed),
+        evidence="CWTM-NNM achieves {0} of the reduction of LAD-CWTM-NNM with d = 5.",
     )
-    yield Claim("Com-LAD-CWTM-NNM has a lower loss than Com-TGN", below(_LAD_NNM, _TGN))
-    yield Claim(
-        "Order of losses: Com-LAD-CWTM-NNM < Com-TGN < Com-LAD-CWTM < Com-CWTM",
-        below(_LAD_NNM, _TGN),
-        below(_TGN, _LAD, reason=_SUPPRESSION_REASON),
-        below(_LAD, _CWTM),
+    yield CheckedStatement(
+        _about_fig4("LAD-CWTM-NNM beats LAD-CWTM", criterion="for each d"),
+        *(share(without, with_nnm) for without, with_nnm in zip(plain, mixed, strict=True)),
+        evidence="Without NNM, LAD achieves at most {largest} of its reduction with NNM.",
     )
 
-
-def _mean_is_worst(
-    losses: "Losses",
-    mean_method: str,
-    others: Sequence[str],
-    attackers: int,
-    reasons: Mapping[str, str],
-) -> Claim:
-    """Return the claim that plain averaging has the highest loss.
-
-    Args:
-        losses: The losses of all methods.
-        mean_method: The label of the method that averages.
-        others: The labels of the methods that should have a lower loss.
-        attackers: The number of Byzantine devices, out of 100.
-        reasons: Maps a method to an additional explanation of why its comparison may fail.
-    """
-    common_reason = (
-        f"Derived: with {attackers} of 100 vectors multiplied by −2, the expected mean is "
-        f"({100 - attackers} − 2·{attackers})/100 = {(100 - 3 * attackers) / 100} times the true "
-        "mean: the loss still falls, but slowly."
+    yield CheckedStatement(
+        _about_fig4("DRACO is the best method"),
+        *(share(name, "DRACO") for name in ("VA", "CWTM", "CWTM-NNM", *plain, *mixed)),
+        evidence="The next best method achieves {largest} of its reduction.",
     )
-    comparisons = []
-    for method in others:
-        reason = f"{common_reason} {reasons[method]}" if method in reasons else common_reason
-        comparisons.append(losses.below(method, mean_method, reason=reason))
-    return Claim(f"{mean_method} has the highest loss of all methods", *comparisons)
+    yield CheckedStatement(
+        _about_fig4("DRACO removes the attack completely", criterion="a difference below 10⁻⁶"),
+        reductions.difference("DRACO", "no attack", limit=1e-6),
+        evidence="Its reduction differs by a fraction of {0} from that without an attack.",
+    )
+    yield CheckedStatement(
+        _about_fig4(
+            "LAD with d = 20 is very close to DRACO",
+            criterion="a gap below 10 % with NNM; the paper names no variant",
+        ),
+        reductions.gap(mixed[-1], "DRACO", limit=0.1),
+        evidence="With NNM, it misses {0} of DRACO's reduction.",
+    )
+    yield CheckedStatement(
+        _about_fig4(
+            "LAD with d = 20 needs only half of DRACO's computation", criterion="below 55 %"
+        ),
+        Comparison("gradients of LAD / DRACO", _load_ratio(results, plain[-1], "DRACO"), 0.55),
+        evidence="It computes {0} times as many gradients.",
+    )
+
+    yield CheckedStatement(
+        Statement(
+            "Without NNM, LAD with d = 20 is not close to DRACO", criterion="a gap above 10 %"
+        ),
+        share(plain[-1], "DRACO", limit=0.9),
+        evidence="It achieves {0} of DRACO's reduction.",
+    )
+    yield CheckedStatement(
+        Statement("In Figure 4, plain averaging beats CWTM-NNM without redundancy"),
+        share("CWTM-NNM", "VA"),
+        evidence="CWTM-NNM achieves {0} of VA's reduction.",
+    )
 
 
-def _load_difference(results: StudyResults) -> np.ndarray:
-    """How far the ratio of LAD's load to DRACO's is from one half, repeated for each seed."""
+def _fig5_claims(results: StudyResults) -> Checks:
+    low = Reductions(results.where(heterogeneity="σ_H = 0"))
+    high = Reductions(results.where(heterogeneity="σ_H = 0.1"))
+    rules = ("CWTM", "CWTM-NNM")
 
-    def load(table: Mapping[str, object]) -> int:
-        coding = CODINGS.read(table)
-        tasks, permutation = coding.draw(100, np.random.default_rng(0))
-        return int(coding.subsets(tasks, permutation).shape[1])
+    def lead(reductions: Reductions, rule: str) -> NDArray[np.float64]:
+        return reductions.of[f"LAD-{rule}"] - reductions.of[rule]
 
-    lad = load({"kind": "cyclic", "load": 20})
-    draco = load(results.study.axes["method"]["DRACO"]["coding"])
-    return np.full(len(results.study.seeds), abs(lad / draco - 0.5))
+    def lead_ratio(rule: str) -> NDArray[np.float64]:
+        return _ratio(lead(low, rule), lead(high, rule))
+
+    def relative_growth(rule: str) -> NDArray[np.float64]:
+        return low.initial[rule] / high.initial[rule] / lead_ratio(rule)
+
+    yield CheckedStatement(
+        _about_fig5("LAD beats the same aggregator without redundancy at σ_H = 0 and 0.1"),
+        *(level.share(rule, f"LAD-{rule}") for level in (low, high) for rule in rules),
+        evidence="The aggregator alone achieves at most {largest} of LAD's reduction.",
+    )
+    yield CheckedStatement(
+        _about_fig5(
+            "LAD's advantage is larger at σ_H = 0.1 than at 0", criterion="the difference of losses"
+        ),
+        *(Comparison(f"lead over {rule}, at 0 / at 0.1", lead_ratio(rule)) for rule in rules),
+        evidence="Its lead at σ_H = 0 is at most {largest} of its lead at 0.1.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "In Figure 5, LAD's advantage grows mostly because σ_H scales all losses",
+            criterion="relative to the initial loss, it grows by less than half",
+        ),
+        *(
+            Comparison(f"relative lead over {rule}, at 0.1 / at 0", relative_growth(rule), 1.5)
+            for rule in rules
+        ),
+        evidence="Relative to the initial loss, the lead changes by a factor of at most {largest}.",
+    )
 
 
-def relative_loss(run: RunResult) -> float:
-    """F(x_T) / F(x_0)."""
+def _fig6_claims(results: StudyResults) -> Checks:
+    reductions = Reductions(results)
+    share = reductions.share
+    va = "Com-VA"
+    tgn = "Com-TGN"
+    cwtm = "Com-CWTM"
+    nnm = "Com-CWTM-NNM"
+    lad = "Com-LAD-CWTM"
+    lad_nnm = "Com-LAD-CWTM-NNM"
+
+    def lead(better: str, worse: str) -> NDArray[np.float64]:
+        return reductions.of[better] - reductions.of[worse]
+
+    bits = results.each("payload_bits")[lad]
+    yield CheckedStatement(
+        _in_paper("Com-LAD reduces the communication overhead", place="Abstract, Sec. V"),
+        Comparison("uplink payload / dense float32", bits / 32),
+        evidence="The uplink payload is {0} of dense float32, but the downlink is not compressed.",
+    )
+    yield CheckedStatement(
+        _about_fig6("Com-VA is the worst method"),
+        *(share(va, name) for name in (cwtm, nnm, tgn, lad, lad_nnm)),
+        evidence="Com-VA achieves {0} times the reduction of Com-CWTM.",
+    )
+    for better, worse in ((lad_nnm, lad), (lad, cwtm)):
+        yield CheckedStatement(
+            _about_fig6(f"{better} beats {worse}"),
+            share(worse, better),
+            evidence=f"{worse} achieves {{0}} of its reduction.",
+        )
+    yield CheckedStatement(
+        _about_fig6("Redundancy gains more with NNM", criterion="the difference of losses"),
+        Comparison("gain without / with NNM", _ratio(lead(lad, cwtm), lead(lad_nnm, nnm))),
+        evidence="The gain without NNM is {0} of the gain with NNM.",
+    )
+    yield CheckedStatement(
+        _about_fig6(
+            "Com-TGN is slightly better than Com-LAD-CWTM",
+            criterion="better, but by less than Com-LAD-CWTM-NNM beats Com-TGN",
+        ),
+        share(lad, tgn),
+        Comparison("lead of TGN / lead over TGN", _ratio(lead(tgn, lad), lead(lad_nnm, tgn))),
+        evidence="Com-LAD-CWTM achieves {0} of Com-TGN's reduction, and this gap is {1} times "
+        "Com-TGN's gap to Com-LAD-CWTM-NNM.",
+    )
+    yield CheckedStatement(
+        _about_fig6("Com-LAD-CWTM-NNM clearly beats Com-TGN", criterion="by more than 10 %"),
+        share(tgn, lad_nnm, limit=0.9),
+        evidence="Com-TGN achieves {0} of its reduction.",
+    )
+    yield CheckedStatement(
+        _about_fig6("Even d = 3 yields significant gains", criterion="d = 1 achieves below 80 %"),
+        share(cwtm, lad, limit=0.8),
+        share(nnm, lad_nnm, limit=0.8),
+        evidence="d = 1 achieves at most {largest} of the reduction of d = 3.",
+    )
+
+
+def trimming_claims(results: StudyResults) -> Checks:
+    """Our explanations of Figures 4 and 6. Each experiment changes the cause that it names."""
+    reductions = Reductions(results)
+    share = reductions.share
+
+    yield CheckedStatement(
+        Statement(
+            "Too little trimming does not explain LAD-CWTM's gap to DRACO at d = 20",
+            criterion="a gap above 10 % remains if all 20 attackers can be trimmed",
+        ),
+        share("d = 20, trim 10", "no attack", limit=0.9),
+        share("d = 20, trim 20", "no attack", limit=0.9),
+        evidence="Trimming 20 values instead of 10 at each end changes its share of the reduction "
+        "from {0} to {1}.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "The gap arises because the attackers' values lie within the spread of the honest ones",
+            criterion="with 20 values trimmed, it halves at d = 90, is below 1 % at d = N, where "
+            "the honest values agree, and is below 5 % without attackers",
+        ),
+        Comparison(
+            "gap at d = 90 / at d = 20",
+            _ratio(
+                reductions.gap("d = 90, trim 20", "no attack").values,
+                reductions.gap("d = 20, trim 20", "no attack").values,
+            ),
+            limit=0.5,
+        ),
+        reductions.gap("d = 100, trim 20", "no attack", limit=0.01),
+        reductions.gap("d = 20, trim 20, no attack", "no attack", limit=0.05),
+        evidence="With 20 values trimmed, the gap at d = 90 is {0} times that at d = 20, and it is "
+        "{1} at d = N and {2} without attackers.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "In Figure 6, trimming 10 values at each end loses to averaging only because the "
+            "vectors are sparse",
+            criterion="it wins without compression",
+        ),
+        share("30 attackers, mean", "30 attackers, trim 10"),
+        evidence="Without compression, averaging achieves {0} of the trimmed mean's reduction.",
+    )
+
+
+def error_claims(results: StudyResults) -> Checks:
+    """The claims about the error that remains after training has converged."""
+    final = results.each(final_gradient)
+    halfway = results.until(results.rounds / 2).each(final_gradient)
+    initial = results.each(lambda run: run.metrics["gradient_norm"][0] ** 2)
+    low = "σ = 0.3"
+    high = "σ = 1"
+
+    def error_ratio(smaller: tuple[str, str], larger: tuple[str, str], limit: float) -> Comparison:
+        what = f"‖∇F‖² at {', '.join(smaller)} / at {', '.join(larger)}"
+        return Comparison(what, final[smaller] / final[larger], limit)
+
+    yield CheckedStatement(
+        _in_paper(
+            "Robust aggregation alone leaves an error that does not diminish, and that grows with "
+            "the heterogeneity",
+            criterion="it falls by less than a third in the second half of the run",
+            place="Abstract, Sec. I",
+        ),
+        Comparison("‖∇F‖² at T/2 / at T", halfway[high, "d = 1"] / final[high, "d = 1"], 1.5),
+        error_ratio((low, "d = 1"), (high, "d = 1"), limit=1.0),
+        evidence="‖∇F‖² is {0} times as large halfway as at the end, and {1} times as large with "
+        "σ = 0.3 as with σ = 1.",
+    )
+    yield CheckedStatement(
+        _in_paper(
+            "LAD has a significantly lower solution error",
+            criterion="at most half, from d = 3",
+            place="Abstract",
+        ),
+        *(error_ratio((high, load), (high, "d = 1"), limit=0.5) for load in ("d = 3", "d = 10")),
+        evidence="Compared with d = 1, the final ‖∇F‖² is {0} times as large at d = 3, and {1} "
+        "times at d = 10.",
+    )
+    yield CheckedStatement(
+        _in_paper(
+            "With d = N, LAD converges to the optimum despite the attack",
+            criterion="‖∇F‖² falls by a factor of 10¹⁰",
+            place="Sec. VI",
+        ),
+        Comparison("final / initial ‖∇F‖²", final[high, "d = 20"] / initial[high, "d = 20"], 1e-10),
+        evidence="‖∇F‖² falls to {0} of its initial value.",
+    )
+
+
+def history_claims(results: StudyResults) -> Checks:
+    """The claims about Byzantine devices that are redrawn in every round."""
+    final = results.each(final_gradient)
+    attacks = list(results.study.axes["attack"])
+
+    def ratio(better: str, worse: str, attack: str, devices: str) -> NDArray[np.float64]:
+        return final[better, attack, devices] / final[worse, attack, devices]
+
+    stateless = "Com-LAD"
+    stateful = "Byz-VR-DM21 + LAD"
+    when_redrawn = [ratio(stateless, stateful, attack, "redrawn") for attack in attacks]
+    when_fixed = [ratio(stateful, stateless, attack, "fixed") for attack in attacks]
+    yield CheckedStatement(
+        _in_paper(
+            "Methods that use a device's history fail if the Byzantine devices change",
+            criterion="one such method beats Com-LAD under all three attacks if the devices are "
+            "fixed, but loses under some attack if they are redrawn",
+            place="Sec. VII-B",
+        ),
+        Comparison(f"‖∇F‖² of {stateful} / {stateless}, fixed", np.max(when_fixed, axis=0)),
+        Comparison(f"‖∇F‖² of {stateless} / {stateful}, redrawn", np.min(when_redrawn, axis=0)),
+        evidence=f"With fixed attackers, {stateful} has at most {{0}} of {stateless}'s ‖∇F‖², and "
+        f"under the worst redrawn attack, {stateless} has {{1}} times the ‖∇F‖² of {stateful}.",
+    )
+    yield CheckedStatement(
+        Statement("Against weak attacks, history helps even if the Byzantine devices change"),
+        *(
+            Comparison(
+                f"‖∇F‖² of {stateful} / {stateless}, {attack}, redrawn",
+                ratio(stateful, stateless, attack, "redrawn"),
+            )
+            for attack in ("SF", "ALIE")
+        ),
+        evidence=f"{stateful} has {{0}} of {stateless}'s ‖∇F‖² under SF, and {{1}} under ALIE.",
+    )
+
+
+def loss_reduction(run: RunResult) -> float:
+    """The loss reduction 1 − F(x_T) / F(x_0)."""
     losses = run.metrics["loss"]
-    return losses[-1] / losses[0]
+    return 1 - losses[-1] / losses[0]
 
 
-class Losses:
-    """The initial and final losses of a study's methods, and seed-by-seed comparisons of them."""
+class Reductions:
+    """The loss reductions of a study's methods, and seed-by-seed comparisons of them.
+
+    Attributes:
+        initial: Maps each method to F(x_0), of shape (seeds,).
+        of: Maps each method to F(x_0) − F(x_T), of shape (seeds,). It is −∞ if the run diverged.
+    """
 
     def __init__(self, results: StudyResults) -> None:
-        self.final = results.each("loss")
         self.initial = results.each(lambda run: run.metrics["loss"][0])
+        increases = results.each(lambda run: run.metrics["loss"][-1] - run.metrics["loss"][0])
+        self.of = {method: -increase for method, increase in increases.items()}
 
-    def ratio(self, numerator: str, denominator: str) -> NDArray[np.float64]:
-        return self.final[numerator] / self.final[denominator]
+    def share(self, method: str, reference: str, limit: float = 1.0) -> Comparison:
+        """Check that `method` achieves less than `limit` times the reduction of `reference`."""
+        return Comparison(f"{method} / {reference}", self._share(method, reference), limit)
 
-    def below(self, better: str, worse: str, reason: str = "", factor: float = 1.0) -> Comparison:
-        """Check that the final loss of `better` is below `factor` times that of `worse`."""
-        return Comparison(f"{better} / {worse}", self.ratio(better, worse), factor, reason)
+    def gap(self, method: str, reference: str, limit: float = 1.0) -> Comparison:
+        """Check that `method` misses less than `limit` times the reduction of `reference`."""
+        return Comparison(f"1 − {method} / {reference}", 1 - self._share(method, reference), limit)
 
-    def same(self, method: str, target: str, tolerance: float) -> Comparison:
-        """Check that two final losses agree up to a relative tolerance."""
-        difference = np.abs(self.ratio(method, target) - 1)
-        return Comparison(f"relative difference of {method} and {target}", difference, tolerance)
+    def difference(self, method: str, reference: str, limit: float) -> Comparison:
+        """Check that two reductions agree up to the relative tolerance `limit`."""
+        difference = np.abs(1 - self._share(method, reference))
+        return Comparison(f"relative difference of {method} and {reference}", difference, limit)
 
-    def missing_decrease(
-        self, method: str, target: str, fraction: float, reason: str
-    ) -> Comparison:
-        """Check that `method` misses less than `fraction` of the loss decrease of `target`."""
-        what = f"1 − decrease of {method} / decrease of {target}"
-        return Comparison(what, 1 - self._decrease_ratio(method, target), fraction, reason)
+    def _share(self, method: str, reference: str) -> NDArray[np.float64]:
+        return _ratio(self.of[method], self.of[reference])
 
-    def less_decrease(self, slow: str, fast: str, fraction: float) -> Comparison:
-        """Check that `slow` achieves less than `fraction` times the loss decrease of `fast`."""
-        what = f"decrease of {slow} / decrease of {fast}"
-        return Comparison(what, self._decrease_ratio(slow, fast), fraction)
 
-    def _decrease_ratio(self, method: str, reference: str) -> NDArray[np.float64]:
-        """The ratio of two loss decreases; NaN where the reference's loss does not fall."""
-        decrease = self.initial[method] - self.final[method]
-        reference_decrease = self.initial[reference] - self.final[reference]
-        return np.where(reference_decrease > 0, decrease / reference_decrease, np.nan)
+def _ratio(numerator: NDArray[np.float64], denominator: NDArray[np.float64]) -> NDArray[np.float64]:
+    """The ratio; NaN where the denominator is not positive, which would reverse a comparison."""
+    return np.where(denominator > 0, numerator / denominator, np.nan)
+
+
+def _load_ratio(results: StudyResults, method: str, reference: str) -> NDArray[np.float64]:
+    """The ratio of two methods' gradients per device, repeated for each seed."""
+    study = results.study
+    loads = {}
+    for variant in study.variants():
+        coding = CODINGS.read(variant.tables["coding"])
+        tasks, permutation = coding.draw(100, np.random.default_rng(0))
+        loads[str(variant)] = coding.subsets(tasks, permutation).shape[1]
+    return np.full(len(study.seeds), loads[method] / loads[reference])

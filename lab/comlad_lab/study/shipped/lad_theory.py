@@ -13,16 +13,17 @@ affect the figures, which use only κ1 and κ2.
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
-from pathlib import Path
-from typing import Any, NamedTuple
+from functools import partial
+from itertools import combinations, pairwise, permutations, product
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from scipy.optimize import brentq
 
-from comlad.system.files import to_csv, write_file
 from comlad_lab.output.figures import COLORS, StyledFigure, drawing
-from comlad_lab.output.tables import Table
+from comlad_lab.study.shipped.calculation import Calculation
+from comlad_lab.study.shipped.verdicts import Finding, Statement, calculated, untestable
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,48 +112,53 @@ def coverage_imbalance(devices: int, honest: int, load: int) -> float:
 
 _PAPER_SETTING = Bounds(devices=100, honest=65, load=5, kappa=1.5, beta=1.0, delta=0.0)
 _LOADS = range(1, _PAPER_SETTING.devices + 1)
+# The lemmas are checked by enumeration, which needs a small setting.
+_SMALL_SETTING = Bounds(devices=5, honest=3, load=2, kappa=1.0)
+_ROUNDING = 1e-12
+
+UNTESTABLE = (
+    untestable(
+        Statement(
+            "The aggregation error and the honest mean have the stated upper bounds",
+            paper="LAD",
+            place="Lemmas 3 and 4",
+        ),
+        "Runs cannot confirm an upper bound for all data and attacks, and we did not check the "
+        "proofs.",
+    ),
+    untestable(
+        Statement(
+            "Com-LAD and LAD converge to the stated error terms",
+            paper="LAD",
+            place="Theorems 1 and 2",
+        ),
+        "These are upper bounds too, and the paper's own problem violates Assumption 2, because "
+        "its gradients differ without limit as x grows.",
+    ),
+)
 
 
-class Fact(NamedTuple):
-    """A claim that is checked without training."""
-
-    claim: str
-    holds: bool
-    measured: str
-
-
-@dataclass(frozen=True, slots=True)
-class TheoryFigure:
-    """A plot of the error term (33) over one parameter, with the paper's claims about it."""
-
-    key: str  # "fig2" or "fig3"
-    title: str
-    setting: str
-    axis: str  # the label of the x axis
-    variable: str  # the field of `Bounds` that varies
-    bounds: Sequence[Bounds]
-    shown: Sequence[float]  # the x values that are marked with a dot
-    facts: Sequence[Fact]
-    remarks: Sequence[str]
-
-
-def fig2() -> TheoryFigure:
+def fig2() -> Calculation:
     """Figure 2: the error term for δ from 0 to 5."""
     bounds = [replace(_PAPER_SETTING, delta=step / 20) for step in range(101)]
     errors = {bound.delta: bound.error_order() for bound in reversed(bounds)}
-    falls = _decrease_fact(
-        "The error term falls as δ falls", symbol="δ", errors=errors, quoted=(5, 0.5, 0)
-    )
+    falls = Statement("The error term falls as δ falls", paper="LAD", place="Fig. 2")
     largest_delta = brentq(lambda delta: replace(_PAPER_SETTING, delta=delta).margin, 0, 1)
-    return TheoryFigure(
-        key="fig2",
-        title="The error term grows with the strength of compression",
-        setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant factor 1",
-        axis="δ of the compressor (Definition 2)",
-        variable="delta",
-        bounds=bounds,
-        shown=[0, 0.5, 1, 2, 3, 4, 5],
-        facts=[falls, _communication_fact()],
+    return Calculation(
+        name="fig2",
+        title="Figure 2: the error term grows with the strength of compression",
+        setting="Formula (33) with N = 100, H = 65, κ = 1.5, β = 1, d = 5 and the constant 1.",
+        findings=[
+            _check_decrease(falls, symbol="δ", errors=errors, quoted=(5, 0.5, 0)),
+            _check_communication(),
+        ],
+        rows=[{"delta": bound.delta, **_row(bound)} for bound in bounds],
+        draw=partial(
+            _draw,
+            errors,
+            label="δ of the compressor (Definition 2)",
+            marked=(0, 0.5, 1, 2, 3, 4, 5),
+        ),
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
             f"only for δ below {largest_delta:.3g}. For larger δ there is no guarantee, which does "
@@ -161,143 +167,189 @@ def fig2() -> TheoryFigure:
     )
 
 
-def fig3() -> TheoryFigure:
-    """Figure 3: the error term for d from 1 to N."""
+def fig3() -> Calculation:
+    """Figure 3: the error term for d from 1 to N, and the other results about redundancy."""
     bounds = [replace(_PAPER_SETTING, delta=0.5, load=load) for load in _LOADS]
     errors: dict[float, float] = {bound.load: bound.error_order() for bound in bounds}
-    falls = _decrease_fact(
-        "The error term falls as d grows", symbol="d", errors=errors, quoted=(1, 20, 100)
-    )
+    falls = Statement("The error term falls as d grows", paper="LAD", place="Fig. 3")
     feasible_count = sum(bound.applies for bound in bounds)
-    return TheoryFigure(
-        key="fig3",
-        title="The error term falls with redundancy",
-        setting="(33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant factor 1",
-        axis="d (gradients per device)",
-        variable="load",
-        bounds=bounds,
-        shown=[1, 5, 10, 20, 50, 100],
-        facts=[falls, *_facts_without_compression()],
+    return Calculation(
+        name="fig3",
+        title="Figure 3: the error term falls with redundancy",
+        setting="Formula (33) with N = 100, H = 65, κ = 1.5, β = 1, δ = 0.5 and the constant 1.",
+        findings=[
+            _check_decrease(falls, symbol="d", errors=errors, quoted=(1, 20, 100)),
+            *_check_errors_without_compression(),
+            _check_cyclic_matrix(_SMALL_SETTING),
+            _check_coded_variance(_SMALL_SETTING),
+            calculated(
+                Statement("The theorem's condition √(κ κ2) < 1/N fails in all of Figure 3"),
+                holds=feasible_count == 0,
+                evidence=f"It holds for {feasible_count} of the {len(bounds)} points: even at "
+                f"d = 100, √(κ κ2) = {_sqrt_kappa_kappa2(bounds[-1]):.4f}.",
+            ),
+        ],
+        rows=[{"load": bound.load, **_row(bound)} for bound in bounds],
+        draw=partial(
+            _draw, errors, label="d (gradients per device)", marked=(1, 5, 10, 20, 50, 100)
+        ),
         remarks=[
-            "The bound with the leading term (33) requires √(κ κ2) < 1/N. This holds for "
-            f"{feasible_count} of the 100 points of the figure: even at d = 100, √(κ κ2) = "
-            f"{_sqrt_kappa_kappa2(bounds[-1]):.4f} and 1/N = {1 / _PAPER_SETTING.devices:g}. "
-            "The other points have no guarantee, which does not mean that training fails.",
-            "With δ > 0 the error term does not vanish at d = N. Its 1/√d decay is only a "
-            "property of the bound: the exact compression error, "
-            "δ(‖µ‖² + (N − d)/(d(N − 1)) V), is at least δ‖µ‖² for every d.",
+            "Where its condition fails, the theorem gives no guarantee, which does not mean that "
+            "training fails. With δ > 0, the error term does not vanish at d = N."
         ],
     )
 
 
-def rows(figure: TheoryFigure) -> list[Mapping[str, Any]]:
-    """The rows of results.csv, one per point of the figure."""
-    return [
-        {
-            figure.variable: getattr(bound, figure.variable),
-            "kappa1": bound.constants[0],
-            "kappa2": bound.constants[1],
-            "error": bound.error_order(),
-            "sqrt_kappa_kappa2": _sqrt_kappa_kappa2(bound),
-            "theorem_applies": bound.applies,
-        }
-        for bound in figure.bounds
-    ]
+def _row(bound: Bounds) -> Mapping[str, Any]:
+    """The columns of results.csv for one point of a figure."""
+    kappa1, kappa2 = bound.constants
+    return {
+        "kappa1": kappa1,
+        "kappa2": kappa2,
+        "error": bound.error_order(),
+        "sqrt_kappa_kappa2": _sqrt_kappa_kappa2(bound),
+        "theorem_applies": bound.applies,
+    }
 
 
-def write_theory(figure: TheoryFigure, out: Path, is_quiet: bool) -> dict[str, Any]:
-    """Write a figure's plot, numbers and report to `out`, and return its claims as JSON."""
-    title = f"Figure {figure.key.removeprefix('fig')}: {figure.title}"
-    formula = f"Formula {figure.setting}."
-    write_file(out / "results.csv", to_csv(rows(figure)))
-
-    plot = _draw(figure)
-    plot.add_heading(title, formula)
-    plot.save_reproducibly(out / "curves.png")
-
-    claims = [
-        [fact.claim, "yes" if fact.holds else "**no**", fact.measured] for fact in figure.facts
-    ]
-    holding = [fact for fact in figure.facts if fact.holds]
-    blocks = [
-        f"# {title}",
-        formula,
-        f"{len(holding)} of {len(claims)} claims hold.",
-        Table(["claim", "holds", "measured"], claims, text_columns=3).to_markdown(),
-        f"![{figure.title}](curves.png)",
-        *figure.remarks,
-    ]
-    write_file(out / f"{figure.key}.md", "\n\n".join(blocks) + "\n")
-
-    if not is_quiet:
-        for fact in figure.facts:
-            print(f"{'holds' if fact.holds else 'FAILS'}  {fact.claim}")
-    return {"figure": figure.key, "claims": [fact._asdict() for fact in figure.facts]}
-
-
-def _draw(figure: TheoryFigure) -> StyledFigure:
-    values = np.array([getattr(bound, figure.variable) for bound in figure.bounds], float)
-    errors = np.array([bound.error_order() for bound in figure.bounds])
-    marked = np.isin(values, figure.shown)
+def _draw(errors: Mapping[float, float], label: str, marked: Sequence[float]) -> StyledFigure:
+    """Plot the error term over a parameter, and print its value at the marked points."""
+    points = sorted(errors)
     color = COLORS[3]
-    is_rising = errors[-1] > errors[0]
+    is_rising = errors[points[-1]] > errors[points[0]]
     offset = (5, -13) if is_rising else (5, 5)  # labels on the concave side
 
     with drawing(7.2, 3.8) as plot:
-        axes = plot.add_subplot(xlabel=figure.axis, ylabel="error term (33), κ₁√κ / √κ₂")
-        axes.plot(values, errors, "o-", color=color, markevery=marked, clip_on=False)
-        for value, error in zip(values[marked], errors[marked], strict=True):
+        axes = plot.add_subplot(xlabel=label, ylabel="error term (33), κ₁√κ / √κ₂")
+        axes.plot(
+            points,
+            [errors[point] for point in points],
+            "o-",
+            color=color,
+            markevery=[point in marked for point in points],
+            clip_on=False,
+        )
+        for point in marked:
             axes.annotate(
-                f"{error:.0f}",
-                (value, error),
+                f"{errors[point]:.0f}",
+                (point, errors[point]),
                 xytext=offset,
                 textcoords="offset points",
                 color=color,
             )
-        axes.set(xlim=(0, max(values)), ylim=(0, None))
+        axes.set(xlim=(0, points[-1]), ylim=(0, None))
     return plot
 
 
-def _decrease_fact(
-    claim: str, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]
-) -> Fact:
+def _check_decrease(
+    statement: Statement, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]
+) -> Finding:
     """Check that the errors decrease in their given order, and quote them at some points."""
-    holds = _decreases(errors.values())
-    points = ", ".join(f"{errors[point]:.4g} at {symbol} = {point:g}" for point in quoted)
-    return Fact(claim, holds, f"{points}; monotone: {'yes' if holds else 'no'}")
+    points = [f"{errors[point]:.0f} at {symbol} = {point:g}" for point in quoted]
+    evidence = f"Formula (33) gives {_join(points)}."
+    return calculated(statement, _decreases(errors.values()), evidence)
 
 
-def _communication_fact() -> Fact:
+def _check_communication() -> Finding:
     """Check that the bits per vector grow as δ falls.
 
     Rand-k keeps Q̂ of the Q coordinates of a vector, and has δ = Q/Q̂ − 1.
     """
-    bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 25, 20)}
+    statement = Statement(
+        "The communication overhead grows as δ falls",
+        criterion="the bits of Rand-k for float32 values and the entropy of the indices",
+        paper="LAD",
+        place="Sec. VI",
+    )
+    bits = {kept: 32 * kept + math.log2(math.comb(100, kept)) for kept in (100, 50, 20)}
     points = [f"{count:.0f} bits at δ = {100 / kept - 1:g}" for kept, count in bits.items()]
-    return Fact(
-        "The communication overhead grows as δ falls (criterion: bits of Rand-k, δ = Q/Q̂ − 1)",
-        holds=_decreases(bits.values()),
-        measured=f"Q = 100, float32 values, entropy of the indices: {', '.join(points)}",
-    )
+    evidence = f"For Q = 100, Rand-k needs {_join(points)}."
+    return calculated(statement, _decreases(bits.values()), evidence)
 
 
-def _facts_without_compression() -> Iterator[Fact]:
+def _check_errors_without_compression() -> Iterator[Finding]:
     errors = {load: replace(_PAPER_SETTING, load=load).simplified_error() for load in _LOADS}
-    useful_loads = [
-        load for load, error in errors.items() if error < _PAPER_SETTING.baseline_error()
-    ]
-    yield Fact(
-        "Without compression the error of LAD, (35), is below that of robust aggregation without "
-        "redundancy, (36), for d ≥ 3",
-        useful_loads == list(range(3, 101)),
-        f"(35) < (36) from d = {useful_loads[0]}; the formula gives d ≥ "
-        f"{_PAPER_SETTING.smallest_useful_load():.4g}",
+    baseline = _PAPER_SETTING.baseline_error()
+    useful_loads = [load for load, error in errors.items() if error < baseline]
+    yield calculated(
+        Statement(
+            "LAD's error term is below that of robust aggregation alone for d ≥ 3",
+            paper="LAD",
+            place="Sec. VI",
+        ),
+        holds=useful_loads == list(range(3, 101)),
+        evidence=f"Formula (35) is below (36) for d ≥ {_PAPER_SETTING.smallest_useful_load():.3g}.",
     )
-    yield Fact(
-        "Without compression the error of LAD, (35), falls as d grows and vanishes at d = N",
-        _decreases(errors.values()) and errors[100] == 0,
-        f"{errors[1]:.4g} at d = 1, {errors[20]:.4g} at d = 20, {errors[100]:g} at d = 100",
+    yield calculated(
+        Statement(
+            "LAD's error term falls as d grows, and vanishes at d = N", paper="LAD", place="Sec. VI"
+        ),
+        holds=_decreases(errors.values()) and errors[100] == 0,
+        evidence=f"Formula (35) gives {errors[1]:.3g} at d = 1, {errors[20]:.3g} at d = 20 and "
+        f"{errors[100]:g} at d = 100.",
     )
+
+
+def _check_cyclic_matrix(setting: Bounds) -> Finding:
+    """Compare the cyclic task matrix with every matrix that has d ones per row."""
+    n = setting.devices
+    possible_rows = [np.isin(range(n), ones) for ones in combinations(range(n), setting.load)]
+    matrices = np.array(list(product(possible_rows, repeat=n)), float)
+
+    smallest = _imbalances(matrices, setting).min()
+    (cyclic,) = _imbalances(_cyclic_matrix(setting)[np.newaxis], setting)
+    formula = coverage_imbalance(n, setting.honest, setting.load)
+    return calculated(
+        Statement(
+            "The cyclic task matrix covers the subsets most evenly, with the imbalance (17)",
+            paper="LAD",
+            place="Lemma 1, Corollary 1",
+        ),
+        holds=bool(max(abs(cyclic - smallest), abs(cyclic - formula)) < _ROUNDING),
+        evidence=f"For N = {n}, H = {setting.honest} and d = {setting.load}, it has {cyclic:.4f}, "
+        f"the best of all {len(matrices):,} matrices has {smallest:.4f}, and the formula gives "
+        f"{formula:.4f}.",
+    )
+
+
+def _imbalances(matrices: NDArray[np.float64], setting: Bounds) -> NDArray[np.float64]:
+    """The expectation of Lemma 1 for each task matrix; `matrices` has the shape (count, N, N)."""
+    n = setting.devices
+    squared_deviations = []
+    for honest in combinations(range(n), setting.honest):
+        coverage = matrices[:, honest].mean(axis=1) / setting.load
+        squared_deviations.append(((coverage - 1 / n) ** 2).sum(axis=1))
+    return np.asarray(np.mean(squared_deviations, axis=0))
+
+
+def _check_coded_variance(setting: Bounds) -> Finding:
+    """Compute the variance of a coded gradient over all tasks and permutations."""
+    n = setting.devices
+    d = setting.load
+    gradients = np.random.default_rng(0).normal(size=(n, 3))
+    gradients -= gradients.mean(axis=0)
+    heterogeneity = (gradients**2).sum(axis=1).mean()  # β²
+
+    tasks = _cyclic_matrix(setting)
+    coded = np.array([tasks @ gradients[list(order)] / d for order in permutations(range(n))])
+    variance = (coded**2).sum(axis=2).mean() / heterogeneity
+    bound = (n - d) / (d * (n - 1))
+    return calculated(
+        Statement(
+            "Coding lowers the variance of an honest update to at most (N − d) β² / (d (N − 1))",
+            paper="LAD",
+            place="Lemma 2, Remark 1",
+        ),
+        holds=bool(variance <= bound + _ROUNDING),
+        evidence=f"For N = {n} and d = {d}, the variance over all assignments is "
+        f"{variance:.4f} β², and the bound is {bound:.4f} β².",
+    )
+
+
+def _cyclic_matrix(setting: Bounds) -> NDArray[np.float64]:
+    """Ŝ, of shape (N, N): row i marks the d subsets of task i."""
+    first_row = np.arange(setting.devices) < setting.load
+    return np.array([np.roll(first_row, shift) for shift in range(setting.devices)], float)
 
 
 def _sqrt_kappa_kappa2(bound: Bounds) -> float:
@@ -307,3 +359,7 @@ def _sqrt_kappa_kappa2(bound: Bounds) -> float:
 
 def _decreases(values: Iterable[float]) -> bool:
     return all(first > second for first, second in pairwise(values))
+
+
+def _join(items: Sequence[str]) -> str:
+    return f"{', '.join(items[:-1])} and {items[-1]}"

@@ -1,0 +1,144 @@
+"""The claims of a paper, and the verdicts that the overview of `comlad reproduce` lists.
+
+A `Statement` is a claim in words. A study checks it with a `CheckedStatement`, and a calculation
+checks it directly. Both end as a `Finding`, which is one row of the overview.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+from comlad_lab.study._cells import with_error
+from comlad_lab.study._claims import Claim, Comparison
+
+Paper = Literal["LAD", "Byz-DM21"]
+Verdict = Literal["reproduced", "not reproduced", "untestable"]
+
+
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """A claim of a paper, or an observation of ours.
+
+    Args:
+        text: The claim, in our words.
+        criterion: The condition under which we accept it.
+        paper: The paper that makes the claim; None for an observation of ours.
+        place: The place of the claim in that paper, such as "Sec. VII-A".
+    """
+
+    text: str
+    criterion: str = ""
+    paper: Paper | None = None
+    place: str = ""
+
+    def __str__(self) -> str:
+        owner = "" if self.paper else "Ours: "
+        criterion = f" (criterion: {self.criterion})" if self.criterion else ""
+        return f"{owner}{self.text}{criterion}"
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The verdict on a statement under one reading of the paper's settings.
+
+    Args:
+        verdict: The verdict.
+        is_clear: False if other seeds could change the verdict.
+        reading: The name of the reading; empty if the settings have only one.
+    """
+
+    verdict: Verdict
+    is_clear: bool = True
+    reading: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A statement with one outcome per reading, and one sentence of evidence."""
+
+    statement: Statement
+    outcomes: tuple[Outcome, ...]
+    evidence: str
+
+    @property
+    def holds(self) -> bool:
+        """Whether the statement holds under every reading."""
+        return all(outcome.verdict == "reproduced" for outcome in self.outcomes)
+
+
+def calculated(statement: Statement, holds: bool, evidence: str) -> Finding:
+    """Return the finding of an exact calculation."""
+    return Finding(statement, (Outcome(_verdict(holds)),), evidence)
+
+
+def untestable(statement: Statement, reason: str) -> Finding:
+    """Return the finding for a claim that no experiment of ours can decide."""
+    return Finding(statement, (Outcome("untestable"),), reason)
+
+
+class CheckedStatement(Claim):
+    """A statement that a study checks on the mean over its seeds.
+
+    Args:
+        statement: The statement.
+        comparisons: The comparisons that decide it.
+        evidence: One sentence that must be true whatever the verdict is. `{0}` stands for the
+            value of the first comparison, `{1}` for the second, and `{largest}` for the largest.
+        reading: The reading of the paper's settings that the runs used, if there are several.
+    """
+
+    def __init__(
+        self, statement: Statement, *comparisons: Comparison, evidence: str, reading: str = ""
+    ) -> None:
+        text = f"{statement} [{reading}]" if reading else str(statement)
+        super().__init__(text, *comparisons)
+        self.statement = statement
+        self.evidence = evidence
+        self.reading = reading
+
+    def under_reading(self, reading: str) -> "CheckedStatement":
+        """The same check, marked as using this reading."""
+        return CheckedStatement(
+            self.statement, *self.comparisons, evidence=self.evidence, reading=reading
+        )
+
+    @property
+    def outcome(self) -> Outcome:
+        return Outcome(_verdict(self.holds), is_clear=self.is_clear, reading=self.reading)
+
+    @property
+    def largest(self) -> Comparison:
+        return max(self.comparisons, key=lambda comparison: comparison.mean)
+
+
+def findings_of(claims: Iterable[Claim]) -> list[Finding]:
+    """Merge the readings of each statement into one finding, in the order of the claims."""
+    by_statement: dict[Statement, list[CheckedStatement]] = {}
+    for claim in claims:
+        assert isinstance(claim, CheckedStatement)
+        by_statement.setdefault(claim.statement, []).append(claim)
+    return [_merge_readings(readings) for readings in by_statement.values()]
+
+
+def _merge_readings(readings: Sequence[CheckedStatement]) -> Finding:
+    comparisons_by_position = zip(*(claim.comparisons for claim in readings), strict=True)
+    numbers = [_format(comparisons) for comparisons in comparisons_by_position]
+    largest = _format([claim.largest for claim in readings])
+
+    first = readings[0]
+    return Finding(
+        statement=first.statement,
+        outcomes=tuple(claim.outcome for claim in readings),
+        evidence=first.evidence.format(*numbers, largest=largest),
+    )
+
+
+def _format(by_reading: Sequence[Comparison]) -> str:
+    """The value under the first reading, followed by any different values in square brackets."""
+    texts = [with_error(each.mean, each.standard_error) for each in by_reading]
+    first, *others = dict.fromkeys(texts)
+    return " ".join([first, *(f"[{text}]" for text in others)])
+
+
+def _verdict(holds: bool) -> Verdict:
+    return "reproduced" if holds else "not reproduced"
