@@ -1,5 +1,6 @@
-"""Write tables.md and figure.png from results.csv and link.csv, and print the table of targets.
+"""Write tables.md and two figures from results.csv and link.csv, and print the table of targets.
 
+figure.png has all methods, and overview.png is the README's simpler picture.
 The exit status is 1 if a target is missed.
 """
 
@@ -48,6 +49,14 @@ METHOD_COLORS["shuffled dense"] = GREEN
 # A method with more bytes than this multiple of the low-bandwidth run is labeled on its left.
 LEFT_LABEL_FACTOR = 10
 ACCURACY_TICKS = {"digits": (0.5, 0.7, 0.8, 0.9, 0.93, 0.95, 0.97), "mlp": (0.7, 0.75, 0.8, 0.83)}
+# The label, color and label offset (in points) of each method in the overview.
+OVERVIEW = {
+    "low-bandwidth": ("Low-bandwidth setting (ours)", RED, (9, -3)),
+    "dense": ("LAD with momentum,\nuncompressed", BLUE, (9, -12)),
+    "com-lad": ("Com-LAD (paper)", BLUE, (-9, 0)),
+    "byz-dm21": ("Byz-DM21", BLUE, (-9, -2)),
+    "draco": ("DRACO", BLUE, (0, 10)),
+}
 
 
 class Target(NamedTuple):
@@ -280,6 +289,32 @@ def draw(results, links, file):
     figure.save_reproducibly(file)
 
 
+def draw_overview(results, file):
+    with drawing(8.6, 3.7) as figure:
+        axes = figure.subplots()
+        for method, (name, color, offset) in OVERVIEW.items():
+            accuracies = results.worst("digits", method)
+            point = (results.run_bytes("digits", method), accuracies.mean())
+            error = standard_error(accuracies)
+            axes.errorbar(*point, error, fmt="o", color=color, markersize=4, capsize=4)
+            alignment = {1: "left", 0: "center", -1: "right"}[np.sign(offset[0])]
+            style = {"color": color, "ha": alignment, "va": "center"}
+            axes.annotate(name, point, offset, textcoords="offset points", **style)
+
+        alone = results.worst("digits", "alone").mean()
+        axes.axhline(alone, color=GRAY, linestyle="--", linewidth=1)
+        where = axes.get_yaxis_transform()
+        label = "One trusted device alone, without attackers"
+        axes.text(0.01, alone + 0.008, label, transform=where, va="bottom", color=GRAY)
+
+        axes.set(xscale="log", xlim=(6e3, 3e6), ylim=(0.45, 1.02), ylabel="test accuracy")
+        axes.set_xlabel("payload per device in the whole run, up and down (log scale)")
+        axes.xaxis.set_major_formatter(ticker.EngFormatter("B"))
+        title = f"Accuracy under the worst of {len(ALL_ATTACKS)} attacks, by three of ten devices"
+        axes.set_title(title, weight="bold")
+    figure.save_reproducibly(file)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory", type=Path, help="contains both CSV files")
@@ -301,6 +336,7 @@ def main():
     ]
     (directory / "tables.md").write_text("\n\n".join(sections) + "\n", "utf-8")
     draw(results, links, directory / "figure.png")
+    draw_overview(results, directory / "overview.png")
 
     print(target_table(checked))
     sys.exit(0 if all(target.is_met for target in checked) else 1)
