@@ -54,7 +54,7 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         f: The number or fraction of the clients that may be Byzantine. With `samples`, a fraction
             refers to the samples, and a number assumes that the largest clients are Byzantine.
         samples: The sample count of each client by name; unlisted clients are rejected. "steps"
-            weights each client by the first NUM_STEPS_CURRENT_ROUND that it reports, which a client
+            weights each client by the NUM_STEPS_CURRENT_ROUND of its latest reply, which a client
             can falsify. None weights all clients equally.
         cap: The maximum fraction of the weight for one client.
         buffers: A regular expression that matches part of each buffer's name (default: running
