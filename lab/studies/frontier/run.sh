@@ -14,5 +14,5 @@ python "$here/link.py" "$here"
 status=0
 python "$here/report.py" "$here" || status=$?
 cp "$here/figure.png" docs/results/pictures/frontier.png
-cp "$here/overview.png" docs/results/pictures/frontier-overview.png
+cp "$here/overview.png" docs/main-result.png
 exit "$status"
