@@ -15,6 +15,12 @@ experiment that breaks one of these rules, and prints the reason and the fix sho
 Combinations that work but [train poorly](../concepts/compression.md#presets) only get a warning.
 
 `python docs/site/compatibility.py` generates this page from the rules in comlad's code.
+
+| Training data | Robust aggregation, compression | Gradient coding | Audits | Privacy |
+|---|---|---|---|---|
+| Shared by the server | Yes | Yes | Yes | Simulated only |
+| Kept on the devices | Yes | No | No | Yes |
+| Loaded by your own script | Yes | Yes, except DRACO | No | With Opacus |
 """
 _TAIL = """\
 ## Checks that depend on the component or the data

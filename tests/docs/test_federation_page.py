@@ -53,4 +53,6 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
 
 
 def test_explains_every_failure_reason() -> None:
-    assert [reason for reason in FailureReason if f"`{reason}`" not in PAGE] == []
+    page = read_page("docs/guides/broken-sites.md")
+
+    assert [reason for reason in FailureReason if f"`{reason}`" not in page] == []

@@ -81,3 +81,13 @@ def test_links_from_the_readme_and_the_navigation_lead_to_every_page(tmp_path: P
     assert len(shown) == len(listed)
     assert shown <= collected
     assert {page for page in written if page.count("/") < 2} <= shown
+
+
+def test_the_contents_list_the_pages_of_the_navigation_in_the_same_order() -> None:
+    contents = (pages.ROOT / "docs/contents.md").read_text("utf-8")
+    navigation = (pages.SITE / "zensical.toml").read_text("utf-8")
+
+    # The pages of the library's modules exist only on the site.
+    listed = re.findall(r'"(\w+/(?!comlad)[\w/-]+\.md)"', navigation)
+
+    assert re.findall(r"\]\((.+)\)", contents) == listed

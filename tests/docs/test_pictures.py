@@ -1,4 +1,4 @@
-"""The README's drawing shows the assignment that the cyclic code computes."""
+"""The quickstart's drawing shows the assignment that the cyclic code computes."""
 
 from tools.pictures import DRAWING, cyclic_code_svg
 

@@ -50,7 +50,6 @@ def test_matches_fedavg_by_hand_and_withstands_the_attacker(tmp_path: Path) -> N
     run_script(COMMANDS, tmp_path)
     done = run_comlad("run", "experiment.toml", *honest, cwd=example)
 
-    assert COMMANDS in read_page("README.md")
     assert done.returncode == 0, done.stderr
     saved = load_file(example / "honest/model.safetensors")
     for name, expected in fedavg_by_hand(3)[0].items():

@@ -105,11 +105,10 @@ def test_experiments_run_in_one_process(directory: Path) -> None:
 def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:
     study = read_study(directory / "compare.toml")
 
-    rows = re.findall(
-        r"^\| (\S[^|]*) \| \**0\.", PAGES["docs/tutorials/compare-defenses.md"], re.MULTILINE
-    )
+    page = PAGES["docs/guides/studies.md"]
+    rows = re.findall(r"^\| (\S[^|]*) \| \**0\.", page, re.MULTILINE)
     assert [*study.axes["aggregator"]] == rows
-    assert " | ".join(study.axes["attack"]) in PAGES["docs/tutorials/compare-defenses.md"]
+    assert " | ".join(study.axes["attack"]) in page
 
 
 @pytest.mark.long
@@ -145,4 +144,7 @@ def test_have_no_other_command() -> None:
         *("comlad", "comlad-server", "comlad-device", "comlad-byzantine"),
     }
     makes = {line for script in scripts for line in script.splitlines() if line[:4] == "make"}
-    assert makes == {"make demo", "make test", "make cluster-demo"}
+    assert makes == {
+        *("make demo", "make test", "make cluster-demo"),
+        "make cluster-demo EXPERIMENT=examples/digits/digits.toml ATTACK=./my_attacks.py:NextDigit",
+    }

@@ -215,9 +215,8 @@ def test_refuses_bad_options(arguments: str, message: str) -> None:
         estimate(arguments)
 
 
-@pytest.mark.parametrize("path", ["README.md", "docs/guides/measure-bandwidth.md"])
-def test_the_documentation_shows_the_real_output(path: str) -> None:
-    page = read_page(path)
+def test_the_documentation_shows_the_real_output() -> None:
+    page = read_page("docs/guides/measure-bandwidth.md")
     [command] = [block for block in code_blocks(page, "sh") if "--parameters 1e9" in block]
     shown = code_blocks(page[page.index(command) :], "text")[0]
 

@@ -1,6 +1,7 @@
 """The settings of a Compose cluster, without Docker; test_cluster_demo.py runs the containers."""
 
 import json
+import re
 import shlex
 import shutil
 import stat
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 import yaml
 from support.command_lines import unknown_options
+from support.document_text import read_page
 from support.example_copies import run_script
 from support.summaries import summary_with
 
@@ -277,6 +279,20 @@ class TestExperiments:
 
 
 class TestStartScripts:
+    def test_attackers_run_the_custom_attack_of_the_readme(self, volumes: Volumes) -> None:
+        (command,) = re.findall(r"(?m)^make cluster-demo (.+)", read_page("README.md"))
+        variables = dict(word.split("=") for word in command.split())
+        # demo.sh mounts the directory of the experiment.
+        file = ROOT / variables["EXPERIMENT"]
+        for source in (file, *file.parent.glob("*.py")):
+            shutil.copy(source, volumes.experiment)
+
+        _write_plan(read_plan(volumes, variables | {"EXPERIMENT": file.name}), volumes)
+
+        experiment = read_experiment_file(volumes.plan / "experiment.toml")
+        assert type(experiment.attack).__name__ == "NextDigit"
+        assert device_command(volumes, 0)[0] == "comlad-byzantine"
+
     def test_server_and_attackers_read_the_resolved_experiment(self, volumes: Volumes) -> None:
         plan = read_plan(volumes, {"ATTACK": "alie", "ROUNDS": "7"})
 

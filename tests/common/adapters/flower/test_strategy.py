@@ -1,4 +1,4 @@
-"""The strategy with Flower's own messages, and the app of docs/guides/flower.md in a simulation."""
+"""The strategy with Flower's own messages, and the app of its guide in a simulation."""
 
 import math
 import os
@@ -35,7 +35,7 @@ from flwr.supercore.task_identity import TaskIdentity  # noqa: E402
 
 from comlad.adapters.flower import RobustStrategy  # noqa: E402
 
-PAGE = read_page("docs/guides/flower.md")
+PAGE = read_page("docs/guides/flower-nvflare.md")
 MODEL = np.array([10.0, 20.0])
 Content = Callable[[int], Any]
 

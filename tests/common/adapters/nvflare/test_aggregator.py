@@ -29,7 +29,7 @@ from nvflare.app_common.utils.fl_model_utils import FLModelUtils  # noqa: E402
 
 from comlad.adapters.nvflare import RobustAggregator  # noqa: E402
 
-PAGE = read_page("docs/guides/nvflare.md")
+PAGE = read_page("docs/guides/flower-nvflare.md").partition("\n## NVFlare\n")[2]
 MODEL: dict[str, Any] = {
     "w": np.array([100], np.float32),
     "running_var": np.ones(1, np.float16),
