@@ -2,8 +2,9 @@
 
 Memory is the peak resident size in float32 copies of the model. It excludes the script's own model,
 and the memory that each process needs for a tiny model. A site's memory is the sum of the peaks of
-its script and its device process, with their shared memory counted once. CPU time is the median of
-the rounds in ns per parameter, without training. This benchmark requires Linux.
+its script and its device process, with their shared memory counted once. A site's disk space stops
+growing at the fourth checkpoint. CPU time is the median of the rounds in ns per parameter, without
+training. This benchmark requires Linux.
 """
 
 import argparse
@@ -11,6 +12,7 @@ import json
 import os
 import socket
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -29,6 +31,7 @@ from bench.harness import Rows, describe_machine, markdown
 _CHECKOUT = Path(__file__).resolve().parents[2]
 _PACKAGE_DIRECTORIES = ("common", "server", "device", "deploy", "lab")
 _TINY_VALUES = 4096
+_POLL_S = 0.2
 
 
 @dataclass(frozen=True)
@@ -42,6 +45,7 @@ class Workload:
     checkpoint_every: int
     dtype: str = "numpy"
     evaluate: bool = False
+    has_state: bool = False
     overrides: Sequence[str] = ()
     tensor_values: int = large_script.TENSOR_VALUES
 
@@ -52,10 +56,11 @@ def main() -> None:
     parser.add_argument("--preset", default="robust-low-bandwidth")
     parser.add_argument("--millions", type=int, default=20, help="of parameters")
     parser.add_argument("--sites", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--rounds", type=int, default=16)
     parser.add_argument("--checkpoint-every", type=int, default=4)
     parser.add_argument("--dtype", default="numpy", choices=["numpy", "float32", "bfloat16"])
     parser.add_argument("--evaluate", action="store_true", help="pass evaluate= to comlad.join")
+    parser.add_argument("--state", action="store_true", help="pass a state= of the model's size")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     options = parser.parse_args()
 
@@ -67,13 +72,14 @@ def main() -> None:
         checkpoint_every=options.checkpoint_every,
         dtype=options.dtype,
         evaluate=options.evaluate,
+        has_state=options.state,
         overrides=options.set,
     )
     print(f"{markdown(_compare(workload, options.baseline))}\n\n{describe_machine()}")
 
 
 def _compare(workload: Workload, baseline: Path | None) -> Rows:
-    current = measure(workload, _CHECKOUT)
+    current = measure(workload)
     if baseline is None:
         yield workload.preset, "this checkout"
         yield from current.items()
@@ -85,7 +91,7 @@ def _compare(workload: Workload, baseline: Path | None) -> Rows:
         yield name, earlier[name], value, value / earlier[name] if earlier[name] else ""
 
 
-def measure(workload: Workload, checkout: Path) -> dict[str, float]:
+def measure(workload: Workload, checkout: Path = _CHECKOUT) -> dict[str, float]:
     """Run a workload with the code of a checkout, and return its costs by name."""
     tiny = replace(workload, tensors=1, tensor_values=_TINY_VALUES, rounds=3, dtype="numpy")
     idle_bytes = _run(tiny, checkout)["peak_bytes"]["rounds"]
@@ -107,6 +113,7 @@ def measure(workload: Workload, checkout: Path) -> dict[str, float]:
     return {
         "site: memory, models": script_memory + memory("device"),
         "site: memory during rounds, models": script_memory + memory("device", ["rounds"]),
+        "site: sum of both resident sizes, models": memory("script") + memory("device"),
         "site: CPU time, ns": nanoseconds("script") + nanoseconds("device"),
         "site: CPU time of the script alone, ns": nanoseconds("script"),
         "site: disk, models": run["state_bytes"] / model_bytes,
@@ -144,18 +151,32 @@ def _run(workload: Workload, checkout: Path) -> dict[str, Any]:
             )
             for device in range(workload.sites)
         ]
-        if any(script.wait() for script in scripts):
-            raise RuntimeError("the measurement is invalid, because a script failed")
-        _, status, usage = os.wait4(server.pid, 0)
-        if status:
-            raise RuntimeError("the measurement is invalid, because the server failed")
+        server_peak_bytes = _wait(server, scripts)
 
         run: dict[str, Any] = json.loads((directory / "site.json").read_text())
         last_peaks = run["peak_bytes"]["end"]
-        last_peaks["server"] = max(last_peaks["server"], 1024 * usage.ru_maxrss)
+        last_peaks["server"] = max(last_peaks["server"], server_peak_bytes)
         statuses = [file.stat() for file in (directory / "out").rglob("*.*")]
         run["result_bytes"] = sum({status.st_ino: status.st_size for status in statuses}.values())
         return run
+
+
+def _wait(server: Popen[bytes], scripts: Sequence[Popen[bytes]]) -> int:
+    """Wait for the run, and return the server's last memory peak in bytes.
+
+    Raises:
+        RuntimeError: A process has failed. The others would keep waiting for it.
+    """
+    while True:
+        pid, status, usage = os.wait4(server.pid, os.WNOHANG)
+        if status:
+            raise RuntimeError("the measurement is invalid, because the server failed")
+        has_ended = pid != 0
+        if any(script.wait() if has_ended else script.poll() for script in scripts):
+            raise RuntimeError("the measurement is invalid, because a script failed")
+        if has_ended:
+            return 1024 * usage.ru_maxrss
+        time.sleep(_POLL_S)
 
 
 def server_arguments(workload: Workload, address: str) -> list[str]:

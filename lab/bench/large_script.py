@@ -3,11 +3,13 @@
 It uses nothing but `comlad.join`, so that it also runs with an older checkout.
 """
 
+import copy
 import json
 import os
 import re
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +34,8 @@ def main() -> None:
         for index in range(settings["tensors"])
     }
     options: dict[str, Any] = {"evaluate": lambda _: {"loss": 0.0}} if settings["evaluate"] else {}
+    if settings["has_state"]:
+        options["state"] = {"moments": copy.deepcopy(model)}
 
     join = comlad.join  # imports its modules, which are not counted
     own_bytes = _status_bytes(os.getpid(), "VmRSS")
@@ -72,18 +76,23 @@ class _Meter:
         self.cpu_seconds.append(seconds)
 
         self.shared_bytes = _status_bytes(os.getpid(), "RssShmem")
-        state_files = Path(os.environ["XDG_STATE_HOME"]).glob("*/*/*")
-        self.state_bytes = max(self.state_bytes, sum(file.stat().st_size for file in state_files))
+        self._measure_state_files()
         if number == 0:
             self.end_phase("start")
         if number == rounds - 1:
             self.end_phase("rounds")
 
     def end_phase(self, phase: str) -> None:
+        self._measure_state_files()
         self.peak_bytes[phase] = {}
         for name, pid in self.pids.items():
             self.peak_bytes[phase][name] = _status_bytes(pid, "VmHWM")
             Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets the peak
+
+    def _measure_state_files(self) -> None:
+        files = Path(os.environ["XDG_STATE_HOME"]).glob("*/*/*")
+        with suppress(FileNotFoundError):  # with overlap, the device is saving meanwhile
+            self.state_bytes = max(self.state_bytes, sum(file.stat().st_size for file in files))
 
 
 def tensor_name(index: int) -> str:
