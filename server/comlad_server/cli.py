@@ -28,6 +28,7 @@ from comlad.system.allocator import (
 from comlad.system.files import writing
 from comlad.system.grpc_settings import configure_grpc
 from comlad.system.logs import report_error, start_logging
+from comlad.system.resources import is_in_memory
 from comlad_server._options import ServerOptions, option_parser
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.setup.needs import resource_warnings
@@ -71,7 +72,8 @@ def main(arguments: list[str] | None = None) -> None:
         _log_experiment(prepared)
         threadpool_limits(1)  # also for libraries that a plug-in has loaded
         _configure_memory(prepared, options.spool)
-        for warning in resource_warnings(prepared, server_options, spools=bool(options.spool)):
+        spools_to_disk = options.spool is not None and not is_in_memory(options.spool)
+        for warning in resource_warnings(prepared, server_options, spools=spools_to_disk):
             log_notice(logger, warning)
 
         printer = event_printer(options.json, json_log=options.log_format == "json")

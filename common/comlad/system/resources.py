@@ -1,5 +1,6 @@
 """Compare the memory and the disk space that a process needs with what is available to it."""
 
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
@@ -32,18 +33,33 @@ _CGROUP_V1 = _CgroupFiles(
     usage="memory.usage_in_bytes",
     cache_keys=("total_active_file", "total_inactive_file"),
 )
+_MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 
 
-def memory_warnings(process: str, needed: int, fix: str) -> list[Notice]:
-    """Warn if a process, such as "the server", needs more bytes of memory than it can get."""
+def memory_warnings(
+    process: str, needed: int, fix: str, *, directory: Path | None = None, disk: int = 0
+) -> list[Notice]:
+    """Warn if a process, such as "the server", needs more bytes of memory than it can get.
+
+    The process writes up to `disk` bytes to `directory`. They count as memory if that is a tmpfs.
+    """
     available = available_memory()
-    if available is None or needed <= available:
+    if available is None or needed + disk <= available:
+        return []
+
+    detail = ""
+    if disk and directory is not None and is_in_memory(directory):
+        needed += disk
+        available += _replaceable_bytes(directory)
+        detail = f", including {_size(disk)} for its files in the tmpfs directory {directory}"
+        fix = f"move this directory to a disk, or {fix}"
+    if needed <= available:
         return []
     return [
         Notice(
             "low-memory",
-            f"{process} needs up to about {_size(needed)} of memory, but only {_size(available)} "
-            f"is available; {fix}",
+            f"{process} needs up to about {_size(needed)} of memory{detail}, but only "
+            f"{_size(available)} is available; {fix}",
         )
     ]
 
@@ -57,8 +73,8 @@ def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[
         if usage.total == 0:  # the file system does not report its size
             return []
         available = usage.free
-        if needed > available:  # a resumed run replaces its earlier files
-            available += sum(file.stat().st_size for file in directory.rglob("*.np[yz]"))
+        if needed > available:
+            available += _replaceable_bytes(directory)
     except OSError:  # writing to the directory reports this
         return []
     if needed <= available:
@@ -70,6 +86,29 @@ def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[
             f"{_size(available)} is available; {fix}",
         )
     ]
+
+
+def is_in_memory(directory: Path) -> bool:
+    """Return True if the files of a directory are known to occupy memory. It need not exist yet."""
+    try:
+        mounts = psutil.disk_partitions(all=True)
+    except OSError:  # a sandbox may hide /proc
+        return False
+    file_systems = {Path(mount.mountpoint): mount.fstype for mount in mounts}  # the last one wins
+
+    resolved = Path(os.path.realpath(directory))
+    for path in (resolved, *resolved.parents):
+        if path in file_systems:
+            return file_systems[path] in _MEMORY_FILE_SYSTEMS
+    return False
+
+
+def _replaceable_bytes(directory: Path) -> int:
+    """The size of the arrays in a directory, which a resumed run replaces; 0 if it is unknown."""
+    try:
+        return sum(file.stat().st_size for file in directory.rglob("*.np[yz]"))
+    except OSError:
+        return 0
 
 
 def available_memory(root: Path = Path("/")) -> int | None:

@@ -1,7 +1,8 @@
 """Estimate a device process's memory and disk space before round 0, and warn if they do not fit.
 
 The estimates count the arrays that grow with the model. They leave out the training data, the
-activations, and everything that a script allocates itself, including the tensors in its `state`.
+activations, and the download of a best model. They also leave out everything that a script
+allocates itself, and the snapshots of its `state`, whose size is unknown before it has trained.
 """
 
 from pathlib import Path
@@ -19,8 +20,9 @@ _OVERLAP_MODELS = 3
 _REPLY_COPIES = 2
 # Built-in training needs two versions of the global model, a local model and its gradient.
 _TRAINING_MODELS = 4
-# The versions of a device's state on disk: three rounds, two checkpoints and the spare file.
-_SAVED_STATES = 6
+# The versions of a device's state: three rounds, three checkpoints, and the one being written,
+# whose file is the spare in between. The server announces each checkpoint with the two before it.
+_SAVED_STATES = 7
 
 
 class DeviceNeeds(NamedTuple):
@@ -38,7 +40,9 @@ def resource_warnings(
         method, devices, saves_states=directory is not None, defers_saving=defers_saving
     )
     memory_fix = "use a machine with more memory, or raise the memory limit"
-    warnings = memory_warnings("this process", needs.memory, fix=memory_fix)
+    warnings = memory_warnings(
+        "this process", needs.memory, fix=memory_fix, directory=directory, disk=needs.disk
+    )
     if directory is not None:
         disk_fix = "free some space, or choose a different directory with --state"
         warnings += disk_warnings("this process", needs.disk, directory, fix=disk_fix)

@@ -22,8 +22,9 @@ def resource_warnings(prepared: PreparedRun, out: Path, *, saves_checkpoints: bo
     needs = _with_devices(estimate_needs(prepared), prepared)
     memory = needs.memory + needs.replies
     disk = needs.disk(saves_checkpoints=saves_checkpoints)
+    memory_fix = "use fewer devices, or more memory"
     return [
-        *memory_warnings("this run", memory, fix="use fewer devices, or more memory"),
+        *memory_warnings("this run", memory, fix=memory_fix, directory=out, disk=disk),
         *disk_warnings("this run", disk, out, fix="free some space, or choose a different --out"),
     ]
 

@@ -50,7 +50,7 @@ def resource_warnings(
     disk = needs.disk(saves_checkpoints=options.checkpoint_every != 0)
     disk_fix = "free some space, or choose a different --out"
     return [
-        *memory_warnings("the server", memory, fix=memory_fix),
+        *memory_warnings("the server", memory, fix=memory_fix, directory=options.out, disk=disk),
         *disk_warnings("the server", disk, options.out, fix=disk_fix),
     ]
 

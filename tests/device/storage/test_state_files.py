@@ -21,6 +21,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
 from comlad_device.storage import state_files
+from comlad_device.storage._needs import estimate_needs
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.setup import prepare
 
@@ -229,6 +230,30 @@ def test_never_overwrites_a_file_that_is_still_read(tmp_path: Path, monkeypatch:
             save_only(files, np.full(1000, value))
 
     assert view.tolist() == [1.0] * 10
+
+
+@pytest.mark.parametrize("has_spare", [True, False])
+def test_needs_the_estimated_disk_space(has_spare: bool, tmp_path: Path, monkeypatch: Any) -> None:
+    method = PREPARED.method
+    model_bytes = method.width * method.dtype.itemsize
+    if has_spare:
+        monkeypatch.setattr(state_files, "_MAPPED_BYTES", model_bytes - 1)
+    model_counts = []
+    save = StateFiles.save
+
+    def count_and_save(files: StateFiles, history: StateHistory) -> None:
+        paths = [path for path in files.directory.iterdir() if path.suffix != ".json"]
+        model_counts.append(sum(path.stat().st_size > model_bytes for path in paths))
+        save(files, history)
+
+    monkeypatch.setattr(StateFiles, "save", count_and_save)
+
+    # The server announces each checkpoint together with the two before it.
+    replies(tmp_path, range(9), checkpoints=(1, 2, 3))
+
+    needs = estimate_needs(method, devices=1, saves_states=True)
+    assert any(tmp_path.glob("*/spare")) == has_spare
+    assert max(model_counts) * model_bytes == needs.disk
 
 
 def test_a_finished_run_keeps_no_spare_file(tmp_path: Path, monkeypatch: Any) -> None:

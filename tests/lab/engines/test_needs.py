@@ -18,6 +18,7 @@ def test_an_in_process_run_counts_the_states_of_its_devices(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 20 * MODEL_BYTES)
+    monkeypatch.setattr("comlad.system.resources.is_in_memory", lambda _: False)
     tables = {
         "rounds": 1,
         "devices": {"count": 5},

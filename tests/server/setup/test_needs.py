@@ -9,6 +9,7 @@ from support.samples import small
 from comlad import save_initial
 from comlad.experiment import read_experiment
 from comlad_device.storage import _needs as device_needs
+from comlad_lab.engines import needs as engine_needs
 from comlad_server._options import ServerOptions
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.setup.needs import estimate_needs, resource_warnings
@@ -50,6 +51,7 @@ def test_both_sides_warn_if_memory_is_short(
     prepared = experiment()
     options = ServerOptions(listen="127.0.0.1:0", out=tmp_path)
     monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 3 * MODEL_BYTES)
+    monkeypatch.setattr("comlad.system.resources.is_in_memory", lambda _: False)
 
     [on_server] = resource_warnings(prepared, options, spools=False)
     [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)
@@ -58,3 +60,19 @@ def test_both_sides_warn_if_memory_is_short(
     assert "--spool" in on_server.text
     assert resource_warnings(prepared, options, spools=True) == []
     assert "raise the memory limit" in on_device.text
+
+
+def test_every_program_counts_its_files_in_a_tmpfs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = experiment(estimator={"kind": "ef21"}, compressor={"kind": "top-k", "keep": 0.5})
+    options = ServerOptions(listen="127.0.0.1:0", out=tmp_path)
+    monkeypatch.setattr("comlad.system.resources.available_memory", lambda: 0)
+    monkeypatch.setattr("comlad.system.resources.is_in_memory", lambda path: path == tmp_path)
+
+    [on_server] = resource_warnings(prepared, options, spools=False)
+    [on_device] = device_needs.resource_warnings(prepared.method, devices=1, directory=tmp_path)
+    [in_process] = engine_needs.resource_warnings(prepared, tmp_path, saves_checkpoints=True)
+
+    for warning in (on_server, on_device, in_process):
+        assert f"in the tmpfs directory {tmp_path}" in warning.text
