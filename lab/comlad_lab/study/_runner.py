@@ -426,12 +426,14 @@ def _overridden_keys(
             for key, value in leaves(overrides)
             if settings.get(key) != value and not key.startswith(tuple(exempt_prefixes))
         ]
-        if undone_keys and _can_apply(overrides, variant, study):
+        # A single key may have no meaning for this variant, such as `trim` for the mean.
+        is_meaningless = len(undone_keys) == 1 and not _can_apply(overrides, variant, study)
+        if undone_keys and not is_meaningless:
             yield axis, undone_keys[0]
 
 
 def _can_apply(overrides: Tables, variant: Variant, study: Study) -> bool:
-    """Return False if the overrides have no meaning for a variant, such as `trim` for the mean."""
+    """Return True if the variant would be valid with these overrides applied last."""
     try:
         read_variant(with_overrides(variant.tables, overrides), study.directory, study.engine)
     except ConfigError:

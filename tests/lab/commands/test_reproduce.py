@@ -1,4 +1,4 @@
-"""`comlad reproduce` as a whole command."""
+"""`comlad reproduce` as a whole command, and its published results."""
 
 import csv
 import json
@@ -7,100 +7,173 @@ from pathlib import Path
 
 import pytest
 
+from comlad.errors import ConfigError
 from comlad_lab.cli import main
-from comlad_lab.commands.reproduce import index_page, study_files
+from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
+from comlad_lab.commands.reproduce import REPORTS, select_reports, study_changes
+from comlad_lab.study import read_study, study_file
+from comlad_lab.study.shipped.verdicts import Finding, Outcome, Statement, calculated
 
 PNG = b"\x89PNG"
+PUBLISHED = Path(__file__).parents[3] / "docs/results/reproduction"
+DEFAULT_REPORTS = select_reports(["all"], full=False)
+DEFAULT_STUDIES = [name for name in DEFAULT_REPORTS if study_file(name).exists()]
 
 
 def command(out: Path, *arguments: str) -> None:
     main(["reproduce", *arguments, "--jobs", "1", "--out", str(out)])
 
 
+def rows_of(page: str, heading: str) -> list[list[str]]:
+    """The cells of the table in one section of the overview."""
+    section = page.split(f"\n## {heading}")[1].split("\n## ", maxsplit=1)[0]
+    lines = [line for line in section.splitlines() if line.startswith("| ")]
+    return [line.strip("| ").split(" | ") for line in lines[2:]]
+
+
 @pytest.fixture(scope="module")
 def out(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the results of two figures."""
+    """A directory with the results of two figures, from two calls."""
     directory = tmp_path_factory.mktemp("reproduction")
-    command(directory, "fig2", "fig5", "--rounds", "20", "--seeds", "1")
+    command(directory, "fig6", "--rounds", "20", "--seeds", "1")
+    command(directory, "fig2")
     return directory
 
 
 @pytest.mark.long
 class TestReproducingFigures:
-    def test_writes_one_copy_of_each_figure_and_an_index(self, out: Path) -> None:
+    def test_writes_one_copy_of_each_figure(self, out: Path) -> None:
         pictures = sorted(out.rglob("*.png"))
         names = [path.relative_to(out).as_posix() for path in pictures]
-        assert names == ["fig2/curves.png", "fig5/curves.png", "fig5/heatmap.png"]
-        assert {path.name for path in out.iterdir()} == {"fig2", "fig5", "reproduction.md"}
+        assert names == ["fig2/curves.png", "fig6/curves.png"]
+        assert {path.name for path in out.iterdir()} == {"fig2", "fig6", "reproduction.md"}
         for path in pictures:
             assert path.read_bytes().startswith(PNG)
             assert f"]({path.name})" in path.with_name(f"{path.parent.name}.md").read_text("utf-8")
-        index = (out / "reproduction.md").read_text("utf-8")
-        links = re.findall(r"\]\((\S+)\) \| \d of (\d) \|", index)
-        assert links == [("fig2/fig2.md", "2"), ("fig5/fig5.md", "4")]
+
+    def test_lists_the_reports_of_all_calls_with_their_conditions(self, out: Path) -> None:
+        page = (out / "reproduction.md").read_text("utf-8")
+
+        conditions = [row[1] for row in rows_of(page, "Reports")]
+        assert conditions == ["exact calculation", "20 rounds, seed 0"]
 
     def test_writes_the_runs_and_their_command(self, out: Path) -> None:
-        with (out / "fig5" / "results.csv").open(encoding="utf-8") as file:
+        with (out / "fig6" / "results.csv").open(encoding="utf-8") as file:
             rows = list(csv.DictReader(file))
-        assert [(row["seed"], row["rounds"]) for row in rows] == [("0", "20")] * 8
-        command = "comlad study fig5.toml --set rounds=20 --set evaluation.every=1 --seeds 1"
-        assert f"`{command}`: 8 runs;" in (out / "fig5" / "fig5.md").read_text("utf-8")
+        assert [(row["seed"], row["rounds"]) for row in rows] == [("0", "20")] * 12
+        command = "comlad study fig6.toml --set rounds=20 --set evaluation.every=1 --seeds 1"
+        assert f"`{command}`: 12 runs;" in (out / "fig6" / "fig6.md").read_text("utf-8")
 
     def test_computes_no_run_twice(self, out: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        runs = {path: path.stat().st_mtime_ns for path in (out / "fig5" / "runs").iterdir()}
+        runs = {path: path.stat().st_mtime_ns for path in (out / "fig6" / "runs").iterdir()}
 
-        command(out, "fig5", "fig2", "--rounds", "20", "--seeds", "1", "--json")
+        command(out, "fig6", "fig2", "--rounds", "20", "--seeds", "1", "--json")
 
+        assert len(runs) == 10  # two methods do not depend on the trimming
         assert {path: path.stat().st_mtime_ns for path in runs} == runs
-        printed = json.loads(capsys.readouterr().out)
-        assert [figure["figure"] for figure in printed] == ["fig2", "fig5"]
-        stored = json.loads((out / "fig5" / "results.json").read_text("utf-8"))["claims"]
-        assert printed[1]["claims"] == stored
-        assert [len(figure["claims"]) for figure in printed] == [2, 4]
-        for claim in printed[0]["claims"] + stored:
-            assert isinstance(claim["holds"], bool)
-            assert claim["claim"]
-            assert claim["measured"]
+        stored = [(out / name / "findings.json").read_text("utf-8") for name in ("fig2", "fig6")]
+        assert json.loads(capsys.readouterr().out) == [*map(json.loads, stored)]
 
 
 @pytest.mark.long
 def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    command(tmp_path, "fig3")
+    command(tmp_path, "fig2")
 
     lines = capsys.readouterr().out.splitlines()
-    assert lines[0] == "holds  The error term falls as d grows"
+    assert lines[0] == "holds  The error term falls as δ falls"
     assert lines[-1] == str(tmp_path / "reproduction.md")
 
 
-@pytest.mark.long
-def test_prints_nothing_but_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    command(tmp_path, "fig3", "--json")
+class TestOverview:
+    def page_with(self, out: Path, *findings: Finding) -> str:
+        save_entry(ReportEntry("fig4", "Title", "3 seeds", findings), out)
+        return overview_page(out, ["fig2", "fig4"])
 
-    (figure,) = json.loads(capsys.readouterr().out)
-    assert [claim["holds"] for claim in figure["claims"]] == [True] * 3
+    def test_separates_our_observations(self, tmp_path: Path) -> None:
+        theirs = calculated(Statement("Theirs", paper="LAD", place="Fig. 4"), False, "No.")
+        ours = calculated(Statement("Mine"), True, "Yes.")
+
+        page = self.page_with(tmp_path, theirs, ours)
+
+        link = "([report](fig4/fig4.md))"
+        assert rows_of(page, "LAD")[0] == ["Theirs", "Fig. 4", "**not reproduced**", f"No. {link}"]
+        assert rows_of(page, "Our observations") == [["Mine", "holds", f"Yes. {link}"]]
+
+    def test_states_both_readings_if_they_differ(self, tmp_path: Path) -> None:
+        outcomes = (Outcome("not reproduced", reading="x"), Outcome("reproduced", False, "y"))
+        finding = Finding(Statement("Theirs", paper="LAD", place="Fig. 6"), outcomes, "")
+
+        verdict = rows_of(self.page_with(tmp_path, finding), "LAD")[0][2]
+
+        assert verdict == "x: **not reproduced**; y: reproduced, within error"
+
+    def test_names_a_damaged_file(self, tmp_path: Path) -> None:
+        self.page_with(tmp_path)
+        damaged = tmp_path / "fig4" / "findings.json"
+        damaged.write_text("{")
+
+        with pytest.raises(ConfigError, match=r"findings\.json is damaged.*delete it"):
+            overview_page(tmp_path, ["fig4"])
+
+        damaged.unlink()
+        assert rows_of(overview_page(tmp_path, ["fig4"]), "Reports") == []
 
 
-def test_the_published_index_agrees_with_its_reports() -> None:
-    docs = Path(__file__).parents[3] / "docs/results/reproduction"
+class TestPublishedResults:
+    def test_the_overview_agrees_with_its_reports(self) -> None:
+        page = (PUBLISHED / "reproduction.md").read_text("utf-8")
 
-    assert (docs / "reproduction.md").read_text("utf-8") == index_page(docs)
+        assert page == overview_page(PUBLISHED, REPORTS)
+        assert len(rows_of(page, "Reports")) == len(DEFAULT_REPORTS)
+
+    @pytest.mark.parametrize("paper", ["LAD", "Byz-DM21"])
+    def test_every_claim_has_a_place_a_verdict_and_evidence(self, paper: str) -> None:
+        page = (PUBLISHED / "reproduction.md").read_text("utf-8")
+
+        for _, place, verdict, evidence in rows_of(page, paper):
+            assert re.match(r"Abstract|Sec\.|Fig\.|Lemma|Theorem", place)
+            assert re.search("reproduced|untestable", verdict)
+            assert "not finite" not in evidence
+
+    @pytest.mark.parametrize("name", DEFAULT_STUDIES)
+    def test_has_the_rounds_and_seeds_of_the_study(self, name: str) -> None:
+        study = read_study(study_file(name))
+
+        with (PUBLISHED / name / "results.csv").open(encoding="utf-8") as file:
+            rows = list(csv.DictReader(file))
+
+        assert {int(row["seed"]) for row in rows} == set(study.seeds)
+        assert {int(row["rounds"]) for row in rows} == {study.experiment["rounds"]}
 
 
-def test_options_select_larger_studies() -> None:
-    files = {name: study_files(name, is_extended=True) for name in ("fig6", "dm21")}
+def test_the_default_runs_a_third_of_the_rounds_of_version_0_2() -> None:
+    studies = [read_study(study_file(name)) for name in DEFAULT_STUDIES]
 
-    assert [path.stem for path in files["fig6"]] == ["fig6-extended"]
-    assert [path.stem for path in files["dm21"]][:2] == ["dm21-extended", "dm21-batches"]
-    assert all(path.exists() for paths in files.values() for path in paths)
+    rounds = sum(
+        variant.tables["rounds"] * len(study.seeds)
+        for study in studies
+        for variant in study.variants()
+    )
+
+    assert all(study.tune is None for study in studies)
+    assert rounds < 1_021_000 / 3
+
+
+def test_the_long_version_has_more_rounds_and_a_tuned_study() -> None:
+    added = set(select_reports(["dm21"], full=True)) - set(DEFAULT_REPORTS)
+    changes = study_changes("fig5", rounds=None, seeds=None, full=True)
+
+    assert [read_study(study_file(name)).tune is not None for name in added] == [True]
+    assert changes.read(study_file("fig5")).experiment["rounds"] == 5000
 
 
 @pytest.mark.parametrize(
     ("arguments", "culprit"),
     [
         (["fig7"], "'fig7'"),
-        (["fig4", "--rounds", "0"], "--rounds"),
-        (["fig4", "--seeds", "0"], "--seeds"),
-        (["fig4", "--jobs", "0"], "--jobs"),
+        (["all", "--rounds", "0"], "--rounds"),
+        (["all", "--seeds", "0"], "--seeds"),
+        (["all", "--jobs", "0"], "--jobs"),
     ],
 )
 def test_refuses_invalid_options_in_one_line(

@@ -36,6 +36,29 @@ def test_warns_of_misleading_labels(
         assert message.startswith(start)
 
 
+@pytest.mark.parametrize(
+    ("aggregator", "warns"),
+    [({"trim": 1}, False), ({"trim": 1, "before": [{"kind": "nnm"}]}, True)],
+)
+def test_accepts_a_key_that_a_baseline_does_not_have(
+    aggregator: dict[str, object], warns: bool
+) -> None:
+    experiment = {
+        "rounds": 1,
+        "devices": {"count": 5},
+        "problem": {"kind": "quadratic"},
+        "aggregator": {"kind": "trimmed-mean"},
+        "step": {"learning_rate": 0.1},
+    }
+    axes = {
+        "trimming": {"one": {"aggregator": aggregator}},
+        "rule": {"trimmed": {}, "median": {"aggregator": {"kind": "median"}}},
+    }
+    study = read_study({"experiment": experiment, "axis": axes})
+
+    assert bool(confounds(study, study.variants())) is warns
+
+
 def test_judges_the_experiment_that_was_tuned(tmp_path: Path) -> None:
     rate = '[axis.rate]\nlow = { step = { kind = "sgd", learning_rate = 0.01 } }\n'
     method = "[axis.method]\nheavy = { step.momentum = 0.9 }\n"

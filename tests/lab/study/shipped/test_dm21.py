@@ -1,42 +1,40 @@
-"""The claims of the Byz-DM21 paper, on synthetic results that do and do not support them."""
+"""The claims about Byz-DM21, on synthetic results that do and do not support them."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import numpy as np
 import pytest
+from scipy.optimize import minimize
+from scipy.special import expit
 from support.study_samples import made_up, result
 
+from comlad.experiment import read_experiment
 from comlad_lab.study import RunResult, read_study, study_file
 from comlad_lab.study._claims import judge
-from comlad_lab.study.shipped.dm21 import final_gradient, rate, root_mean_gradient, straightness
-
-ROUNDS = 50
-
-
-def verdicts(name: str, outcome: Callable[..., RunResult]) -> dict[str, bool]:
-    """Map the text of each claim to True if it holds."""
-    study = read_study(study_file(name))
-    if study.tune is not None:
-        labels = {tuple(variant.labels.values())[:-1] for variant in study.variants()}
-        study = study.with_choice(dict.fromkeys(labels, "γ = 0.5"))
-    return {verdict.text: verdict.holds for verdict in judge(made_up(study, outcome))}
+from comlad_lab.study.shipped.dm21 import final_gradient, rate, straightness
+from comlad_server.setup import prepare
 
 
-def towards(end: float, rounds: int = ROUNDS) -> RunResult:
-    """A run whose loss and gradient norm go from 1 to `end` and stay there."""
-    values = [1.0, *np.geomspace(1, end, rounds // 2), *([end] * (rounds - rounds // 2))]
-    return result(loss=values, gradient_norm=values)
+def verdicts(name: str, outcome: Callable[..., RunResult]) -> list[bool]:
+    """Whether each claim of a study holds."""
+    return [claim.holds for claim in judge(made_up(read_study(study_file(name)), outcome))]
 
 
-def test_of_a_run_are_averages_of_its_last_rounds() -> None:
-    run = result(gradient_norm=[2.0, *([1.0] * 79), *([0.5] * 20), 0.5])
+def steady(**metrics: float) -> RunResult:
+    """A run whose metrics never change."""
+    return result(10, **{name: [value] * 21 for name, value in metrics.items()})
+
+
+def step_limit(eta: float) -> float:
+    """The largest stable step size on a9a, whose curvature is 0.062."""
+    return eta * (2 - eta) / (1 - eta) ** 2 / 0.062
+
+
+def test_averages_the_last_rounds() -> None:
+    run = result(gradient_norm=[2.0, *([1.0] * 60), *([0.5] * 40)])
 
     assert final_gradient(run) == pytest.approx(0.25)
-
-
-def test_the_theory_bounds_the_mean_over_all_steps() -> None:
-    assert root_mean_gradient(result(gradient_norm=[3.0, 4.0, 99.0])) == math.sqrt(12.5)
 
 
 @pytest.mark.parametrize("factor", [0.9, 0.5])
@@ -47,86 +45,112 @@ def test_fits_a_line_to_the_logarithm_of_the_loss(factor: float) -> None:
     assert straightness(run) == pytest.approx(1)
 
 
-def ends(method: str) -> float:
-    """A final value for each method that agrees with the paper."""
-    known = {"naive SGD": 2.0, "Byz-EF21-SGDM": 0.02, "Byz-DM21, Rand-k": 0.03}
-    return known.get(method, 0.01)
+@pytest.mark.parametrize(
+    ("broken", "expected"),
+    [
+        ("none", [True, True, True, True]),
+        ("Byz-DM21, η = 0.05", [False, True, True, True]),
+        ("Byz-VR-DM21", [True, False, False, True]),
+        ("Byz-EF21-SGDM", [True, True, True, False]),
+    ],
+)
+def test_one_attack_suffices_to_fail_a_method(broken: str, expected: list[bool]) -> None:
+    def outcome(attack: str, method: str, seed: int) -> RunResult:
+        if (attack, method) == ("IPM", broken):
+            return RunResult(failure="diverged", verdict="diverged")
+        if method == "Byz-DM21":
+            return steady(loss=0.9, accuracy=0.75)
+        return steady(loss=0.37, accuracy=0.84)
+
+    assert verdicts("dm21", outcome) == expected
 
 
-class TestAttacks:
-    def test_hold_if_the_runs_agree(self) -> None:
-        found = verdicts("dm21", lambda attack, method, seed: towards(ends(method)))
+@pytest.mark.parametrize(
+    ("oscillating", "expected"),
+    [
+        (("1.5 × limit",), [True, True]),
+        (("1.5 × limit", "VR"), [True, False]),
+        (("1.5 × limit", "0.08, 0.5 × limit"), [False, True]),
+    ],
+)
+def test_the_step_limit_separates_the_losses(
+    oscillating: tuple[str, ...], expected: list[bool]
+) -> None:
+    def outcome(setting: str, seed: int) -> RunResult:
+        return steady(loss=0.6 if setting.endswith(oscillating) else 0.37)
 
-        assert [text for text, holds in found.items() if not holds] == []
+    assert verdicts("dm21-step-limit", outcome) == expected
 
-    def test_fail_if_the_methods_are_swapped(self) -> None:
-        swapped = {"Byz-DM21": 2.0, "Byz-VR-DM21": 2.0, "naive SGD": 0.01}
 
-        found = verdicts("dm21", lambda attack, method, seed: towards(swapped.get(method, 1.0)))
-
-        assert [text for text, holds in found.items() if holds] == []
-
-    def test_are_judged_if_runs_diverge(self) -> None:
-        run = result(loss=[1.0, math.nan], gradient_norm=[1.0, math.nan])
-        diverged = RunResult(
-            run.rounds, run.metrics, run.uplink, run.seconds, failure="diverged", verdict="diverged"
+def test_the_step_sizes_lie_where_their_labels_say() -> None:
+    for variant in read_study(study_file("dm21-step-limit")).variants():
+        multiple = variant.tables["step"]["learning_rate"] / step_limit(
+            variant.tables["estimator"]["eta"]
         )
 
-        found = verdicts(
-            "dm21", lambda attack, method, _: diverged if method == "naive SGD" else towards(0.01)
-        )
-
-        held = {text.partition(" (")[0]: holds for text, holds in found.items()}
-        assert held["Byz-DM21 converges to a neighborhood under every attack"]
-        assert held["naive SGD fails to converge under some attack"]
+        assert f"{multiple:.1f} × limit" in str(variant)
 
 
-@pytest.mark.parametrize("as_claimed", [True, False])
-def test_rates_are_judged_by_their_slopes(as_claimed: bool) -> None:
-    def outcome(label: str, seed: int) -> RunResult:
-        rounds = int(label.rpartition("= ")[2])
-        is_first = label.startswith("Byz-DM21")
-        exponent = -1 / 4 if is_first == as_claimed else -1 / 3
-        return result(gradient_norm=[rounds**exponent] * 2)
+@pytest.mark.parametrize(
+    ("single", "halved", "expected"),
+    [(1.4, 1.0, [True, True]), (1.05, 1.0, [False, True]), (1.4, 1.2, [True, False])],
+)
+def test_compares_neighborhoods(single: float, halved: float, expected: list[bool]) -> None:
+    norms = {"Byz-DM21": 1.0, "Byz-EF21-SGDM": single, "Byz-EF21-SGDM, η/2": halved}
 
-    assert {*verdicts("dm21-rates", outcome).values()} == {as_claimed}
+    found = verdicts("dm21-neighborhood", lambda method, _: steady(gradient_norm=norms[method]))
+
+    assert found == expected
+
+
+@pytest.mark.parametrize(
+    ("noisy", "expected"), [("Byz-EF21", [True, True]), ("Byz-VR-DM21", [False, False])]
+)
+def test_small_batches_suffice_thanks_to_momentum(noisy: str, expected: list[bool]) -> None:
+    def outcome(batch: str, method: str, seed: int) -> RunResult:
+        return steady(accuracy=0.7 if (batch, method) == ("b = 1", noisy) else 0.84)
+
+    assert verdicts("dm21-batches", outcome) == expected
+
+
+@pytest.mark.parametrize(("exponent", "holds"), [(1.0, True), (0.5, False)])
+def test_the_estimation_error_must_fall_with_eta(exponent: float, holds: bool) -> None:
+    def outcome(method: str, momentum: str, seed: int) -> RunResult:
+        return steady(estimate_error=math.pow(float(momentum.removeprefix("η = ")), exponent))
+
+    assert verdicts("dm21-variance", outcome) == [holds, True, True]
 
 
 @pytest.mark.parametrize(("fall", "holds"), [(0.8, True), (0.99, False)])
 def test_linear_convergence_needs_a_falling_line(fall: float, holds: bool) -> None:
     found = verdicts("dm21-linear", lambda *_: result(loss=[fall**t for t in range(101)]))
 
-    assert [*found.values()] == [holds, holds]
+    assert found == [holds]
 
 
-def test_variance_is_judged_by_the_slope_of_the_error() -> None:
-    def outcome(split: str, method: str, momentum: str, seed: int) -> RunResult:
-        eta = float(momentum.removeprefix("η = "))
-        lag = 0.0 if method == "Byz-VR-DM21" else 1e-5 / eta
-        return result(estimate_error=[eta + lag] * 20, gradient_norm=[1.0] * 20)
+@pytest.mark.long
+def test_the_report_states_the_optimum_and_the_curvature_of_a9a() -> None:
+    study = read_study(study_file("dm21"))
+    tables = {**study.experiment, "devices": {"count": 12}, "attack": {"kind": "zero"}}
+    prepared = prepare(read_experiment(tables, study.directory))
+    objective = prepared.objective
+    subsets = np.arange(12)
 
-    found = verdicts("dm21-variance", outcome)
+    def gradient(model: np.ndarray) -> np.ndarray:
+        return np.asarray(objective.gradients(model, subsets).mean(axis=0))
 
-    assert [*found.values()] == [True, True, True]
+    def loss(model: np.ndarray) -> float:
+        return float(objective.evaluate(model)["loss"] or 0)
 
+    start = np.zeros(objective.dimension)
+    optimum = minimize(loss, start, jac=gradient, method="L-BFGS-B").x
+    features = prepared.data.train["features"]
+    slopes = expit(features @ optimum) * expit(-features @ optimum)
+    hessian = features.T @ (slopes[:, np.newaxis] * features) / len(features)
+    curvature = np.linalg.eigvalsh(hessian)[-1] + 5.6e-4
 
-def norms(values: Sequence[float]) -> RunResult:
-    return result(gradient_norm=values)
-
-
-def test_redrawn_devices_hurt_methods_with_history() -> None:
-    def outcome(method: str, attack: str, devices: str, seed: int) -> RunResult:
-        hurt = "+ LAD" in method and attack == "SF" and devices == "redrawn"
-        return norms([2.0 if hurt else 1.0] * 20)
-
-    sign_flip, alie, stateless, over_lad = verdicts("dm21-redrawn", outcome).values()
-
-    assert (sign_flip, alie, stateless, over_lad) == (True, False, True, False)
-
-
-def test_small_batches_suffice_thanks_to_momentum() -> None:
-    def outcome(method: str, batch: str, seed: int) -> RunResult:
-        noisy = method == "Byz-EF21-SGD" and batch == "b = 1"
-        return norms([9.0 if noisy else 1.0] * 20)
-
-    assert [*verdicts("dm21-batches", outcome).values()] == [True, True]
+    text = " ".join(study.text.split())
+    assert f"{1 - 3846 / 16281:.3f} for the majority class" in text
+    assert f"{objective.evaluate(optimum)['accuracy']:.3f} at the optimum" in text
+    assert f"at the optimum is {curvature:.3f}" in text
+    assert f"γ = {step_limit(0.01):.2f} for η = 0.01, and {step_limit(0.05):.1f} for" in text

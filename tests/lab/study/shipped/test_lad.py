@@ -1,64 +1,169 @@
-"""Comparisons of losses."""
+"""The claims about LAD, on synthetic results that do and do not support them."""
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 from support.study_samples import made_up, result, study_of
 
-from comlad_lab.study import Claim
-from comlad_lab.study.shipped.lad import Losses
+from comlad_lab.study import Claim, RunResult, read_study, study_file
+from comlad_lab.study._claims import judge
+from comlad_lab.study.shipped.lad import Reductions
+from comlad_lab.study.shipped.verdicts import Finding, findings_of
+
+# Loss reductions that agree with all claims.
+FIGURE_4 = {
+    "VA": 40,
+    "CWTM": 35,
+    "CWTM-NNM": 30,
+    "LAD-CWTM, d = 5": 60,
+    "LAD-CWTM, d = 10": 65,
+    "LAD-CWTM, d = 20": 70,
+    "LAD-CWTM-NNM, d = 5": 80,
+    "LAD-CWTM-NNM, d = 10": 90,
+    "LAD-CWTM-NNM, d = 20": 95,
+    "DRACO": 100,
+    "no attack": 100,
+}
+FIGURE_6 = {
+    "Com-VA": 10,
+    "Com-CWTM": 15,
+    "Com-CWTM-NNM": 20,
+    "Com-LAD-CWTM": 25,
+    "Com-TGN": 30,
+    "Com-LAD-CWTM-NNM": 50,
+}
+TRIMMING = {
+    "no attack": 100,
+    "d = 20, trim 10": 70,
+    "d = 20, trim 20": 75,
+    "d = 90, trim 20": 95,
+    "d = 100, trim 20": 100,
+    "d = 20, trim 20, no attack": 99,
+    "30 attackers, mean": 10,
+    "30 attackers, trim 10": 15,
+}
 
 
-@pytest.fixture
-def directory(tmp_path: Path) -> Path:
-    return tmp_path
+def findings(name: str, outcome: Callable[..., RunResult]) -> list[Finding]:
+    return findings_of(judge(made_up(read_study(study_file(name)), outcome)))
 
 
-def losses(directory: Path, **curves: Sequence[float]) -> Losses:
-    """Curves by method, with one seed."""
+def failing(name: str, outcome: Callable[..., RunResult]) -> list[str]:
+    return [each.statement.text for each in findings(name, outcome) if not each.holds]
+
+
+def reduced_by(reduction: float, initial: float = 1000) -> RunResult:
+    return replace(result(loss=[initial, initial - reduction]), bits=(10.0, 10.0))
+
+
+def by_method(reductions: Mapping[str, float]) -> Callable[..., RunResult]:
+    """Outcomes that depend only on the last axis."""
+    return lambda *labels_and_seed: reduced_by(reductions[labels_and_seed[-2]])
+
+
+@pytest.mark.parametrize(
+    ("name", "reductions", "expected"),
+    [
+        ("fig4", FIGURE_4, []),
+        ("fig4", FIGURE_4 | {"LAD-CWTM, d = 10": 55}, ["The gain of LAD-CWTM grows with d"]),
+        ("fig4", FIGURE_4 | {"VA": 80}, ["The attack degrades VA significantly"]),
+        ("fig4", FIGURE_4 | {"no attack": 101}, ["DRACO removes the attack completely"]),
+        ("fig4", FIGURE_4 | {"LAD-CWTM-NNM, d = 20": 85}, ["LAD with d = 20 is very close"]),
+        ("fig6", FIGURE_6, []),
+        ("fig6", FIGURE_6 | {"Com-TGN": 40}, ["Com-TGN is slightly better"]),
+        ("fig6", FIGURE_6 | {"Com-CWTM": 22}, ["Even d = 3"]),
+        ("lad-trimming", TRIMMING, []),
+        ("lad-trimming", TRIMMING | {"d = 100, trim 20": 90}, ["The gap arises"]),
+        ("lad-trimming", TRIMMING | {"30 attackers, trim 10": 5}, ["In Figure 6"]),
+    ],
+)
+def test_fails_exactly_the_claims_that_the_runs_contradict(
+    name: str, reductions: Mapping[str, float], expected: Sequence[str]
+) -> None:
+    found = failing(name, by_method(reductions))
+
+    for text, start in zip(found, expected, strict=True):
+        assert text.startswith(start)
+
+
+def test_judges_each_reading_of_the_trimming_separately() -> None:
+    def outcome(trimming: str, method: str, seed: int) -> RunResult:
+        falls_behind = (trimming, method) == ("10 at each end", "Com-CWTM")
+        return reduced_by(5 if falls_behind else FIGURE_6[method])
+
+    (finding,) = (each for each in findings("fig6", outcome) if not each.holds)
+
+    assert finding.statement.text == "Com-VA is the worst method"
+    assert [(each.reading, each.verdict) for each in finding.outcomes] == [
+        ("10 at each end", "not reproduced"),
+        ("5 at each end", "reproduced"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("initial", "lead", "expected"),
+    [(6000, 70, []), (6000, 5, ["LAD's advantage is larger"]), (1000, 70, ["In Figure 5"])],
+)
+def test_tells_a_larger_advantage_from_a_larger_scale(
+    initial: float, lead: float, expected: Sequence[str]
+) -> None:
+    def outcome(trimming: str, heterogeneity: str, method: str, seed: int) -> RunResult:
+        is_coded = method.startswith("LAD")
+        if heterogeneity == "σ_H = 0":
+            return reduced_by(30 if is_coded else 20)
+        return reduced_by(120 + lead if is_coded else 120, initial)
+
+    for text, start in zip(failing("fig5", outcome), expected, strict=True):
+        assert text.startswith(start)
+
+
+@pytest.mark.parametrize(("floor_at_full_load", "holds"), [(0.0, True), (1e-3, False)])
+def test_requires_the_error_to_vanish_at_full_load(floor_at_full_load: float, holds: bool) -> None:
+    def outcome(heterogeneity: str, load: str, seed: int) -> RunResult:
+        floor = float(heterogeneity.removeprefix("σ = ")) / int(load.removeprefix("d = "))
+        if load == "d = 20":
+            floor = floor_at_full_load
+        return result(gradient_norm=[10.0, *([floor] * 20)])
+
+    assert [each.holds for each in findings("lad-error", outcome)] == [True, True, holds]
+
+
+@pytest.mark.parametrize(("under_strong_attack", "holds"), [(50.0, True), (0.5, False)])
+def test_requires_an_attack_that_exploits_the_history(
+    under_strong_attack: float, holds: bool
+) -> None:
+    def outcome(method: str, attack: str, devices: str, seed: int) -> RunResult:
+        norm = 1.0 if method == "Com-LAD" else 0.5
+        if (method, attack, devices) == ("Byz-VR-DM21 + LAD", "SF × 100", "redrawn"):
+            norm = under_strong_attack
+        return result(gradient_norm=[norm] * 20)
+
+    assert [each.holds for each in findings("lad-history", outcome)] == [holds, True]
+
+
+def reductions_of(directory: Path, **curves: Sequence[float]) -> Reductions:
+    """Loss curves by method, with one seed."""
     axis = "[axis.method]\n" + "".join(f"{name} = {{}}\n" for name in curves)
     study = study_of(directory, axis, seeds=1)
-    return Losses(made_up(study, lambda name, _: result(loss=curves[name])))
+    return Reductions(made_up(study, lambda name, _: result(loss=curves[name])))
 
 
-def test_compares_final_losses(directory: Path) -> None:
-    found = losses(directory, a=[8, 1, 2], b=[8, 3, 4]).below("a", "b")
+@pytest.mark.parametrize(("loss", "share"), [(4.0, 1.0), (6.0, 0.5), (9.0, -0.25), (2.0, 1.5)])
+def test_compares_loss_reductions(tmp_path: Path, loss: float, share: float) -> None:
+    reductions = reductions_of(tmp_path, a=[8, 1, loss], b=[8, 3, 4])
 
-    assert (found.what, found.mean, found.holds) == ("a / b", 0.5, True)
-
-
-@pytest.mark.parametrize(("loss", "holds"), [(4.1, True), (4.3, False)])
-def test_allows_a_relative_excess(directory: Path, loss: float, holds: bool) -> None:
-    assert losses(directory, a=[8, loss], b=[8, 4]).below("a", "b", factor=1.05).holds is holds
+    assert reductions.share("a", "b").mean == share
+    assert reductions.gap("a", "b").mean == 1 - share
+    assert reductions.difference("a", "b", limit=1).mean == abs(1 - share)
 
 
-@pytest.mark.parametrize(("loss", "holds"), [(4 + 1e-7, True), (4 - 1e-7, True), (4.1, False)])
-def test_compares_losses_for_equality(directory: Path, loss: float, holds: bool) -> None:
-    assert losses(directory, a=[8, loss], b=[8, 4]).same("a", "b", 1e-6).holds is holds
+@pytest.mark.parametrize("loss", [9.0, math.nan])
+def test_fails_if_the_reference_did_not_improve(tmp_path: Path, loss: float) -> None:
+    share = reductions_of(tmp_path, a=[8, 7], b=[8, loss]).share("a", "b")
 
-
-@pytest.mark.parametrize(("loss", "missing"), [(4.0, 0.0), (4.4, 0.1), (8.0, 1.0), (3.6, -0.1)])
-def test_measures_the_missing_part_of_a_decrease(
-    directory: Path, loss: float, missing: float
-) -> None:
-    found = losses(directory, a=[8, loss], b=[8, 4]).missing_decrease("a", "b", 0.05, "")
-
-    assert found.mean == pytest.approx(missing)
-    assert found.holds is (missing < 0.05)
-
-
-@pytest.mark.parametrize(("loss", "part"), [(4.0, 1.0), (6.0, 0.5), (8.0, 0.0), (9.0, -0.25)])
-def test_compares_decreases(directory: Path, loss: float, part: float) -> None:
-    found = losses(directory, a=[8, loss], b=[8, 4]).less_decrease("a", "b", 0.8)
-
-    assert found.mean == part
-    assert found.holds is (part < 0.8)
-
-
-def test_fails_if_the_reference_did_not_decrease(directory: Path) -> None:
-    found = losses(directory, a=[8, 9], b=[8, 9]).missing_decrease("a", "b", 0.1, "")
-
-    assert np.isnan(found.mean)
-    assert not Claim("text", found).holds
+    assert np.isnan(share.mean)
+    assert not Claim("text", share).holds

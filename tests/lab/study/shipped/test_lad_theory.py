@@ -4,14 +4,8 @@ import numpy as np
 import pytest
 from support.samples import fresh_rng
 
-from comlad_lab.study.shipped.lad_theory import (
-    Bounds,
-    TheoryFigure,
-    coverage_imbalance,
-    fig2,
-    fig3,
-    rows,
-)
+from comlad_lab.study.shipped.calculation import Calculation
+from comlad_lab.study.shipped.lad_theory import Bounds, coverage_imbalance, fig2, fig3
 
 FIG_2 = {
     0.0: 224.9801116011,
@@ -148,27 +142,29 @@ FIGURE_3 = {
 }
 
 
-@pytest.mark.parametrize(
-    ("figure", "column", "expected"),
-    [(fig2(), "delta", FIGURE_2), (fig3(), "load", FIGURE_3)],
-    ids=["fig2", "fig3"],
-)
-def test_has_the_numbers_of_the_formula(
-    figure: TheoryFigure, column: str, expected: dict[float, float]
-) -> None:
-    found = {row[column]: row["error"] for row in rows(figure)}
-
-    for value, error in expected.items():
-        assert found[value] == pytest.approx(error, abs=1e-9)
+@pytest.fixture(scope="module")
+def figures() -> dict[str, Calculation]:
+    return {"delta": fig2(), "load": fig3()}
 
 
-@pytest.mark.parametrize("figure", [fig2(), fig3()], ids=["fig2", "fig3"])
-def test_confirms_the_claims_of_the_paper(figure: TheoryFigure) -> None:
-    assert [fact.claim for fact in figure.facts if not fact.holds] == []
+@pytest.mark.long
+class TestReports:
+    @pytest.mark.parametrize(("column", "expected"), [("delta", FIGURE_2), ("load", FIGURE_3)])
+    def test_have_the_numbers_of_the_formula(
+        self, figures: dict[str, Calculation], column: str, expected: dict[float, float]
+    ) -> None:
+        found = {row[column]: row["error"] for row in figures[column].rows}
 
+        for value, error in expected.items():
+            assert found[value] == pytest.approx(error, abs=1e-9)
 
-def test_says_where_the_theorem_applies() -> None:
-    assert [row["delta"] for row in rows(fig2()) if row["theorem_applies"]] == [0]
-    assert not any(row["theorem_applies"] for row in rows(fig3()))
-    assert "for δ below 0.00312" in fig2().remarks[0]
-    assert "0 of the 100 points" in fig3().remarks[0]
+    def test_confirm_the_claims_of_the_paper(self, figures: dict[str, Calculation]) -> None:
+        findings = [finding for figure in figures.values() for finding in figure.findings]
+
+        assert [finding.statement for finding in findings if not finding.holds] == []
+
+    def test_say_where_the_theorem_applies(self, figures: dict[str, Calculation]) -> None:
+        assert [row["delta"] for row in figures["delta"].rows if row["theorem_applies"]] == [0]
+        assert not any(row["theorem_applies"] for row in figures["load"].rows)
+        assert "for δ below 0.00312" in figures["delta"].page()
+        assert "0 of the 100 points" in figures["load"].page()

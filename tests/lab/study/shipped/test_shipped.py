@@ -99,7 +99,7 @@ def test_figures_have_the_parameters_of_the_paper(name: str, byzantine: int, ste
     for variant in read_study(STUDIES[name]).variants():
         experiment = read_experiment(variant.tables)
 
-        expected = 0 if str(variant) == "no attack" else byzantine
+        expected = 0 if variant.labels["method"] == "no attack" else byzantine
         assert (experiment.devices.count, experiment.devices.byzantine) == (100, expected)
         assert variant.tables["step"] == {"learning_rate": step}
         assert variant.tables["problem"]["heterogeneity"] == 0.3

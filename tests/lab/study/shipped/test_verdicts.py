@@ -1,0 +1,39 @@
+"""Findings, which merge the readings of a statement."""
+
+import numpy as np
+
+from comlad_lab.study import Comparison
+from comlad_lab.study.shipped.verdicts import CheckedStatement, Outcome, Statement, findings_of
+
+STATEMENT = Statement("A beats B", criterion="by any margin", paper="LAD", place="Fig. 9")
+
+
+def checked(*means: float, statement: Statement = STATEMENT) -> CheckedStatement:
+    """A check with one comparison per mean, each with a standard error of 0.1."""
+    comparisons = [Comparison("ratio", np.array([mean - 0.1, mean + 0.1])) for mean in means]
+    return CheckedStatement(statement, *comparisons, evidence="First {0}, at most {largest}.")
+
+
+def test_names_the_owner_and_the_criterion() -> None:
+    assert checked(0.5).text == "A beats B (criterion: by any margin)"
+    assert checked(0.5, statement=Statement("A beats B")).text == "Ours: A beats B"
+
+
+def test_fills_in_the_evidence() -> None:
+    (finding,) = findings_of([checked(0.3, 0.5)])
+
+    assert finding.evidence == "First 0.30 ± 0.10, at most 0.50 ± 0.10."
+    assert finding.outcomes == (Outcome("reproduced"),)
+
+
+def test_keeps_the_verdict_and_the_numbers_of_each_reading() -> None:
+    claims = [checked(0.3, 1.5).under_reading("x"), checked(0.3, 0.9).under_reading("y")]
+
+    (finding,) = findings_of(claims)
+
+    assert finding.evidence == "First 0.30 ± 0.10, at most 1.50 ± 0.10 [0.90 ± 0.10]."
+    assert finding.outcomes == (
+        Outcome("not reproduced", reading="x"),
+        Outcome("reproduced", is_clear=False, reading="y"),
+    )
+    assert not finding.holds
