@@ -1,6 +1,7 @@
 """Replay a recorded run in this process, with the same missing and rejected replies."""
 
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -34,6 +35,10 @@ _ATTACKER_STATE_LIMITATION = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
     "a replay cannot be exact if that process lost a round, or if it or the server was restarted"
 )
+_ATTACK_ASSUMPTION = (
+    "a replay simulates the attack of the server's experiment, so comlad-byzantine must run the "
+    "same [attack], with the same parameters, on exactly the devices in devices.byzantine"
+)
 _FILTER_LIMITATION = (
     "a replay is exact only if the filter program is unchanged and deterministic, and if no "
     "program that remembers earlier rounds has missed a round or was restarted"
@@ -42,6 +47,8 @@ _SCRIPT_STATE_LIMITATION = (
     "a replay is exact only if the script is deterministic, and if no script with an optimizer "
     "state or a random generator has missed a round or was restarted"
 )
+# A smaller relative difference between two norms may be the result of floating-point rounding.
+_NORM_TOLERANCE = 1e-4
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +61,7 @@ class ReplayResult:
         absences: The number of missing and rejected replies, which the replay also omitted.
         changed_data: The IDs of the devices whose sample count has changed since the run.
         decoding: A sentence about the rounds that only one of the two runs could decode, or "".
+        divergence: A sentence about the first update norms that differ from the record, or "".
         limitation: A sentence about why this run may not be exactly replayable, or "".
     """
 
@@ -62,6 +70,7 @@ class ReplayResult:
     absences: int
     changed_data: Sequence[int]
     decoding: str
+    divergence: str
     limitation: str
 
     def __str__(self) -> str:
@@ -74,12 +83,28 @@ class ReplayResult:
         parts = [f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"]
         if self.decoding:
             parts.append(self.decoding)
+        if self.divergence:
+            parts.append(self.divergence)
         if self.changed_data:
             ids = format_ids(self.changed_data)
             parts.append(f"the sample counts of devices {ids} have changed since the run")
         if self.limitation:
             parts.append(self.limitation)
         return "; ".join(parts)
+
+
+@dataclass(frozen=True, slots=True)
+class _ReplayedRounds:
+    """The simulation after its last round, and the measurements of its rounds.
+
+    Attributes:
+        undecoded: The rounds in which decoding failed.
+        norms: For each round, the norm of each device's update; empty if it was not measured.
+    """
+
+    simulation: Simulation
+    undecoded: Sequence[int]
+    norms: Sequence[Mapping[int, float]]
 
 
 def replay_run(run: RunReader, data: str | None) -> ReplayResult:
@@ -106,13 +131,13 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
 
     recorded_run = RunInfo.of_summary(run.final_summary())
     try:
-        simulation, undecoded = _replay_rounds(prepared, participation, recorded_run)
+        replayed = _replay_rounds(prepared, participation, recorded_run)
     except OutdatedScriptError as error:
         message = f"cannot replay a run whose settings changed when it was resumed: {error}"
         raise ConfigError(message, key="--replay", code="conflict") from error
 
     recorded_undecoded = undecoded_in(file, totals.rounds) if totals.decode_failed else []
-    state = simulation.session.state
+    state = replayed.simulation.session.state
     digest = model_sha256(state.model, state.buffers)
     equal = digest == run.final_summary().model_sha256
     return ReplayResult(
@@ -120,15 +145,15 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         model_sha256=digest,
         absences=totals.faults["missing"] + totals.faults["rejected"],
         changed_data=_devices_with_changed_data(prepared, participation),
-        decoding=describe_decoding(recorded_undecoded, undecoded),
+        decoding=describe_decoding(recorded_undecoded, replayed.undecoded),
+        divergence="" if equal else _describe_divergence(file, replayed.norms),
         limitation="" if equal else _limitation(prepared.experiment, participation),
     )
 
 
 def _replay_rounds(
     prepared: PreparedRun, participation: Sequence[Participation], recorded_run: RunInfo
-) -> tuple[Simulation, list[int]]:
-    """Run the recorded rounds; also return the rounds in which decoding failed."""
+) -> _ReplayedRounds:
     # The replay has its own id, so that a script does not overwrite the files of the original.
     replay = RunInfo.new().continued(prepared.experiment, from_round=0)
     if recorded_run.script_history:
@@ -136,6 +161,7 @@ def _replay_rounds(
     periods = {period.from_round: period for period in recorded_run.script_history}
 
     undecoded = []
+    norms = []
     # The number of BLAS threads affects floating-point rounding.
     with (
         threadpool_limits(1),
@@ -146,9 +172,44 @@ def _replay_rounds(
         for round in range(len(participation)):
             if round in periods:
                 begin_period(prepared, replay.id, periods[round])
-            if simulation.run_round().outcome.decode_failed:
+            outcome = simulation.run_round().outcome
+            norms.append(outcome.norms)
+            if outcome.decode_failed:
                 undecoded.append(round)
-    return simulation, undecoded
+    return _ReplayedRounds(simulation, undecoded, norms)
+
+
+def _describe_divergence(file: Path, replayed_norms: Sequence[Mapping[int, float]]) -> str:
+    """Name the first round and the devices whose update norms differ from those in rounds.jsonl.
+
+    A round is compared only if both runs have measured it. Return "" if no norm differs.
+    """
+    with translate_read_errors(file), file.open(encoding="utf-8") as lines:
+        for line, replayed in zip(lines, replayed_norms, strict=False):
+            record = RoundRecord.from_text(line, with_device_bytes=False)
+            devices = _devices_with_different_norms(record.replies.get("norm", ()), replayed)
+            if not devices:
+                continue
+
+            noun = "devices" if len(devices) > 1 else "device"
+            text = f"the update norms first differ in round {record.round}"
+            text += f", for {noun} {format_ids(devices)}"
+            if record.participation.was_networked:
+                text += f"; {_ATTACK_ASSUMPTION}"
+            return text
+    return ""
+
+
+def _devices_with_different_norms(
+    recorded: Sequence[float | None], replayed: Mapping[int, float]
+) -> list[int]:
+    devices = []
+    for device, norm in enumerate(recorded):
+        if norm is None or device not in replayed:
+            continue
+        if not math.isclose(norm, replayed[device], rel_tol=_NORM_TOLERANCE):
+            devices.append(device)
+    return devices
 
 
 def _devices_with_changed_data(

@@ -1,13 +1,17 @@
 import json
+import re
 import shutil
+import tomllib
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+import tomli_w
 from support.cluster import DIGITS, summary_in, write_experiment_file
 from support.viewing import report as write_report
 
+from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad_lab.cli import main as comlad
 
@@ -110,6 +114,7 @@ class TestReplay:
             "absences": 0,
             "changed_data": [],
             "decoding": "",
+            "divergence": "",
             "limitation": "",
         }
         assert "the same model, bit for bit" in (run / "report.txt").read_text()
@@ -126,6 +131,25 @@ class TestReplay:
         assert str(run) in capsys.readouterr().err
         text = (run / "report.txt").read_text()
         assert "1 missing or rejected replies: A DIFFERENT MODEL" in text
+
+    @pytest.mark.parametrize("was_networked", [False, True])
+    def test_names_the_devices_that_ran_a_different_attack(
+        self, was_networked: bool, run: Path
+    ) -> None:
+        file = run / "experiment.toml"
+        tables = tomllib.loads(file.read_text())
+        tables["attack"] = {"kind": "sign-flip", "factor": -7.0}
+        file.write_text(tomli_w.dumps(tables))
+        if was_networked:
+            change(run, 0, phases={"aggregate": 0.1})
+
+        with pytest.raises(SystemExit):
+            comlad(["report", str(run), "--replay"])
+
+        attackers = format_ids(summary_in(run)["configured_byzantine"])
+        text = (run / "report.txt").read_text()
+        assert re.search(f"first differ in round 0, for devices {attackers}[;\n]", text)
+        assert ("comlad-byzantine" in text) == was_networked
 
     def test_stops_after_as_many_rounds_as_the_run(self, run: Path, report: Report) -> None:
         shorter = run.parent / "shorter"
