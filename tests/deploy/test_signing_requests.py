@@ -337,7 +337,12 @@ def test_never_overwrites_a_private_key() -> None:
         ("ca --sign site/request.csr", "--for"),
         ("ca --sign site/request.csr --for 0 --days 0", "--days"),
         ("ca --sign missing.csr --for 0", "missing.csr"),
-        ("missing --sign site/request.csr --for 0", "ca.key"),
+        ("missing --sign site/request.csr --for 0", "comlad keys missing --init"),
+        ("missing --list", "comlad keys missing --init"),
+        ("missing --revoke 0", "comlad keys missing --init"),
+        ("ca --sign site/request.csr --for server.example.org", "the word server"),
+        ("ca --sign site/request.csr --for 10.0.0.1", "the word server"),
+        ("ca --install site/request.csr", "ran --request"),
         ("ca --init --devices 0", "--init"),
         ("ca --request", "CA"),
         ("site --request --for 0", "--for"),
@@ -353,6 +358,26 @@ def test_refuses_invalid_options(
 
     assert caught.value.code == 2
     assert option in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("identity", [None, SERVER_IDENTITY, WATCHER_IDENTITY])
+def test_reminds_a_host_to_install_its_certificate(identity: PeerIdentity | None) -> None:
+    keys("site", request=True)
+
+    with raises("missing", "--keys") as caught:
+        read_keys(Path("site"), identity)
+
+    assert "comlad keys site --install" in str(caught.value)
+
+
+def test_reports_a_certificate_that_was_not_copied() -> None:
+    keys("all", devices=1)
+    Path("all/device-0/cert.pem").unlink()
+
+    with raises("missing", "--keys") as caught:
+        read_keys(Path("all/device-0"))
+
+    assert "no cert.pem; copy the whole directory" in str(caught.value)
 
 
 @pytest.mark.long

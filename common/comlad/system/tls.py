@@ -190,6 +190,9 @@ def key_directories(directory: Path) -> dict[str, PeerIdentity]:
 def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
     """Find the subdirectory whose certificate covers `identity`, preferring the fewest devices."""
     directories = key_directories(directory)
+    if not directories and (directory / "key.pem").exists():
+        raise _missing_certificate_error(directory)
+
     if identity is None:
         matches = [name for name, holder in directories.items() if holder.role == "devices"]
         if len(matches) > 1:
@@ -204,6 +207,16 @@ def _find_subdirectory(directory: Path, identity: PeerIdentity | None) -> Path:
         message = f"{directory} has no certificate for {wanted} (found: {names})"
         raise ConfigError(f"{message}; create one with comlad keys", code="missing")
     return directory / matches[0]
+
+
+def _missing_certificate_error(directory: Path) -> ConfigError:
+    """The error for a host's directory that has a private key, but no certificate."""
+    request = directory / "request.csr"
+    if request.exists():
+        fix = f"have {request} signed, and run comlad keys {directory} --install FILE.crt"
+    else:
+        fix = "copy the whole directory that comlad keys created"
+    return ConfigError(f"{directory} has a key but no cert.pem; {fix}", code="missing")
 
 
 def _read_pem(path: Path) -> bytes:

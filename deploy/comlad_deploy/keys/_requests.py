@@ -111,11 +111,16 @@ def sign_request(
 
 
 def _parse_holder(holder: str) -> PeerIdentity:
-    require(bool(holder), "--for", holder, "must be device IDs, server or watcher", code="missing")
+    requirement = "must be device IDs such as 0-6, or the word server or watcher"
+    require(bool(holder), "--for", holder, requirement, code="missing")
     if holder == "server":
         return SERVER_IDENTITY
     if holder == "watcher":
         return WATCHER_IDENTITY
+
+    hint = "a certificate names no host, and is valid at any address"
+    is_name = any(character.isalpha() or character == "." for character in holder)
+    require(not is_name, "--for", holder, requirement, hint)
     return PeerIdentity.of_devices(parse_ids("--for", holder))
 
 
@@ -152,6 +157,10 @@ def install_certificate(directory: Path, file: Path, expected: str | None) -> x5
     data = read_file(file)
     ca_file = directory / "ca.pem"
     key_file = directory / "key.pem"
+    if not key_file.exists():
+        problem = "does not exist; pass the directory in which this host ran --request"
+        raise _refused(key_file, problem, "--install", "unreadable")
+
     try:
         certificate, ca = x509.load_pem_x509_certificates(data)
         certificate.verify_directly_issued_by(ca)

@@ -122,6 +122,10 @@ def load_authority(directory: Path) -> Authority:
     """Load ca.key and ca.pem; raises ConfigError if they are invalid or do not match."""
     file = directory / "ca.pem"
     key_file = directory / "ca.key"
+    if not file.exists() and not key_file.exists():
+        fix = f"pass the CA's directory, or create a CA with comlad keys {directory} --init"
+        raise ConfigError(f"{key_file} does not exist; {fix}", code="unreadable")
+
     authority = Authority(load_key(key_file), load_certificate(file))
     if authority.certificate.public_key() != authority.key.public_key():
         raise ConfigError(f"{key_file} is not the private key of {file}", code="mismatch")
