@@ -1,5 +1,6 @@
 """Read TOML files, and apply --set options to their tables."""
 
+import re
 import tomllib
 from argparse import ArgumentParser
 from collections.abc import Iterable
@@ -7,10 +8,12 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from comlad.config._checks import read_file, require
+from comlad.config._checks import invalid_value_error, read_file, require
 from comlad.errors import ConfigError
 
 _DEFAULT_SET_NOTE = "Changing a kind drops the parameters that the new kind lacks"
+# Text that is meant as an inline table or an array. "{device}.csv" and "[::1]:5757" are strings.
+_TABLE_OR_ARRAY = re.compile(r"\{\s*[\w.\"'-]+\s*[=:].*|\[.*\]", re.DOTALL)
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -69,10 +72,12 @@ def with_assignments(tables: dict[str, Any], assignments: Iterable[str]) -> dict
 def parse_assignment(assignment: str) -> tuple[tuple[str, ...], Any]:
     """Split an assignment such as "coding.load=2" into its keys and its value.
 
-    The value is parsed as TOML. If that fails, it is taken as a string, so strings need no quotes.
+    The value is parsed as TOML. If that fails, it is taken as a string, so strings need no quotes,
+    except inside a table or an array.
 
     Raises:
-        ConfigError: The assignment has no equals sign, or one of its keys is empty.
+        ConfigError: The assignment has no equals sign, one of its keys is empty, or its value is a
+            malformed table or array.
     """
     path, equals, text = assignment.partition("=")
     keys = tuple(path.strip().split("."))
@@ -80,5 +85,14 @@ def parse_assignment(assignment: str) -> tuple[tuple[str, ...], Any]:
     require(is_valid, "--set", assignment, "must have the form TABLE.KEY=VALUE")
     try:
         return keys, tomllib.loads(f"value = {text}")["value"]
-    except ValueError:
-        return keys, text.strip()
+    except ValueError as error:
+        text = text.strip()
+        if not _TABLE_OR_ARRAY.fullmatch(text):
+            return keys, text
+
+        hint = (
+            "put strings in single quotes, and the whole setting in double quotes, as in "
+            '"attack={kind=\'alie\',z=1.5}" or "devices.byzantine=[7,8,9]"'
+        )
+        problem = invalid_value_error(path.strip(), text, "must be a TOML table or array", hint)
+        raise problem from error

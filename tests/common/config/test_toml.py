@@ -49,11 +49,25 @@ class TestWithAssignments:
             ("top-k", "top-k"),
             (" top-k ", "top-k"),
             ("a=b", "a=b"),
+            ("{device}.csv", "{device}.csv"),
+            ("{device}", "{device}"),
+            ("[::1]:5757", "[::1]:5757"),
+            ("'[draft]'", "[draft]"),
+            ("{kind='alie',z=1.5}", {"kind": "alie", "z": 1.5}),
             ("", ""),
         ],
     )
     def test_reads_toml_and_any_other_text_as_a_string(self, text: str, value: object) -> None:
         assert with_assignments({}, [f"compressor.key={text}"]) == {"compressor": {"key": value}}
+
+    @pytest.mark.parametrize(
+        "text", ["{kind=./my.py:Mine}", "{kind='alie'", '{"kind": "alie"}', "[7-9]", "[{kind=nnm}]"]
+    )
+    def test_refuses_a_malformed_table_or_array(self, text: str) -> None:
+        with raises("invalid-value", "attack") as caught:
+            with_assignments({}, [f"attack={text}"])
+
+        assert "put strings in single quotes" in str(caught.value)
 
     def test_reads_a_number_with_thousands_of_digits_as_a_string(self) -> None:
         assert with_assignments({}, ["x=" + "9" * 5000])["x"] == "9" * 5000
