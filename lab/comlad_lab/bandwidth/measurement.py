@@ -214,7 +214,31 @@ def _target_tables(
         )
         log_notice(logger, notice)
         return (_TOTALS,)
+
+    if target is not None and adapted[0].target != "common":
+        _warn_about_missed_target(results, metric, target, best=ranked[metric])
     return adapted
+
+
+def _warn_about_missed_target(
+    results: StudyResults, metric: str, target: float, *, best: Best
+) -> None:
+    """Explain the dashes in the tables, and say how close each such run came to the target."""
+    is_largest_best = best == "largest"
+    misses = []
+    for labels, _, run in results.all_runs():
+        values = [value for value in run.metrics.get(metric, ()) if not math.isnan(value)]
+        if run.failure is not None or not values:
+            continue
+        if math.isnan(run.reached(metric, target, "rounds", largest=is_largest_best)):
+            closest = max(values) if is_largest_best else min(values)
+            misses.append(f"{labels['method']} on {labels['link']} reached {closest:.6g}")
+    if not misses:
+        return
+
+    problem = f"a dash marks a run whose {metric} never reached {target:g} ({', '.join(misses)})"
+    fix = "choose an easier target, or increase --rounds"
+    log_notice(logger, Notice("target-not-reached", f"{problem}; {fix}"))
 
 
 def _ranked_metrics(results: StudyResults) -> dict[str, Best]:

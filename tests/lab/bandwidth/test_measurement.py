@@ -107,6 +107,15 @@ class TestStudy:
         assert [*links_of(files=files).values()] == [{"rtt_ms": 5}]
         assert links_of(files=files, links=["dsl"]) == {"dsl": {"profile": "dsl"}}
 
+    @pytest.mark.parametrize("link", ["5g", "100mbit", "wifi,loss=0.01"])
+    def test_shows_how_to_describe_a_link_that_has_no_profile(self, link: str) -> None:
+        with pytest.raises(ConfigError, match="lte") as caught:
+            bandwidth_study(links=[link])
+
+        *_, suggested = str(caught.value).split()
+        (changes,) = bandwidth_study(links=[suggested]).axes["link"].values()
+        assert changes["network"]["rtt_ms"] == 30
+
     def test_compares_at_a_common_target_unless_one_is_given(self, tmp_path: Path) -> None:
         def targets(**options: Any) -> set[Any]:
             study = bandwidth_study([write_experiment_file(tmp_path, TINY)], **options)

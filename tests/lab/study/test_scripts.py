@@ -121,6 +121,26 @@ def test_bandwidth_shows_the_metrics_that_a_script_reports(
     assert lacks_target == (values == TOTALS)
 
 
+@pytest.mark.parametrize(
+    ("slow", "fast", "option"),
+    [
+        ({"site_accuracy": [0.1, 0.4, 0.3]}, {"site_accuracy": RISING}, "--accuracy=0.5"),
+        ({"site_loss": [0.9, 0.4, 0.6]}, {"site_loss": FALLING}, "--target=0.2"),
+    ],
+)
+def test_bandwidth_names_the_runs_that_miss_the_target(
+    slow: dict[str, Sequence[float]],
+    fast: dict[str, Sequence[float]],
+    option: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    compare(monkeypatch, {"slow": slow, "fast": fast}, LINK, option)
+
+    assert "target-not-reached" in codes(caplog)
+    assert "(slow on lte reached 0.4)" in caplog.text
+
+
 @pytest.mark.parametrize("option", ["--loopback", LINK])
 def test_bandwidth_ranks_a_custom_metric_as_the_experiment_says(
     option: str, monkeypatch: pytest.MonkeyPatch
