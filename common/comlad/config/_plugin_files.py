@@ -90,7 +90,15 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
     def load(key: str, reference: str) -> str:
         path, name = _split_reference(key, reference)
         with error_context(f"{key} = {reference!r}:"):
-            return _load_reference(key, (directory or Path()) / path, name)
+            file = Path(directory or "", path)
+            try:
+                return _load_reference(key, file, name)
+            except ConfigError as error:
+                is_missing = isinstance(error.__cause__, FileNotFoundError) and not isfile(file)
+                if not is_missing or file.resolve() == Path(path).resolve():
+                    raise
+                fix = "give the path relative to the TOML file, not to the current directory"
+                raise ConfigError(f"{error}; {fix}", key=error.key, code=error.code) from error
 
     return _replace_references(tables, load)
 

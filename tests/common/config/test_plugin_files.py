@@ -17,7 +17,7 @@ from comlad.config import (
     without_directories,
 )
 from comlad.config._plugin_files import loaded_class
-from comlad.errors import ErrorCode
+from comlad.errors import ConfigError, ErrorCode
 
 MIRROR = """
 from dataclasses import dataclass
@@ -197,6 +197,18 @@ class TestFromAServer:
             with raises("missing", "--code") as caught:
                 load_server_references(table, {}, directories)
             assert file in str(caught.value)
+
+
+@pytest.mark.parametrize("subdirectory", ["experiments", "."])
+def test_says_where_a_relative_path_starts_unless_that_is_the_current_directory(
+    subdirectory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+
+    with pytest.raises(ConfigError, match="does not exist") as caught:
+        load_references({"kind": "./mine.py:Mirror"}, tmp_path / subdirectory)
+
+    assert ("relative to the TOML file" in str(caught.value)) == (subdirectory != ".")
 
 
 class TestImports:
