@@ -8,6 +8,7 @@
 set -euo pipefail
 
 main() {
+  warn_about_unknown_variables
   read_settings
   find_compose
   scratch=$(mktemp -d)
@@ -39,6 +40,21 @@ say() {
 fail() {
   say "$@" >&2
   exit 1
+}
+
+# make accepts any NAME=VALUE, so a typo would silently leave the experiment unchanged. This is not an
+# error, because MAKEFLAGS also contains the variables of an enclosing make.
+warn_about_unknown_variables() {
+  local words word name
+  # shellcheck disable=SC2162 # make escapes the spaces in a value with backslashes
+  read -a words <<<"${MAKEFLAGS-}"
+  for word in ${words[@]+"${words[@]}"}; do
+    [[ $word =~ ^([A-Za-z_][A-Za-z0-9_]*):?= ]] || continue
+    name=${BASH_REMATCH[1]}
+    [[ $name = LIMIT ]] \
+      || grep -qE "^#?$name=|\\$\\{${name}[:}-]|- $name\$" "$(dirname "$0")"/{,hospitals/}{.env,compose.yaml} \
+      || say "ignoring the unknown variable $name; deploy/compose/.env lists the variables" >&2
+  done
 }
 
 # Paths in the environment start from the current directory, and those in .env from that file.

@@ -222,10 +222,32 @@ def test_demo_names_a_missing_experiment_file(tmp_path: Path) -> None:
     assert f"{tmp_path}/typo.toml does not exist" in done.stderr
 
 
+def test_demo_warns_about_unknown_variables() -> None:
+    guide = (DEPLOY.parent / "docs/guides/docker-compose.md").read_text("utf-8")
+    rows = re.findall(r"^\| (`[A-Z].*?) \|", guide, re.MULTILINE)
+    documented = re.findall(r"`([A-Z_]+)`", " ".join(rows))
+    known = [f"{name}=1" for name in (*documented, "PYTHON_IMAGE", "PIP_INDEX_URL", "SPLIT")]
+    words = ["ATTACK_PARAMETERS=z=1 factor=2", "ATACK=alie", "devices=4", "EXPERIMENT=none.toml"]
+
+    done = subprocess.run(
+        ["make", "-C", DEPLOY.parent, "cluster-demo", *known, *words],
+        env={**os.environ, "MAKEFLAGS": ""},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+    assert "LIMIT" in documented
+    assert sorted(re.findall(r"unknown variable (\w+)", done.stderr)) == ["ATACK", "devices"]
+
+
 def test_demo_reports_a_missing_docker_engine_in_one_line(tmp_path: Path) -> None:
+    socket = f"unix://{tmp_path}/none.sock"
+    settings = {"DOCKER_HOST": socket, "OUT": str(tmp_path), "MAKEFLAGS": ""}
+
     done = subprocess.run(
         [COMPOSE / "demo.sh"],
-        env={**os.environ, "DOCKER_HOST": f"unix://{tmp_path}/none.sock", "OUT": str(tmp_path)},
+        env={**os.environ, **settings},
         capture_output=True,
         text=True,
         check=False,
