@@ -88,7 +88,7 @@ def start_warnings(start_from: str | None, problem: object, seed: int) -> Iterat
         earlier_test = tables["problem"].get("test")
         if earlier_test is not None and tables["problem"].get("data") != "devices":
             yield Notice(
-                "start-held-out-less",
+                "start-had-test-set",
                 f"{prefix} held out no samples, so it may have trained on those that are now held "
                 f"out; set problem.test = {earlier_test!r}",
             )
