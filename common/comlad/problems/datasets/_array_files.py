@@ -5,6 +5,7 @@ import re
 from array import array
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import lru_cache
 from io import BufferedIOBase, BufferedReader
 from math import isfinite, prod
 from pathlib import Path
@@ -201,16 +202,16 @@ def read_libsvm(source: str) -> Samples:
 
             previous_index = 0
             for token in tokens[1:]:
-                index, _, value_text = token.partition(b":")
-                value = _parse_number(value_text)
-                if not index.isdigit() or not isfinite(value):
+                feature = _parse_feature(token)
+                if feature is None:
                     expected = "index:value, with an integer index and a finite value"
                     raise _token_error(source, number, line, token, expected=expected)
-                if len(index) > _MAX_INDEX_DIGITS or int(index) <= previous_index:
+                index, value = feature
+                if index <= previous_index:
                     expected = f"an index above {previous_index} and below 10^{_MAX_INDEX_DIGITS}"
                     raise _token_error(source, number, line, token, expected=expected)
-                previous_index = int(index)
-                columns.append(previous_index - 1)
+                previous_index = index
+                columns.append(index - 1)
                 values.append(value)
 
     features = _dense_matrix(source, counts=counts, columns=columns, values=values)
@@ -248,6 +249,18 @@ def _token_error(
     if line_number == 1 and b":" not in line:
         problem += "; if this is a table, its name must end in .csv, .tsv or .parquet"
     return data_error(source, problem, "unreadable")
+
+
+@lru_cache(maxsize=4096)  # binary features repeat: a9a has only 123 distinct tokens
+def _parse_feature(token: bytes) -> tuple[int, float] | None:
+    """Parse index:value, or return None. An index with too many digits becomes the invalid 0."""
+    index, _, value_text = token.partition(b":")
+    value = _parse_number(value_text)
+    if not index.isdigit() or not isfinite(value):
+        return None
+    if len(index) > _MAX_INDEX_DIGITS:
+        return 0, value
+    return int(index), value
 
 
 def _parse_number(token: bytes) -> float:
