@@ -12,6 +12,7 @@ from comlad.experiment import ROBUST_LINE, Experiment, ExternalAttack
 from comlad.problems.datasets import SampleData, is_on_devices, weights_by_samples
 from comlad_server.setup._features import features_of
 from comlad_server.setup._loaded import Feature, LoadedRun
+from comlad_server.setup._scaled_weights import scaled_weight_warnings
 from comlad_server.setup._short_runs import short_run_warnings
 from comlad_server.setup._sparse_updates import sparse_update_warnings
 from comlad_server.setup._start import encoding_warnings, start_warnings
@@ -26,6 +27,7 @@ def run_warnings(run: LoadedRun, method: Method, features: Iterable[Feature]) ->
     """All warnings that a program prints before a run."""
     warnings = experiment_warnings(run.experiment)
     warnings.extend(run.data.warnings)
+    warnings.extend(scaled_weight_warnings(run))
     warnings.extend(encoding_warnings(run.experiment.start_from, run.data.encoding))
     warnings.extend(method.downlink.warnings(method.coding, run.objective.dimension))
     warnings.extend(sparse_update_warnings(run.experiment, method.width))

@@ -61,7 +61,8 @@ class SampleData(Validated):
         weights: The weighting of subsets; subset k has m_k samples. "equal": f_k is the subset's
             mean loss, and all updates count equally. "samples": the aggregator weights each update
             by m_k. "scaled": f_k is multiplied by N m_k / m, so the mean gradient equals the
-            gradient over all m samples, as gradient codes assume (default: "equal").
+            gradient over all m samples, as gradient codes assume. With fixed subsets of unequal
+            size, "scaled" weakens robust aggregators (default: "equal").
         alpha: The concentration of the Dirichlet split; smaller values are more non-IID.
         similarity: γ, the fraction of samples that split = "similarity" assigns at random.
         sizes: The number of training samples in each subset; surplus samples are dropped (default:
