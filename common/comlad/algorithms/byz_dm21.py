@@ -18,6 +18,15 @@ comlad makes these choices, which may differ from the paper's:
 - Messages are rounded to float32 before either side adds them to g_i.
 - An attack replaces u_i before error feedback. In the authors' code, it replaces the message.
 - Minibatches are independent between rounds, whereas the authors' code iterates over epochs.
+
+The learning rate γ has a stability limit, which is our derivation and not a claim of the paper. On
+f(x) = Lx²/2, without noise, compression or attackers, steps 2 to 8 are a linear recursion. With
+β = 1 − η, it converges if all roots of its characteristic polynomial are inside the unit circle:
+
+    Byz-DM21:     (z − 1)(z − β)² + γLη²z²        γL < min(η(2 − η)/(1 − η)², 2(2 − η)²/η²)
+    Byz-VR-DM21:  (z − β)((z − 1)(z − β) + γLηz)  γL < 2(2 − η)/η
+
+The limits on the right follow from Jury's criterion. For η = 0.1, they are 0.235 and 38.
 """
 
 from collections.abc import Callable, Collection, Sequence

@@ -663,7 +663,7 @@ class Session:
 
     def _end_as_diverged(self, reason: str) -> None:
         self.is_resumable = False
-        message = f"diverged: {reason}; try a smaller learning rate"
+        message = f"diverged: {reason}; {self._job.remedies()}"
         self.failure = RoundError(message, code="diverged")
 
     def snapshot(self, device_states: DeviceStates | None = None) -> Snapshot:

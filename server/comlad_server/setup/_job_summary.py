@@ -1,11 +1,12 @@
 """The job's part of summary.json, and the diagnosis of a model that has not learned."""
 
 from collections.abc import Iterator, Mapping
+from typing import cast
 
 import numpy as np
 
 from comlad.algorithms.coding import DecodableCoding, task_mode
-from comlad.algorithms.estimators import Vector
+from comlad.algorithms.estimators import ESTIMATORS, ByzDm21, Vector
 from comlad.config import format_ids
 from comlad.errors import Notice, join_names
 from comlad.experiment import write_experiment
@@ -239,6 +240,10 @@ def describe_remedies(run: LoadedRun) -> str:
     remedies = ["try a smaller learning rate"]
     if experiment.uses_scripts:
         remedies = ["try a smaller learning rate, in the script or in step.learning_rate"]
+    is_byz_dm21 = ESTIMATORS.builtin_kind(experiment.estimator) == "byz-dm21"
+    # The step size limit is highest at η = 2/3.
+    if is_byz_dm21 and cast("ByzDm21", experiment.estimator).eta < 2 / 3:
+        remedies.append("a larger estimator.eta (which raises the step size limit of byz-dm21)")
     encoding = data.encoding
     can_scale = not isinstance(experiment.problem, Pretrained)
     is_unscaled = encoding is not None and encoding.scales is None

@@ -48,6 +48,7 @@ __all__ = [
     "ESTIMATE",
     "ESTIMATORS",
     "LAST_MODEL",
+    "ByzDm21",
     "ByzVrMarina",
     "CompressionBounds",
     "Ef14",

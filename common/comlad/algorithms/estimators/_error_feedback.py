@@ -107,6 +107,9 @@ class Ef21Sgdm(ErrorFeedbackMomentum):
 
         v_i ← (1 − η) v_i + η s,  c_i = C(v_i − g_i),  g_i ← g_i + c_i at device and server.
 
+    On a quadratic with curvature L, without noise or compression, the method is stable for learning
+    rates γ with γL < 2(2 − η)/η. That limit is 38 for η = 0.1.
+
     Args:
         eta: η, the weight of the new gradient; 1 gives ef21.
         start: "cold": v_i and g_i start at zero. "warm": they start at the first gradient,
@@ -133,6 +136,12 @@ class ByzDm21(ErrorFeedbackMomentum):
 
     We did not have the paper's full text, and the authors' code implements only `byz-vr-dm21`. The
     equations above follow the abstract, EF21-SGD2M and an independent implementation.
+
+    The two momenta delay the gradient, which limits the learning rate γ. On a quadratic with
+    curvature L, without noise or compression, the method is stable if
+    γL < η(2 − η)/(1 − η)². That limit is 0.235 for η = 0.1, compared with 2 for gradient descent.
+    For η above 2/3, the limit is 2(2 − η)²/η² instead. If the loss oscillates with a small η,
+    lower γ, raise η, or use `byz-vr-dm21`.
 
     Args:
         eta: η, the weight of the new vector in both momenta.
@@ -162,6 +171,10 @@ class ByzVrDm21(ByzDm21):
 
     A device that has missed rounds computes s' at the model of its last accepted reply. With
     start = "cold", v_i = η s in the first round, as in the authors' released code.
+
+    The correction s − s' removes the delay of the first momentum. The learning rate γ therefore has
+    the limit of `ef21-sgdm` instead of that of `byz-dm21`: γL < 2(2 − η)/η on a quadratic with
+    curvature L, without noise or compression. That limit is 38 instead of 0.235 for η = 0.1.
     """
 
     state_size: ClassVar[StateSize] = StateSize(server=1, device=4)

@@ -1,0 +1,103 @@
+"""The stability limits in docs/concepts/compression.md, on a quadratic with curvature L = 1."""
+
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+from support.document_text import read_page
+from support.notices import only_notice
+from support.simulated_rounds import simulate
+
+import comlad
+from comlad.experiment import read_experiment
+from comlad_server.setup import prepare
+
+LIMITS: dict[str, Callable[[float], float]] = {
+    "ef21-sgdm": lambda eta: 2 * (2 - eta) / eta,
+    "byz-dm21": lambda eta: min(eta * (2 - eta) / (1 - eta) ** 2, 2 * (2 - eta) ** 2 / eta**2),
+    "byz-vr-dm21": lambda eta: 2 * (2 - eta) / eta,
+}
+
+
+def experiment(kind: str, eta: float, learning_rate: float, rounds: int) -> dict[str, Any]:
+    return {
+        "rounds": rounds,
+        "devices": {"count": 3},
+        "problem": {"kind": "quadratic", "dimension": 1, "heterogeneity": 0.0},
+        "estimator": {"kind": kind, "eta": eta},
+        "aggregator": {"kind": "mean"},
+        "step": {"learning_rate": learning_rate},
+    }
+
+
+def growth(kind: str, eta: float, learning_rate: float, rounds: int) -> float:
+    """Divide the longest step in the last third of a run by the longest in the middle third."""
+    job = prepare(read_experiment(experiment(kind, eta, learning_rate, rounds)))
+    models = [state.model.item() for state, _ in simulate(job)]
+    _, middle, last = np.array_split(np.abs(np.diff(models)), 3)
+    return float(last.max() / middle.max())
+
+
+@pytest.mark.parametrize(
+    ("kind", "eta", "rounds"),
+    [
+        # With η = 0.1, one oscillation of Byz-DM21 takes 60 rounds.
+        pytest.param("byz-dm21", 0.1, 240, marks=pytest.mark.long),
+        ("byz-dm21", 0.5, 75),
+        ("byz-dm21", 0.8, 30),  # the second limit applies
+        ("byz-vr-dm21", 0.1, 60),  # the limit is 162 times that of Byz-DM21
+        ("byz-vr-dm21", 0.8, 30),
+        ("ef21-sgdm", 0.1, 60),
+    ],
+)
+def test_converges_just_below_the_limit_and_diverges_just_above(
+    kind: str, eta: float, rounds: int
+) -> None:
+    limit = LIMITS[kind](eta)
+
+    below = growth(kind, eta, 0.95 * limit, rounds)
+    above = growth(kind, eta, 1.05 * limit, rounds)
+
+    assert below < 1 < above
+
+
+@pytest.mark.parametrize("eta", [0.01, 0.1, 0.3, 0.5, 2 / 3, 0.8, 0.99])
+@pytest.mark.parametrize(("kind", "delays"), [("byz-dm21", 2), ("byz-vr-dm21", 1)])
+def test_a_root_of_the_characteristic_polynomial_leaves_the_unit_circle_at_the_limit(
+    kind: str, delays: int, eta: float
+) -> None:
+    z = np.polynomial.Polynomial([0, 1])
+
+    def radius(step: float) -> float:
+        polynomial = (z - 1) * (z - (1 - eta)) ** delays + step * (eta * z) ** delays
+        return float(np.abs(polynomial.roots()).max())
+
+    limit = LIMITS[kind](eta)
+    assert all(radius(share * limit) < 1 for share in (0.01, 0.5, 0.999))
+    assert all(radius(share * limit) > 1 for share in (1.001, 2, 100))
+
+
+@pytest.mark.parametrize("kind", LIMITS)
+def test_the_page_states_the_limits(kind: str) -> None:
+    cells = [f"{LIMITS[kind](eta):.3g}" for eta in (0.01, 0.1, 0.3, 0.5, 0.8)]
+
+    _, _, section = read_page("docs/concepts/compression.md").partition("### Step size limits")
+
+    (row,) = (line for line in section.splitlines() if line.startswith(f"| `{kind}` |"))
+    assert row.endswith(f"| {' | '.join(cells)} |")
+
+
+def test_the_advice_for_a_rising_loss_is_a_larger_eta() -> None:
+    unstable = comlad.run(experiment("byz-dm21", 0.1, 2.0, rounds=40), progress=False)
+    fixed = comlad.run(experiment("byz-dm21", 0.5, 2.0, rounds=40), progress=False)
+
+    assert "a larger estimator.eta" in only_notice(unstable.summary, "worse-than-at-start").text
+    assert fixed.summary["verdict"]["kind"] == "trained"
+
+
+@pytest.mark.parametrize(("kind", "eta"), [("byz-dm21", 0.8), ("byz-vr-dm21", 0.1)])
+def test_a_larger_eta_is_not_advised_if_it_lowers_the_limit(kind: str, eta: float) -> None:
+    run = comlad.run(experiment(kind, eta, 50.0, rounds=5), progress=False)
+
+    assert "estimator.eta" not in only_notice(run.summary, "worse-than-at-start").text
