@@ -1,5 +1,5 @@
 # Run with `make results-networks`.
-# Duration: an hour
+# Duration: 70 minutes
 # Environment: torch
 # Needs: the Debian package dataset-fashion-mnist
 set -eu
@@ -10,5 +10,7 @@ comlad study --out "$here" \
   "$here/networks-attacks.toml" \
   "$here/networks-splits.toml" \
   "$here/networks-bytes.toml" \
+  "$here/networks-step-limit.toml" \
   "$here/networks-cnn.toml"
 cp "$here/networks-bytes/curves.png" docs/results/pictures/networks.png
+python "$here/curvature.py" > "$here/tables.md"
