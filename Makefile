@@ -24,7 +24,8 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 .PHONY: help demo cluster-demo docs clean test check format hooks coverage simulate same-results \
   long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test install-test \
-  audit-trials proto proto-baseline reference constraints dist install-dev install-examples
+  audit-trials check-results proto proto-baseline reference constraints dist install-dev \
+  install-examples
 
 # Keep this within one screen: 24 lines of 80 columns.
 help:
@@ -33,6 +34,7 @@ help:
 	@echo "  make cluster-demo  run a server and ten devices in containers (needs Docker)"
 	@echo "  make docs          build the documentation in out/site/html"
 	@echo "  make results-NAME  recompute a published study; make results-list names them"
+	@echo "  make check-results rerun a random sample of the published runs"
 	@echo
 	@echo "Change the code"
 	@echo "  make test          run the fast tests"
@@ -159,6 +161,10 @@ audit-trials: $(VENV)/.torch $(VENV)-oldest/.torch
 	for trial in "130 --suite pairs" "12 --suite networks" "120 --suite images" \
 	  "13 --suite pairs --cpu own" "13 --suite pairs --cpu without-avx2"; do \
 	  PYTHONPATH=tests $(BIN)/python -m tools.audit_trials $$trial --python $(VENV)-oldest/bin/python || exit 1; done
+
+check-results: $(VENV)/.torch $(VENV)/.tables
+	$(BIN)/python -m bench.published_runs $(TOPICS) $(addprefix --runs ,$(RUNS)) \
+	  $(addprefix --seed ,$(SEED)) $(addprefix --max-seconds ,$(MAX_SECONDS))
 
 # Each study's run.sh names its environment in a comment; see lab/studies/README.md.
 results-%: lab/studies/%/run.sh

@@ -3,7 +3,7 @@
 import shutil
 import sys
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import chdir
 from importlib import import_module
 from pathlib import Path
@@ -61,6 +61,16 @@ SETTINGS = {
     "IID devices": ["split=iid"],
     "non-IID devices": ["split=dirichlet", "alpha=1.0"],
 }
+
+
+def runs_on_table(name: str, seeds: Iterable[int]) -> Iterator[dict[str, Any]]:
+    """Train on one of `TABLES` in the current directory, and yield the rows of results.csv."""
+    label, kind = TABLES[name]
+    rows = _read(name, label)
+    facts = {"table": name, "rows": len(rows), "kind": kind}
+    for seed in seeds:
+        for scores in compare(rows, label, kind, seed):
+            yield facts | scores
 
 
 def compare(rows: Any, label: str, kind: str, seed: int) -> Iterator[dict[str, Any]]:
@@ -123,14 +133,10 @@ def page(runs: Any) -> str:
 
 def main(out: Path) -> None:
     """Run all comparisons, and write results.csv and tables.md to the directory `out`."""
-    runs = []
+    runs: list[dict[str, Any]] = []
     with TemporaryDirectory() as scratch, chdir(scratch):
-        for name, (label, kind) in TABLES.items():
-            rows = _read(name, label)
-            facts = {"table": name, "rows": len(rows), "kind": kind}
-            for seed in range(SEEDS):
-                for scores in compare(rows, label, kind, seed):
-                    runs.append(facts | scores)
+        for name in TABLES:
+            runs += runs_on_table(name, seeds=range(SEEDS))
 
     out.mkdir(parents=True, exist_ok=True)
     pd.DataFrame(runs).to_csv(out / "results.csv", index=False, float_format="%.6f")

@@ -19,6 +19,7 @@ import comlad
 from bench import fork_server
 
 HERE = Path(__file__).parent.absolute()
+SEEDS = range(5)
 METRICS = ("accuracy", "worst_class", "worst_site", "first_site")
 AGGREGATORS = {
     "nnm": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
@@ -121,7 +122,7 @@ def compute(run, command, directory):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, nargs="+", default=range(5))
+    parser.add_argument("--seeds", type=int, nargs="+", default=SEEDS)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=TASKS)
     parser.add_argument("--out", type=Path, default=Path("out/non-iid.csv"))
     options = parser.parse_args()

@@ -1,0 +1,131 @@
+"""Check one report: match its rows with its runs, and repeat a sample of the runs."""
+
+import math
+import os
+import random
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Literal
+from unittest.mock import patch
+
+from bench.harness import in_new_process
+from bench.published_runs.comparison import Row, deviations, is_within_noise
+from bench.published_runs.reports import NotCheckableError, Report
+from comlad.errors import describe_exception
+
+Outcome = Literal["agrees", "inconclusive", "not checked", "differs"]
+
+# These variables select the kernels of an older x86-64 CPU, which round differently.
+_OLDER_CPU = {
+    "OPENBLAS_CORETYPE": "Nehalem",
+    "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4",
+    "ATEN_CPU_CAPABILITY": "default",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """The outcome for one run or for a whole report, with a line of text and further details."""
+
+    outcome: Outcome
+    text: str
+    details: Sequence[str] = ()
+
+
+def check_report(
+    report: Report, count: int, seed: int, max_seconds: float = math.inf
+) -> Iterator[Finding]:
+    """Check that a report has a row for each run, and repeat some of the runs.
+
+    Args:
+        report: The report to check.
+        count: The number of runs to draw.
+        seed: Selects the sample, which does not depend on the other reports.
+        max_seconds: Runs whose published, measured time is longer are not drawn.
+    """
+    try:
+        runs = report.runs()
+    except NotCheckableError as error:
+        yield Finding("not checked", str(error))
+        return
+    except Exception as error:  # a script may raise anything
+        yield Finding("differs", f"cannot list the runs: {describe_exception(error)}")
+        return
+
+    columns = list(runs[0])
+    expected = {_name(run, columns): run for run in runs}
+    published = {_name(row, columns): row for row in report.rows()}
+    if obsolete := sorted(published.keys() - expected.keys()):
+        yield Finding("differs", "these published runs no longer exist:", obsolete)
+    if missing := sorted(expected.keys() - published.keys()):
+        yield Finding("differs", "these runs are not published:", missing)
+
+    names = [name for name in published if name in expected]
+    affordable = [name for name in names if _measured_seconds(published[name]) <= max_seconds]
+    if count and len(affordable) < len(names):
+        excluded = len(names) - len(affordable)
+        text = f"{excluded} of {len(names)} runs took more than {max_seconds:g} s"
+        yield Finding("not checked", text)
+
+    random.Random(f"{seed} {report.name}").shuffle(affordable)
+    for name in affordable[:count]:
+        yield _check_run(report, name, expected[name], published[name])
+
+
+def _check_run(report: Report, name: str, run: Row, published: Row) -> Finding:
+    try:
+        row = _closest_rerun(report, run, published)
+        found = deviations(published, row)
+        if not found:
+            return Finding("agrees", f"{name}{_describe_model(published, row)}")
+
+        details = [str(deviation) for deviation in found]
+        if row.get("failure") and not published.get("failure"):
+            return Finding("differs", f"{name} now fails: {row['failure']}")
+        noise = deviations(row, _control_run(report, run, row))
+    except NotCheckableError as error:
+        return Finding("not checked", f"{name}: {error}")
+    except Exception as error:  # a script may raise anything
+        return Finding("differs", f"{name} now fails: {describe_exception(error)}")
+
+    effect = f"changes {max(noise, key=lambda each: each.size)}" if noise else "changes nothing"
+    details.append(f"different rounding {effect}")
+    is_noise = all(is_within_noise(deviation, noise) for deviation in found)
+    return Finding("inconclusive" if is_noise else "differs", name, details)
+
+
+def _closest_rerun(report: Report, run: Row, target: Row) -> Row:
+    """Repeat a run. Among several choices of a tuned setting, return the closest to `target`."""
+
+    def distance(row: Row) -> float:
+        return sum(deviation.size for deviation in deviations(target, row))
+
+    rows = []
+    for row in report.rerun(run):
+        if distance(row) == 0:
+            return row
+        rows.append(row)
+    return min(rows, key=distance)
+
+
+def _control_run(report: Report, run: Row, target: Row) -> Row:
+    """Repeat a run with different rounding. The libraries select their kernels when they load."""
+    with patch.dict(os.environ, _OLDER_CPU):
+        row: Row = in_new_process(_closest_rerun, report, run, target)
+    return row
+
+
+def _name(row: Row, columns: Sequence[str]) -> str:
+    return "; ".join(f"{column} = {row.get(column)}" for column in columns)
+
+
+def _measured_seconds(row: Row) -> float:
+    """The time that a published run took, or 0 if it is unknown."""
+    return float(row["seconds"]) if row.get("clock") == "measured" else 0.0
+
+
+def _describe_model(published: Row, row: Row) -> str:
+    if not published.get("model_sha256"):
+        return ""
+    is_identical = published["model_sha256"] == row["model_sha256"]
+    return " (identical model)" if is_identical else " (different model digest)"
