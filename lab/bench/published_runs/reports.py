@@ -4,7 +4,6 @@ import csv
 import io
 import json
 import re
-import subprocess
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,7 +18,7 @@ from bench.harness import in_new_process
 from bench.published_runs.comparison import Row
 from comlad.errors import ConfigError
 from comlad.system.files import to_csv
-from comlad_lab.commands.reproduce import FIGURES
+from comlad_lab.commands.reproduce import CALCULATIONS
 from comlad_lab.study import (
     Runner,
     RunOptions,
@@ -153,26 +152,22 @@ class ScriptReport(Report):
 
 
 @dataclass(frozen=True)
-class FormulaReport(Report):
-    """The points of a figure that `comlad reproduce` computes without training."""
+class CalculationReport(Report):
+    """The rows that `comlad reproduce` calculates without training, identified by number."""
 
     def rows(self) -> list[Row]:
         return _numbered(super().rows())
 
     def runs(self) -> list[Row]:
-        return [{"row": row["row"]} for row in _numbered(self._recomputed)]
+        return [{"row": row["row"]} for row in self._recomputed]
 
     def rerun(self, run: Row) -> Iterator[Row]:
-        return (row for row in _numbered(self._recomputed) if row["row"] == run["row"])
+        return (row for row in self._recomputed if row["row"] == run["row"])
 
     @cached_property
     def _recomputed(self) -> list[Row]:
-        figure = self.file.parent.name
-        program = Path(sys.executable).with_name("comlad")
-        with TemporaryDirectory() as scratch:
-            command = [str(program), "reproduce", figure, "--out", scratch]
-            subprocess.run(command, capture_output=True, check=True)
-            return _parsed(Path(scratch, figure, "results.csv").read_text("utf-8"))
+        calculation = CALCULATIONS[self.file.parent.name]()
+        return _numbered(_as_text(calculation.rows))
 
 
 @dataclass(frozen=True)
@@ -189,11 +184,7 @@ class UncheckedReport(Report):
 
 
 def find_reports(root: Path = ROOT) -> list[Report]:
-    """List all reports of a repository, and the topics that publish no rows.
-
-    Raises:
-        ConfigError: The source of a CSV file is unknown.
-    """
+    """List all reports of a repository, and the topics that publish no rows."""
     reports: list[Report] = []
     for recipe in sorted(root.glob("lab/studies/*/run.sh")):
         topic = recipe.parent.name
@@ -218,18 +209,18 @@ def _report_of(file: Path, topic_directory: Path) -> Report:
     if path in _MEASURED_ON_LINKS:
         return UncheckedReport(name, file, "its script measures times on emulated links")
 
-    stem = file.parent.name
-    if file.name in ("results.csv", "tuning.csv"):
-        for source in (topic_directory / f"{stem}.toml", study_file(stem)):
-            if source.exists():
-                return StudyReport(name, file, source)
+    stem = file.stem
+    if stem in ("results", "tuning"):
+        stem = file.parent.name
         if file.with_name("rerun.py").exists():
             return ScriptReport(name, file)
-        if stem in FIGURES:
-            return FormulaReport(name, file)
+        if stem in CALCULATIONS:
+            return CalculationReport(name, file)
 
-    fix = f"add the study file {stem}.toml, or a rerun.py as described in lab/studies/README.md"
-    raise ConfigError(f"the source of {file} is unknown; {fix}", code="missing")
+    source = topic_directory / f"{stem}.toml"
+    if not source.exists() and study_file(stem).exists():
+        source = study_file(stem)
+    return StudyReport(name, file, source)  # if the source is missing, the check says so
 
 
 def _compute(study: Study) -> RunResult:

@@ -35,7 +35,7 @@ _REPORTS_BY_FIGURE: Mapping[str, Sequence[str]] = {
     ],
 }
 REPORTS = tuple(name for names in _REPORTS_BY_FIGURE.values() for name in names)
-_CALCULATIONS: Mapping[str, Callable[[], Calculation]] = {
+CALCULATIONS: Mapping[str, Callable[[], Calculation]] = {
     "fig2": lad_theory.fig2,
     "fig3": lad_theory.fig3,
     "dm21-rates": dm21_rates.rates,
@@ -82,7 +82,7 @@ def reproduce(
 
     entries = []
     for name in names:
-        if name in _CALCULATIONS:
+        if name in CALCULATIONS:
             entry = _calculate(name, out / name, is_quiet=as_json)
         else:
             file = study_file("fig6-extended" if extras and name == "fig6" else name)
@@ -122,7 +122,7 @@ def study_changes(name: str, *, rounds: int | None, seeds: int | None, full: boo
 
 
 def _calculate(name: str, directory: Path, is_quiet: bool) -> ReportEntry:
-    calculation = _CALCULATIONS[name]()
+    calculation = CALCULATIONS[name]()
     calculation.write(directory)
     if not is_quiet:
         calculation.print()

@@ -16,7 +16,6 @@ from bench.published_runs.reports import (
     UncheckedReport,
     find_reports,
 )
-from comlad.errors import ConfigError
 from comlad.system.files import to_csv
 from comlad_lab.study import Runner, RunOptions, StudyResults, read_study
 from comlad_lab.study._result_tables import results_rows
@@ -120,6 +119,22 @@ def test_excuses_a_missing_input_only_if_the_recipe_prepares_it(
     assert check_all(topic) == 1
 
 
+def test_a_run_that_is_sensitive_to_rounding_is_inconclusive(
+    topic: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def with_larger_loss(row: Row) -> Row:
+        return {**row, "loss": str(1.01 * float(row["loss"]))}
+
+    (topic / "results.csv").write_text(to_csv(map(with_larger_loss, rows_in(topic))))
+    monkeypatch.setattr(check, "_control_run", lambda report, run, row: with_larger_loss(row))
+
+    assert check_all(topic) == 0
+
+    output = capsys.readouterr().out
+    assert "runs that agree: 0" in output
+    assert "inconclusive: toy" in output
+
+
 def test_lists_runs_that_take_too_long(topic: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (topic / "results.csv").write_text(to_csv(row | {"seconds": "9"} for row in rows_in(topic)))
 
@@ -151,6 +166,19 @@ def test_finds_the_tuned_label_of_a_row(topic: Path) -> None:
     assert check_all(topic) == 0
 
 
+@pytest.mark.long
+def test_a_stable_run_matches_its_control(topic: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()
+    (report,) = find_reports(topic.parents[2])
+    run = {"step": "large", "seed": "0"}
+    (row,) = report.rerun(run)
+
+    control = check._control_run(report, run, row)
+
+    assert deviations(row, control) == []
+
+
+@pytest.mark.long
 def test_repeats_a_searched_attack() -> None:
     (report,) = [report for report in PUBLISHED if report.name == "robustness"]
     run = {"data": "i.i.d.", "rule": "krum", "attack": "searched", "seed": "0"}
@@ -162,11 +190,11 @@ def test_repeats_a_searched_attack() -> None:
     assert float(row["accuracy"]) == pytest.approx(float(published["accuracy"]), abs=0.015)
 
 
-def test_refuses_results_of_unknown_origin(topic: Path) -> None:
+def test_finds_results_of_unknown_origin(topic: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (topic / "other.csv").touch()
 
-    with pytest.raises(ConfigError, match=r"other\.csv is unknown"):
-        find_reports(topic.parents[2])
+    assert check_all(topic, "toy/other") == 1
+    assert "other.toml" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -218,7 +246,7 @@ def test_rounding_excuses_only_a_comparable_deviation(change: Row, is_excused: b
 @pytest.mark.parametrize(
     "report",
     [
-        # Only a study can list its runs without a new process.
+        # The other reports need a new process or a calculation to list their runs.
         pytest.param(report, marks=() if isinstance(report, StudyReport) else pytest.mark.long)
         for report in PUBLISHED
     ],
