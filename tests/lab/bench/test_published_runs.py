@@ -46,8 +46,8 @@ def topic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
     study = read_study(directory / "toy.toml")
     results = [compute(job) for job in Runner(study, tmp_path, RunOptions()).jobs]
-    runs = {("small",): results[:2], ("large",): results[2:]}
-    (directory / "results.csv").write_text(to_csv(results_rows(StudyResults(study, runs))))
+    finished = StudyResults(study, {("small",): results[:2], ("large",): results[2:]})
+    (directory / "results.csv").write_text(to_csv(results_rows(finished)))
 
     # A control run needs a new process, which would take most of a test's time.
     monkeypatch.setattr(check, "_control_run", lambda report, run, target: target)
