@@ -126,7 +126,7 @@ def step_limit_claims(results: StudyResults) -> Checks:
 
     criterion = "the loss is at least 10 % lower for both values of η"
     yield CheckedStatement(
-        Statement(f"{_DM21} has the step limit γL < η(2 − η)/(1 − η)²", criterion),
+        Statement(f"{_DM21} has the step limit γL < η(2 − η)/(1 − η)² for small η", criterion),
         *compare_with_unstable("0.5 × limit"),
         evidence="Without attacks or compression, the loss at half of the limit is {0} of that at "
         "1.5 times the limit for η = 0.02, and {1} for η = 0.08.",

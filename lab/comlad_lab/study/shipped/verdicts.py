@@ -14,6 +14,9 @@ from comlad_lab.study._claims import Claim, Comparison
 Paper = Literal["LAD", "Byz-DM21"]
 Verdict = Literal["reproduced", "not reproduced", "untestable"]
 
+# The evidence omits a standard error below this fraction of its mean.
+_NEGLIGIBLE_ERROR = 0.003
+
 
 @dataclass(frozen=True, slots=True)
 class Statement:
@@ -135,9 +138,15 @@ def _merge_readings(readings: Sequence[CheckedStatement]) -> Finding:
 
 def _format(by_reading: Sequence[Comparison]) -> str:
     """The value under the first reading, followed by any different values in square brackets."""
-    texts = [with_error(each.mean, each.standard_error) for each in by_reading]
-    first, *others = dict.fromkeys(texts)
+    first, *others = dict.fromkeys(map(_format_mean, by_reading))
     return " ".join([first, *(f"[{text}]" for text in others)])
+
+
+def _format_mean(comparison: Comparison) -> str:
+    is_precise = comparison.standard_error <= _NEGLIGIBLE_ERROR * abs(comparison.mean)
+    if is_precise:
+        return f"{comparison.mean:.3g}"
+    return with_error(comparison.mean, comparison.standard_error)
 
 
 def _verdict(holds: bool) -> Verdict:

@@ -26,6 +26,14 @@ def test_fills_in_the_evidence() -> None:
     assert finding.outcomes == (Outcome("reproduced"),)
 
 
+def test_omits_a_negligible_error() -> None:
+    exact = Comparison("ratio", np.array([0.48781, 0.48782]))
+
+    (finding,) = findings_of([CheckedStatement(STATEMENT, exact, evidence="It is {0}.")])
+
+    assert finding.evidence == "It is 0.488."
+
+
 def test_keeps_the_verdict_and_the_numbers_of_each_reading() -> None:
     claims = [checked(0.3, 1.5).under_reading("x"), checked(0.3, 0.9).under_reading("y")]
 
