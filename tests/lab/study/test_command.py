@@ -80,7 +80,7 @@ def test_finds_the_studies_that_come_with_comlad(
 
     main(["study", "fig5.toml", "--dry-run"])
 
-    assert "σ_H = 0.1, LAD-CWTM-NNM, seed 4" in capsys.readouterr().out
+    assert "σ_H = 0.1, LAD-CWTM-NNM, seed 104" in capsys.readouterr().out
     written(tmp_path, name="fig5")
     main(["study", "fig5.toml", "--dry-run"])
     assert "LAD" not in capsys.readouterr().out
