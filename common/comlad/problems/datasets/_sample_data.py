@@ -20,7 +20,7 @@ from comlad.problems.datasets._samples import Array, Samples, reading_test_set
 from comlad.problems.datasets._sources import NAMED, read_samples
 from comlad.problems.datasets._splits import SplitKind, split_samples
 from comlad.problems.datasets._table_files import is_table_file, read_private_table
-from comlad.problems.datasets._test_set import with_test_set
+from comlad.problems.datasets._test_set import leakage_warnings, with_test_set
 from comlad.rng import RandomStream, server_generator
 
 DEVICES = "devices"  # the value of the key `data` for federated data
@@ -303,6 +303,8 @@ class SampleData(Validated):
         if not self.classes:
             warnings.extend(class_warnings(encoding))
         warnings.extend(column_warnings(encoding, samples))
+        if self.test is not None:
+            warnings.extend(leakage_warnings(samples))
         return Data(train, held_out, encoding=encoding, warnings=tuple(warnings))
 
     def _unscaled_encoding(self, samples: Samples) -> Encoding:

@@ -4,8 +4,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from comlad.errors import Notice
 from comlad.problems.datasets._encoding import Encoding
 from comlad.problems.datasets._samples import Samples, check_data
+
+# Each lookup reads all training samples, so only this many test samples are looked up.
+_MAX_LOOKUPS = 50
 
 
 def with_test_set(samples: Samples, test: Samples, *, source: str, label: str) -> Samples:
@@ -42,3 +46,26 @@ def with_test_set(samples: Samples, test: Samples, *, source: str, label: str) -
     problem = f"each label has shape {test_shape}, but those of data have shape {train_shape}"
     check_data(test_shape == train_shape, source, problem, "mismatch")
     return replace(samples, test=(features, test.labels))
+
+
+def leakage_warnings(samples: Samples) -> list[Notice]:
+    """Warn if the test set of `with_test_set` appears to be part of the training samples.
+
+    Partial overlap is not reported, because tables with few distinct values, such as a9a, repeat
+    many samples by chance.
+    """
+    train = samples.features.reshape(len(samples.features), -1)
+    test = samples.test_set().features
+    count = min(len(test), _MAX_LOOKUPS)
+    for position in np.linspace(0, len(test) - 1, count, dtype=np.intp):
+        is_equal = (train == test[position].ravel()).all(axis=1)
+        if not is_equal.any():
+            return []
+
+    return [
+        Notice(
+            "test-set-in-training-data",
+            f"[problem] test: all {count} samples that were checked are also in data, which "
+            "inflates the test metrics; remove them from data, or remove the key test",
+        )
+    ]

@@ -77,6 +77,15 @@ def test_a_new_class_must_be_listed() -> None:
     assert data.held_out["labels"].tolist() == [2]
 
 
+@pytest.mark.parametrize(
+    ("test", "warns"), [(LIBSVM, True), ("-1 2:2\n", True), (f"{LIBSVM}1 1:1 3:4\n", False)]
+)
+def test_warns_if_all_test_samples_are_training_samples(test: str, warns: bool) -> None:
+    codes = [warning.code for warning in loaded(LIBSVM, test).warnings]
+
+    assert ("test-set-in-training-data" in codes) == warns
+
+
 def test_contradicts_held_out() -> None:
     with raises("conflict", "held_out"):
         loaded(LIBSVM, LIBSVM, held_out=0.5)
