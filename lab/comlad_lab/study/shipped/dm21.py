@@ -42,7 +42,7 @@ _in_abstract = partial(Statement, paper="Byz-DM21", place="Abstract")
 UNTESTABLE = (
     untestable(
         _in_abstract("The results extend to the Polyak-Łojasiewicz condition"),
-        "The abstract does not state the result, but we observe linear convergence (see below).",
+        "The abstract does not state the result, and our own test is listed below.",
     ),
 )
 
@@ -203,8 +203,8 @@ def variance_claims(results: StudyResults) -> Checks:
             criterion="a quarter of η leaves less than 0.4 of the estimation error",
         ),
         Comparison(f"error at {small} / at {large}", errors[_VR, small] / errors[_VR, large], 0.4),
-        evidence="A quarter of η leaves {0} of the estimation error, but see our observations on "
-        "a constant η and on Byz-DM21.",
+        evidence="A quarter of η leaves {0} of the estimation error, but we also observe a floor "
+        "at a constant η, and the same error without variance reduction.",
     )
     yield CheckedStatement(
         Statement(
@@ -247,7 +247,8 @@ def linear_claims(results: StudyResults) -> Checks:
             Comparison(f"relative loss of {name}", losses[name], _TARGET_RELATIVE_LOSS)
             for name in methods
         ),
-        evidence=f"A line fitted to log F has 1 − R² = {{0}} for {_DM21} and {{1}} for {_VR}.",
+        evidence=f"F falls to {{2}} and {{3}} of its initial value for {_DM21} and {_VR}, and "
+        "a line fitted to log F has 1 − R² = {0} and {1}.",
     )
 
 

@@ -318,6 +318,9 @@ def _draw(best: Mapping[tuple[str, str], Mapping[int, float]]) -> StyledFigure:
         label = f"derived bound for {_VR}, {VR_CONSTANT:.2f}"
         axes.axhline(VR_CONSTANT, color="black", linestyle=":", linewidth=1, label=label)
         axes.legend(loc="lower left")
+        # The default labels of a logarithmic axis need mathtext, which the shared style turns off.
+        axes.xaxis.set_major_formatter("{x:,.0f}")
+        axes.yaxis.set_major_formatter("{x:g}")
     return plot
 
 
