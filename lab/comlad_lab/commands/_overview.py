@@ -124,4 +124,4 @@ def _describe(outcome: Outcome, is_ours: bool) -> str:
     text = _OUR_VERDICTS[outcome.verdict] if is_ours else outcome.verdict
     if outcome.verdict == "not reproduced":
         text = f"**{text}**"
-    return text if outcome.is_clear else f"{text}, within error"
+    return text if outcome.is_clear else f"{text} (marginal)"

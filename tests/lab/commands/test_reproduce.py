@@ -105,7 +105,7 @@ class TestOverview:
 
         verdict = rows_of(self.page_with(tmp_path, finding), "LAD")[0][2]
 
-        assert verdict == "x: **not reproduced**; y: reproduced, within error"
+        assert verdict == "x: **not reproduced**; y: reproduced (marginal)"
 
     def test_names_a_damaged_file(self, tmp_path: Path) -> None:
         self.page_with(tmp_path)

@@ -41,6 +41,11 @@ _in_abstract = partial(Statement, paper="Byz-DM21", place="Abstract")
 
 UNTESTABLE = (
     untestable(
+        _in_abstract(f"{_VR} progressively eliminates the variance of its estimates"),
+        "The abstract gives no schedule for η, and with a constant η we observe a floor that "
+        "variance reduction does not lower.",
+    ),
+    untestable(
         _in_abstract("The results extend to the Polyak-Łojasiewicz condition"),
         "The abstract does not state the result, and our own test is listed below.",
     ),
@@ -80,11 +85,11 @@ def claims(results: StudyResults) -> Checks:
     yield CheckedStatement(
         _in_abstract(
             f"{_DM21} trains with compression despite Byzantine devices",
-            criterion=f"{criterion}, with γ below the step limit",
+            criterion=f"{criterion}, with γ below the step size limit",
         ),
         *errors_of(f"{_DM21}, η = 0.05"),
-        evidence="With η = 0.05, its test error on a9a is at most {largest} under four attacks, "
-        "compared with 0.154 at the optimum.",
+        evidence="Its test error on a9a is at most {largest} under four attacks (optimum: 0.154), "
+        "but only after we raised η from the authors' 0.01 to 0.05.",
     )
     yield CheckedStatement(
         _in_abstract(f"{_VR} trains with compression despite Byzantine devices", criterion),
@@ -93,7 +98,7 @@ def claims(results: StudyResults) -> Checks:
     )
     yield CheckedStatement(
         Statement(
-            f"With the authors' η and largest γ, {_DM21} oscillates, unlike {_VR}",
+            f"On a9a with γ = 0.5 and η = 0.01, our {_DM21} oscillates, unlike {_VR}",
             criterion=f"{_VR} has less than 0.8 times its loss under every attack",
         ),
         *(
@@ -107,14 +112,14 @@ def claims(results: StudyResults) -> Checks:
         evidence=f"{_VR} has at most {{largest}} of its loss under four attacks.",
     )
     yield CheckedStatement(
-        Statement(f"The single momentum of {_SGDM} also trains in that setting", criterion),
+        Statement(f"{_SGDM} trains on a9a with γ = 0.5 and η = 0.01", criterion),
         *errors_of(_SGDM),
         evidence="Its test error is at most {largest}.",
     )
 
 
 def step_limit_claims(results: StudyResults) -> Checks:
-    """Our explanation of the oscillation, tested on both sides of the step limit."""
+    """Our explanation of the oscillation, tested on both sides of the step size limit."""
     losses = results.each(_final_loss)
 
     def compare_with_unstable(setting: str) -> Iterator[Comparison]:
@@ -126,13 +131,13 @@ def step_limit_claims(results: StudyResults) -> Checks:
 
     criterion = "the loss is at least 10 % lower for both values of η"
     yield CheckedStatement(
-        Statement(f"{_DM21} has the step limit γL < η(2 − η)/(1 − η)² for small η", criterion),
+        Statement(f"{_DM21} has the step size limit γL < η(2 − η)/(1 − η)² for small η", criterion),
         *compare_with_unstable("0.5 × limit"),
         evidence="Without attacks or compression, the loss at half of the limit is {0} of that at "
         "1.5 times the limit for η = 0.02, and {1} for η = 0.08.",
     )
     yield CheckedStatement(
-        Statement("Variance reduction lifts the step limit", criterion),
+        Statement("Variance reduction raises the step size limit", criterion),
         *compare_with_unstable("1.5 × limit, VR"),
         evidence="At 1.5 times the limit, it lowers the loss to {0} and {1} of that of Byz-DM21.",
     )
@@ -147,13 +152,14 @@ def neighborhood_claims(results: StudyResults) -> Checks:
             criterion=f"less than 0.8 times the ‖∇F‖² of {_SGDM}, at equal γ and η",
         ),
         Comparison(f"‖∇F‖² of {_DM21} / {_SGDM}", final[_DM21] / final[_SGDM], limit=0.8),
-        evidence=f"At equal γ and η, its final ‖∇F‖² is {{0}} of that of {_SGDM}.",
+        evidence=f"The abstract names no baseline; at equal γ and η, the final ‖∇F‖² is {{0}} of "
+        f"that of {_SGDM}.",
     )
 
     halved = f"{_SGDM}, η/2"
     yield CheckedStatement(
         Statement(
-            "A single momentum with η/2 matches that neighborhood",
+            f"A single momentum with η/2 matches the neighborhood of {_DM21}",
             criterion="at most 15 % larger",
         ),
         Comparison(f"‖∇F‖² of {halved} / {_DM21}", final[halved] / final[_DM21], limit=1.15),
@@ -182,11 +188,11 @@ def batch_claims(results: StudyResults) -> Checks:
     )
     yield CheckedStatement(
         Statement(
-            "Without momentum, one sample per round is not enough",
+            "Without momentum, one sample per round is not enough at γ = 0.5",
             criterion="the test error at b = 64 is lower by more than 0.01",
         ),
         Comparison("test error of Byz-EF21, b = 64 − b = 1", -penalty("Byz-EF21"), limit=-0.01),
-        evidence="64 samples instead of one change the test error of Byz-EF21 by {0}.",
+        evidence="The test error of Byz-EF21 with 64 samples minus that with one sample is {0}.",
     )
 
 
@@ -198,13 +204,12 @@ def variance_claims(results: StudyResults) -> Checks:
     small = "η = 0.04"
 
     yield CheckedStatement(
-        _in_abstract(
-            f"{_VR} progressively eliminates the variance of its estimates",
-            criterion="a quarter of η leaves less than 0.4 of the estimation error",
+        Statement(
+            f"The estimation error of {_VR} is about proportional to η",
+            criterion="a quarter of η leaves less than 0.4 of it",
         ),
         Comparison(f"error at {small} / at {large}", errors[_VR, small] / errors[_VR, large], 0.4),
-        evidence="A quarter of η leaves {0} of the estimation error, but we also observe a floor "
-        "at a constant η, and the same error without variance reduction.",
+        evidence="A quarter of η leaves {0} of the estimation error.",
     )
     yield CheckedStatement(
         Statement(
@@ -218,7 +223,7 @@ def variance_claims(results: StudyResults) -> Checks:
     )
     yield CheckedStatement(
         Statement(
-            f"Far below the step limit, {_DM21} estimates the gradients as well as {_VR}",
+            f"Far below the step size limit, {_DM21} estimates the gradients as well as {_VR}",
             criterion="an error at most 15 % larger",
         ),
         *(

@@ -85,7 +85,8 @@ distance and the noise then contribute
 ε² ≈ (k − 1 + 1/k) / (2ηT) + ηk / (k + 2).
 
 The minimum over η is T ε⁴ = 2(k² − k + 1)/(k + 2). It is smallest at k = √7 − 2, where it equals
-4√7 − 10 = 0.58. The exact search needs no approximation, and comes within 2 % of this value.
+4√7 − 10 = 0.58. The grid search uses exact expectations, and comes within 2 % of this value for
+large T.
 
 **We have not read the paper's theorem.** It may use a different recursion, parameters that change
 over time, or a different measure. This page covers only the recursion in the authors' released
@@ -248,7 +249,8 @@ def _check_rates(best: Mapping[tuple[str, str], Mapping[int, float]]) -> Iterato
             place="Abstract",
         ),
         holds=plain >= -4.1,
-        evidence=f"On a noisy quadratic, the exact exponent is {_signed(plain)}.",
+        evidence="On one noisy quadratic without attackers or compression, the exponent is "
+        f"{_signed(plain)}, which agrees with the bound but does not prove it.",
     )
 
     reduced = max(exponents[_VR, start] for start in _STARTS)
@@ -261,8 +263,8 @@ def _check_rates(best: Mapping[tuple[str, str], Mapping[int, float]]) -> Iterato
             place="Abstract",
         ),
         holds=reduced >= -3.1,
-        evidence=f"With constant parameters, the released recursion needs "
-        f"T ≥ {VR_CONSTANT:.2f} ε⁻⁴ on a noisy quadratic (derived; the exact search finds "
+        evidence="With constant parameters and for small ε, the released recursion needs "
+        f"T ≥ {VR_CONSTANT:.2f} ε⁻⁴ on a noisy quadratic (derived; a grid search finds "
         f"{constant:.2f}), but we have not read the theorem.",
     )
 

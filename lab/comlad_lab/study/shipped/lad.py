@@ -6,8 +6,9 @@ mixing, and TGN thresholding on gradient norms. The prefix "Com-" marks a method
 The load d is the number of data subsets per device, and σ_H sets the heterogeneity of the data.
 
 The paper states no number of rounds T. We therefore compare the *loss reduction* F(x_0) − F(x_T),
-whose ratios depend much less on T than those of the losses. The paper states no criteria either, so
-all limits here are ours. They were fixed before the published seeds were run.
+whose ratios depend less on T than those of the losses. The paper states no criteria either, so all
+limits here are ours. They were fixed before the published seeds were run, except for the checks
+that are marked with `_ADDED_LATER`.
 """
 
 from collections.abc import Callable, Iterator
@@ -30,6 +31,8 @@ _in_paper = partial(Statement, paper="LAD")
 _about_fig4 = partial(_in_paper, place="Sec. VII-A, Fig. 4")
 _about_fig5 = partial(_in_paper, place="Sec. VII-A, Fig. 5")
 _about_fig6 = partial(_in_paper, place="Sec. VII-B, Fig. 6")
+
+_ADDED_LATER = "added after the first results"
 
 UNTESTABLE = (
     untestable(
@@ -111,7 +114,7 @@ def _fig4_claims(results: StudyResults) -> Checks:
     yield CheckedStatement(
         _about_fig4("DRACO removes the attack completely", criterion="a difference below 10⁻⁶"),
         reductions.difference("DRACO", "no attack", limit=1e-6),
-        evidence="Its reduction differs by a fraction of {0} from that without an attack.",
+        evidence="The relative difference from the run without an attack is {0}.",
     )
     yield CheckedStatement(
         _about_fig4(
@@ -140,6 +143,11 @@ def _fig4_claims(results: StudyResults) -> Checks:
         Statement("In Figure 4, plain averaging beats CWTM-NNM without redundancy"),
         share("CWTM-NNM", "VA"),
         evidence="CWTM-NNM achieves {0} of VA's reduction.",
+    )
+    yield CheckedStatement(
+        Statement("In Figure 4, NNM makes CWTM worse without redundancy", criterion=_ADDED_LATER),
+        share("CWTM-NNM", "CWTM"),
+        evidence="CWTM-NNM achieves {0} of CWTM's reduction.",
     )
 
 
@@ -171,14 +179,14 @@ def _fig5_claims(results: StudyResults) -> Checks:
     )
     yield CheckedStatement(
         Statement(
-            "In Figure 5, LAD's advantage grows mostly because σ_H scales all losses",
-            criterion="relative to the initial loss, it grows by less than half",
+            "Relative to the initial loss, LAD's advantage in Figure 5 grows little with σ_H",
+            criterion="by less than half",
         ),
         *(
             Comparison(f"relative lead over {rule}, at 0.1 / at 0", relative_growth(rule), 1.5)
             for rule in rules
         ),
-        evidence="Relative to the initial loss, the lead changes by a factor of at most {largest}.",
+        evidence="It grows by a factor of at most {largest}.",
     )
 
 
@@ -206,7 +214,7 @@ def _fig6_claims(results: StudyResults) -> Checks:
         *(share(va, name) for name in (cwtm, nnm, tgn, lad, lad_nnm)),
         evidence="Com-VA achieves {0} times the reduction of Com-CWTM.",
     )
-    for better, worse in ((lad_nnm, lad), (lad, cwtm)):
+    for better, worse in ((lad_nnm, lad), (lad, cwtm), (lad_nnm, nnm)):
         yield CheckedStatement(
             _about_fig6(f"{better} beats {worse}"),
             share(worse, better),
@@ -224,8 +232,8 @@ def _fig6_claims(results: StudyResults) -> Checks:
         ),
         share(lad, tgn),
         Comparison("lead of TGN / lead over TGN", _ratio(lead(tgn, lad), lead(lad_nnm, tgn))),
-        evidence="Com-LAD-CWTM achieves {0} of Com-TGN's reduction, and this gap is {1} times "
-        "Com-TGN's gap to Com-LAD-CWTM-NNM.",
+        evidence="Com-LAD-CWTM achieves only {0} of Com-TGN's reduction, a gap that we call slight "
+        "because it is {1} times Com-TGN's gap to Com-LAD-CWTM-NNM.",
     )
     yield CheckedStatement(
         _about_fig6("Com-LAD-CWTM-NNM clearly beats Com-TGN", criterion="by more than 10 %"),
@@ -247,17 +255,25 @@ def trimming_claims(results: StudyResults) -> Checks:
 
     yield CheckedStatement(
         Statement(
-            "Too little trimming does not explain LAD-CWTM's gap to DRACO at d = 20",
+            "More trimming alone does not close LAD-CWTM's gap to DRACO at d = 20",
             criterion="a gap above 10 % remains if all 20 attackers can be trimmed",
         ),
         share("d = 20, trim 10", "no attack", limit=0.9),
         share("d = 20, trim 20", "no attack", limit=0.9),
-        evidence="Trimming 20 values instead of 10 at each end changes its share of the reduction "
-        "from {0} to {1}.",
+        evidence="In a shorter run, trimming 20 values instead of 10 at each end changes its share "
+        "of the reduction from {0} to {1}.",
     )
     yield CheckedStatement(
         Statement(
-            "The gap arises because the attackers' values lie within the spread of the honest ones",
+            "More redundancy alone does not close LAD-CWTM's gap to DRACO either",
+            criterion=f"a gap above 10 % remains at d = N; {_ADDED_LATER}",
+        ),
+        share("d = 100, trim 10", "no attack", limit=0.9),
+        evidence="At d = N and with 10 values trimmed at each end, its share is {0}.",
+    )
+    yield CheckedStatement(
+        Statement(
+            "The gap to DRACO closes if all attackers can be trimmed and the honest values agree",
             criterion="with 20 values trimmed, it halves at d = 90, is below 1 % at d = N, where "
             "the honest values agree, and is below 5 % without attackers",
         ),
@@ -276,12 +292,11 @@ def trimming_claims(results: StudyResults) -> Checks:
     )
     yield CheckedStatement(
         Statement(
-            "In Figure 6, trimming 10 values at each end loses to averaging only because the "
-            "vectors are sparse",
-            criterion="it wins without compression",
+            "Without compression, trimming 10 values at each end beats averaging against 30 "
+            "attackers, unlike in Figure 6"
         ),
         share("30 attackers, mean", "30 attackers, trim 10"),
-        evidence="Without compression, averaging achieves {0} of the trimmed mean's reduction.",
+        evidence="Averaging achieves {0} of the trimmed mean's reduction.",
     )
 
 
@@ -306,8 +321,8 @@ def error_claims(results: StudyResults) -> Checks:
         ),
         Comparison("‖∇F‖² at T/2 / at T", halfway[high, "d = 1"] / final[high, "d = 1"], 1.5),
         error_ratio((low, "d = 1"), (high, "d = 1"), limit=1.0),
-        evidence="‖∇F‖² is {0} times as large halfway as at the end, and {1} times as large with "
-        "σ = 0.3 as with σ = 1.",
+        evidence="On our own quadratic under ALIE, ‖∇F‖² is {0} times as large halfway as at the "
+        "end, and {1} times as large if the subsets' optima are 0.3 times as far apart.",
     )
     yield CheckedStatement(
         _in_paper(
@@ -316,8 +331,17 @@ def error_claims(results: StudyResults) -> Checks:
             place="Abstract",
         ),
         *(error_ratio((high, load), (high, "d = 1"), limit=0.5) for load in ("d = 3", "d = 10")),
-        evidence="Compared with d = 1, the final ‖∇F‖² is {0} times as large at d = 3, and {1} "
-        "times at d = 10.",
+        evidence="On our quadratic, the final ‖∇F‖² is {0} of that at d = 1 for d = 3, and {1} for "
+        "d = 10.",
+    )
+    yield CheckedStatement(
+        _in_paper(
+            "Com-LAD has a significantly lower solution error too",
+            criterion=f"at most half at d = 10; {_ADDED_LATER}",
+            place="Sec. I",
+        ),
+        error_ratio((high, "d = 10, Rand-k"), (high, "d = 1, Rand-k"), limit=0.5),
+        evidence="On our quadratic with Rand-k, the final ‖∇F‖² at d = 10 is {0} of that at d = 1.",
     )
     yield CheckedStatement(
         _in_paper(
@@ -326,7 +350,7 @@ def error_claims(results: StudyResults) -> Checks:
             place="Sec. VI",
         ),
         Comparison("final / initial ‖∇F‖²", final[high, "d = 20"] / initial[high, "d = 20"], 1e-10),
-        evidence="‖∇F‖² falls to {0} of its initial value.",
+        evidence="On our quadratic, ‖∇F‖² falls to {0} of its initial value.",
     )
 
 
@@ -344,18 +368,18 @@ def history_claims(results: StudyResults) -> Checks:
     when_fixed = [ratio(stateful, stateless, attack, "fixed") for attack in attacks]
     yield CheckedStatement(
         _in_paper(
-            "Methods that use a device's history fail if the Byzantine devices change",
+            "Incorrect history can mislead variance-reduced methods if the attackers change",
             criterion="one such method beats Com-LAD under all three attacks if the devices are "
             "fixed, but loses under some attack if they are redrawn",
             place="Sec. VII-B",
         ),
         Comparison(f"‖∇F‖² of {stateful} / {stateless}, fixed", np.max(when_fixed, axis=0)),
         Comparison(f"‖∇F‖² of {stateless} / {stateful}, redrawn", np.min(when_redrawn, axis=0)),
-        evidence=f"With fixed attackers, {stateful} has at most {{0}} of {stateless}'s ‖∇F‖², and "
-        f"under the worst redrawn attack, {stateless} has {{1}} times the ‖∇F‖² of {stateful}.",
+        evidence=f"Under the worst of three redrawn attacks, {stateless} has {{1}} of the ‖∇F‖² of "
+        f"our {stateful}, but we did not run the two methods that the paper cites.",
     )
     yield CheckedStatement(
-        Statement("Against weak attacks, history helps even if the Byzantine devices change"),
+        Statement(f"Under SF and ALIE, {stateful} beats {stateless} even if the attackers change"),
         *(
             Comparison(
                 f"‖∇F‖² of {stateful} / {stateless}, {attack}, redrawn",

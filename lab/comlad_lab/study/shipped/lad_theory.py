@@ -123,8 +123,8 @@ UNTESTABLE = (
             paper="LAD",
             place="Lemmas 3 and 4",
         ),
-        "Runs cannot confirm an upper bound for all data and attacks, and we did not check the "
-        "proofs.",
+        "Runs could refute these bounds but not confirm them; we attempted neither, and did not "
+        "check the proofs.",
     ),
     untestable(
         Statement(
@@ -143,7 +143,10 @@ def fig2() -> Calculation:
     bounds = [replace(_PAPER_SETTING, delta=step / 20) for step in range(101)]
     errors = {bound.delta: bound.error_order() for bound in reversed(bounds)}
     falls = Statement("The error term falls as δ falls", paper="LAD", place="Fig. 2")
-    largest_delta = brentq(lambda delta: replace(_PAPER_SETTING, delta=delta).margin, 0, 1)
+    more_robust = Statement("The error term falls as κ falls", paper="LAD", place="Sec. VI")
+    by_kappa = {
+        kappa: replace(_PAPER_SETTING, kappa=kappa).error_order() for kappa in (6, 3, 1.5, 1, 0.5)
+    }
     return Calculation(
         name="fig2",
         title="Figure 2: the error term grows with the strength of compression",
@@ -151,6 +154,7 @@ def fig2() -> Calculation:
         findings=[
             _check_decrease(falls, symbol="δ", errors=errors, quoted=(5, 0.5, 0)),
             _check_communication(),
+            _check_decrease(more_robust, symbol="κ", errors=by_kappa, quoted=(6, 1.5, 0.5)),
         ],
         rows=[{"delta": bound.delta, **_row(bound)} for bound in bounds],
         draw=partial(
@@ -161,8 +165,8 @@ def fig2() -> Calculation:
         ),
         remarks=[
             "The bound with the leading term (33) requires √(κ κ2) < 1/N. With d = 5 this holds "
-            f"only for δ below {largest_delta:.3g}. For larger δ there is no guarantee, which does "
-            "not mean that training fails."
+            f"only for δ below {_largest_delta():.3g}. For larger δ there is no guarantee, which "
+            "does not mean that training fails."
         ],
     )
 
@@ -172,7 +176,6 @@ def fig3() -> Calculation:
     bounds = [replace(_PAPER_SETTING, delta=0.5, load=load) for load in _LOADS]
     errors: dict[float, float] = {bound.load: bound.error_order() for bound in bounds}
     falls = Statement("The error term falls as d grows", paper="LAD", place="Fig. 3")
-    feasible_count = sum(bound.applies for bound in bounds)
     return Calculation(
         name="fig3",
         title="Figure 3: the error term falls with redundancy",
@@ -182,12 +185,7 @@ def fig3() -> Calculation:
             *_check_errors_without_compression(),
             _check_cyclic_matrix(_SMALL_SETTING),
             _check_coded_variance(_SMALL_SETTING),
-            calculated(
-                Statement("The theorem's condition √(κ κ2) < 1/N fails in all of Figure 3"),
-                holds=feasible_count == 0,
-                evidence=f"It holds for {feasible_count} of the {len(bounds)} points: even at "
-                f"d = 100, √(κ κ2) = {_sqrt_kappa_kappa2(bounds[-1]):.4f}.",
-            ),
+            _check_condition(bounds),
         ],
         rows=[{"load": bound.load, **_row(bound)} for bound in bounds],
         draw=partial(
@@ -278,7 +276,8 @@ def _check_errors_without_compression() -> Iterator[Finding]:
             place="Sec. VI",
         ),
         holds=useful_loads == list(range(3, 101)),
-        evidence=f"Formula (35) is below (36) for d ≥ {_PAPER_SETTING.smallest_useful_load():.3g}.",
+        evidence="For N = 100, H = 65, κ = 1.5 and both hidden constants 1, formula (35) is below "
+        f"(36) for d ≥ {_PAPER_SETTING.smallest_useful_load():.3g}.",
     )
     yield calculated(
         Statement(
@@ -288,6 +287,24 @@ def _check_errors_without_compression() -> Iterator[Finding]:
         evidence=f"Formula (35) gives {errors[1]:.3g} at d = 1, {errors[20]:.3g} at d = 20 and "
         f"{errors[100]:g} at d = 100.",
     )
+
+
+def _check_condition(figure_3: Sequence[Bounds]) -> Finding:
+    """Check where the paper's examples satisfy the condition of its theorems."""
+    feasible_count = sum(bound.applies for bound in figure_3)
+    smallest_load = min(load for load in _LOADS if replace(_PAPER_SETTING, load=load).applies)
+    return calculated(
+        Statement("Most of LAD's examples violate its theorems' condition √(κ κ2) < 1/N"),
+        holds=feasible_count == 0 and smallest_load > 3,
+        evidence=f"It holds for {feasible_count} of the {len(figure_3)} points of Figure 3, in "
+        f"Figure 2 only for δ < {_largest_delta():.2g}, and without compression only from "
+        f"d = {smallest_load}, whereas the paper's example has d = 3.",
+    )
+
+
+def _largest_delta() -> float:
+    """The largest δ for which Theorem 1 applies in the setting of Figure 2."""
+    return float(brentq(lambda delta: replace(_PAPER_SETTING, delta=delta).margin, 0, 1))
 
 
 def _check_cyclic_matrix(setting: Bounds) -> Finding:
@@ -306,9 +323,9 @@ def _check_cyclic_matrix(setting: Bounds) -> Finding:
             place="Lemma 1, Corollary 1",
         ),
         holds=bool(max(abs(cyclic - smallest), abs(cyclic - formula)) < _ROUNDING),
-        evidence=f"For N = {n}, H = {setting.honest} and d = {setting.load}, it has {cyclic:.4f}, "
-        f"the best of all {len(matrices):,} matrices has {smallest:.4f}, and the formula gives "
-        f"{formula:.4f}.",
+        evidence=f"For N = {n}, H = {setting.honest} and d = {setting.load}, its imbalance is "
+        f"{cyclic:.4f}, the best of all {len(matrices):,} matrices has {smallest:.4f}, and the "
+        f"formula gives {formula:.4f}.",
     )
 
 

@@ -16,6 +16,8 @@ Verdict = Literal["reproduced", "not reproduced", "untestable"]
 
 # The evidence omits a standard error below this fraction of its mean.
 _NEGLIGIBLE_ERROR = 0.003
+# The digits of a smaller mean are rounding errors.
+_ROUNDING = 1e-15
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,6 +145,8 @@ def _format(by_reading: Sequence[Comparison]) -> str:
 
 
 def _format_mean(comparison: Comparison) -> str:
+    if 0 < abs(comparison.mean) < _ROUNDING:
+        return "less than 10⁻¹⁵"
     is_precise = comparison.standard_error <= _NEGLIGIBLE_ERROR * abs(comparison.mean)
     if is_precise:
         return f"{comparison.mean:.3g}"

@@ -41,6 +41,7 @@ TRIMMING = {
     "d = 20, trim 10": 70,
     "d = 20, trim 20": 75,
     "d = 90, trim 20": 95,
+    "d = 100, trim 10": 62,
     "d = 100, trim 20": 100,
     "d = 20, trim 20, no attack": 99,
     "30 attackers, mean": 10,
@@ -77,8 +78,9 @@ def by_method(reductions: Mapping[str, float]) -> Callable[..., RunResult]:
         ("fig6", FIGURE_6 | {"Com-TGN": 40}, ["Com-TGN is slightly better"]),
         ("fig6", FIGURE_6 | {"Com-CWTM": 22}, ["Even d = 3"]),
         ("lad-trimming", TRIMMING, []),
-        ("lad-trimming", TRIMMING | {"d = 100, trim 20": 90}, ["The gap arises"]),
-        ("lad-trimming", TRIMMING | {"30 attackers, trim 10": 5}, ["In Figure 6"]),
+        ("lad-trimming", TRIMMING | {"d = 100, trim 20": 90}, ["The gap to DRACO closes"]),
+        ("lad-trimming", TRIMMING | {"d = 100, trim 10": 95}, ["More redundancy alone"]),
+        ("lad-trimming", TRIMMING | {"30 attackers, trim 10": 5}, ["Without compression"]),
     ],
 )
 def test_fails_exactly_the_claims_that_the_runs_contradict(
@@ -106,7 +108,7 @@ def test_judges_each_reading_of_the_trimming_separately() -> None:
 
 @pytest.mark.parametrize(
     ("initial", "lead", "expected"),
-    [(6000, 70, []), (6000, 5, ["LAD's advantage is larger"]), (1000, 70, ["In Figure 5"])],
+    [(6000, 70, []), (6000, 5, ["LAD's advantage is larger"]), (1000, 70, ["Relative to"])],
 )
 def test_tells_a_larger_advantage_from_a_larger_scale(
     initial: float, lead: float, expected: Sequence[str]
@@ -124,12 +126,13 @@ def test_tells_a_larger_advantage_from_a_larger_scale(
 @pytest.mark.parametrize(("floor_at_full_load", "holds"), [(0.0, True), (1e-3, False)])
 def test_requires_the_error_to_vanish_at_full_load(floor_at_full_load: float, holds: bool) -> None:
     def outcome(heterogeneity: str, load: str, seed: int) -> RunResult:
-        floor = float(heterogeneity.removeprefix("σ = ")) / int(load.removeprefix("d = "))
+        subsets = int(load.removeprefix("d = ").removesuffix(", Rand-k"))
+        floor = float(heterogeneity.removeprefix("σ = ")) / subsets
         if load == "d = 20":
             floor = floor_at_full_load
         return result(gradient_norm=[10.0, *([floor] * 20)])
 
-    assert [each.holds for each in findings("lad-error", outcome)] == [True, True, holds]
+    assert [each.holds for each in findings("lad-error", outcome)] == [True, True, True, holds]
 
 
 @pytest.mark.parametrize(("under_strong_attack", "holds"), [(50.0, True), (0.5, False)])
