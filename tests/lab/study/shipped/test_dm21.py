@@ -145,7 +145,8 @@ def test_the_report_states_the_optimum_and_the_curvature_of_a9a() -> None:
     start = np.zeros(objective.dimension)
     optimum = minimize(loss, start, jac=gradient, method="L-BFGS-B").x
     features = prepared.data.train["features"]
-    slopes = expit(features @ optimum) * expit(-features @ optimum)
+    probabilities = expit(features @ optimum)
+    slopes = probabilities * (1 - probabilities)
     hessian = features.T @ (slopes[:, np.newaxis] * features) / len(features)
     curvature = np.linalg.eigvalsh(hessian)[-1] + 5.6e-4
 
