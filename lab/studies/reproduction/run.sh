@@ -1,5 +1,5 @@
 # Run with `make results-reproduction`.
-# Duration: half an hour
+# Duration: ten minutes
 # Environment: lab
 set -eu
 
