@@ -1,5 +1,5 @@
 # Run with `make results-reproduction`.
-# Duration: ten minutes
+# Duration: 15 minutes
 # Environment: lab
 set -eu
 
