@@ -55,7 +55,7 @@ def measure() -> Rows:
                     speed_attacked, memory_attacked = _watch(server)
 
         growth = (memory_attacked - memory_alone) / 1e6
-        yield label, speed_alone, speed_attacked / speed_alone, f"{growth:.0f} MB"
+        yield label, speed_alone, speed_attacked / speed_alone, f"{growth:z.0f} MB"
 
 
 def _warm_up(server: WatchedServer) -> None:
