@@ -28,6 +28,9 @@ DOCUMENTED = [
 NO_STUDIES = {"audits-experiment", "networks-experiment", "stragglers-experiment"}
 NO_STUDIES |= {"backdoors-setting", "digits-dense", "distilgpt2", "fashion-dense"}
 STUDIES = {path.stem: path for path in BUILT_IN + DOCUMENTED if path.stem not in NO_STUDIES}
+# These studies divide by one method's lead over another, which random results may reverse.
+# test_lad.py checks their claims on ordered results.
+COMPARE_LEADS = {"fig5", "fig6", "fig6-extended", "lad-trimming"}
 
 
 def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
@@ -82,7 +85,8 @@ def test_tables_and_claims_find_their_labels(name: str) -> None:
     verdicts = judge(results)
     assert bool(verdicts) is (study.claims is not None)
     assert len({verdict.text for verdict in verdicts}) == len(verdicts)
-    assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
+    if name not in COMPARE_LEADS:
+        assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
 
 
 def test_robustness_covers_every_preaggregator() -> None:
