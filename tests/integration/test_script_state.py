@@ -180,6 +180,7 @@ def test_both_sides_report_a_state_that_is_lost_before_the_final_model(tmp_path:
         sites(server.address, "kill:0:final", "wait:1:final") as running,
     ):
         running[0].process.wait(PATIENCE_S)
+        wait_until(Path("wait-1-final").exists, "device 1 to stop writing its state")
         shutil.rmtree("state")
         supervise(running, until_file="final-0.npz")
         Path("continue").touch()
