@@ -1,5 +1,5 @@
 # Run with `make results-speed`.
-# Duration: ten minutes
+# Duration: 15 minutes
 # Environment: bench
 # Needs: an idle machine
 set -eu

@@ -8,7 +8,7 @@ The load d is the number of data subsets per device, and σ_H sets the heterogen
 The paper states no number of rounds T. We therefore compare the *loss reduction* F(x_0) − F(x_T),
 whose ratios depend less on T than those of the losses. The paper states no criteria either, so all
 limits here are ours. They were fixed before the published seeds were run, except for the checks
-that are marked with `_ADDED_LATER`.
+that are marked with `_ADDED_LATER`, and the comparison of Com-LAD-CWTM-NNM with Com-CWTM-NNM.
 """
 
 from collections.abc import Callable, Iterator

@@ -8,6 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+import numpy as np
+
 from comlad_lab.study._cells import with_error
 from comlad_lab.study._claims import Claim, Comparison
 
@@ -113,7 +115,9 @@ class CheckedStatement(Claim):
 
     @property
     def largest(self) -> Comparison:
-        return max(self.comparisons, key=lambda comparison: comparison.mean)
+        """The comparison with the largest mean. The NaN of a failed run counts as largest."""
+        means = [comparison.mean for comparison in self.comparisons]
+        return self.comparisons[int(np.argmax(means))]
 
 
 def findings_of(claims: Iterable[Claim]) -> list[Finding]:

@@ -28,20 +28,19 @@ DOCUMENTED = [
 NO_STUDIES = {"audits-experiment", "networks-experiment", "stragglers-experiment"}
 NO_STUDIES |= {"backdoors-setting", "digits-dense", "distilgpt2", "fashion-dense"}
 STUDIES = {path.stem: path for path in BUILT_IN + DOCUMENTED if path.stem not in NO_STUDIES}
-# These studies divide by one method's lead over another, which random results may reverse.
-# test_lad.py checks their claims on ordered results.
-COMPARE_LEADS = {"fig5", "fig6", "fig6-extended", "lad-trimming"}
 
 
-def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
+def random_result(rng: np.random.Generator, rounds: int, initial_loss: float) -> RunResult:
     """A run with random but decreasing metrics, so that claims can fit lines to them."""
     count = 101
     names = ("loss", "accuracy", "gradient_norm", "estimate_error", "attack_success_rate")
     falling = np.geomspace(1, 1e-4, count)
     layers = {layer: 1000 * rounds for layer in ("payload", "message", "tcp", "link")}
+    metrics = {name: (falling * rng.uniform(0.5, 1, count)).tolist() for name in names}
+    metrics["loss"][0] = initial_loss
     return RunResult(
         rounds=np.linspace(0, rounds, count).astype(int).tolist(),
-        metrics={name: (falling * rng.uniform(0.5, 1, count)).tolist() for name in names},
+        metrics=metrics,
         uplink=np.linspace(0, 1000 * rounds, count).astype(int).tolist(),
         seconds=np.linspace(0, rounds, count).tolist(),
         traffic=np.linspace(0, 2000 * rounds, count).astype(int).tolist(),
@@ -54,9 +53,13 @@ def random_result(rng: np.random.Generator, rounds: int) -> RunResult:
 def random_results(study: Study) -> StudyResults:
     rng = np.random.default_rng(0)
     runs = {}
-    for variant in study.variants():
+    for position, variant in enumerate(study.variants(), start=1):
+        labels = tuple(variant.labels.values())
         rounds = variant.tables["rounds"]
-        runs[tuple(variant.labels.values())] = [random_result(rng, rounds) for _ in study.seeds]
+        # Some claims divide by a method's lead, so later methods must reduce the loss more, and the
+        # run without an attack most.
+        initial_loss = 1e6 if labels == ("no attack",) else float(position)
+        runs[labels] = [random_result(rng, rounds, initial_loss) for _ in study.seeds]
     return StudyResults(study, runs)
 
 
@@ -85,8 +88,7 @@ def test_tables_and_claims_find_their_labels(name: str) -> None:
     verdicts = judge(results)
     assert bool(verdicts) is (study.claims is not None)
     assert len({verdict.text for verdict in verdicts}) == len(verdicts)
-    if name not in COMPARE_LEADS:
-        assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
+    assert all(np.isfinite(c.mean) for verdict in verdicts for c in verdict.comparisons)
 
 
 def test_robustness_covers_every_preaggregator() -> None:

@@ -26,6 +26,12 @@ def test_fills_in_the_evidence() -> None:
     assert finding.outcomes == (Outcome("reproduced"),)
 
 
+def test_does_not_hide_a_failed_run_behind_a_finite_maximum() -> None:
+    (finding,) = findings_of([checked(0.3, np.nan)])
+
+    assert finding.evidence == "First 0.30 ± 0.10, at most not finite."
+
+
 def test_omits_a_negligible_error() -> None:
     exact = Comparison("ratio", np.array([0.48781, 0.48782]))
 
