@@ -18,6 +18,7 @@ from support.cluster import (
     run_comlad,
     serving,
     summary_in,
+    wait_for_released_states,
     wait_until,
     write_experiment_file,
 )
@@ -181,6 +182,7 @@ def test_both_sides_report_a_state_that_is_lost_before_the_final_model(tmp_path:
     ):
         running[0].process.wait(PATIENCE_S)
         wait_until(Path("wait-1-final").exists, "device 1 to stop writing its state")
+        wait_for_released_states(Path("state/comlad"), still_running=1)
         shutil.rmtree("state")
         supervise(running, until_file="final-0.npz")
         Path("continue").touch()

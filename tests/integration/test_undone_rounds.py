@@ -10,12 +10,11 @@ from typing import Any
 import numpy as np
 import pytest
 from scripts import undo_script
-from support.cluster import PATIENCE_S, free_address, serving, wait_until
+from support.cluster import PATIENCE_S, free_address, serving, wait_for_released_states, wait_until
 from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import ComladError
-from comlad.system.locks import lock
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -133,27 +132,17 @@ def test_a_resumed_local_run_continues_its_noise(engine: str) -> None:
 def test_lost_notes_are_refused_and_a_lost_directory_is_a_warning() -> None:
     with loopback_server(experiment(rounds=6, quorum=1, too_few="wait"), Path()) as server:
         assert not succeeds(server.address, *SCRIPT, "counter", "kill:3")
-        wait_until(_has_no_device, "the device's exit")
+        wait_for_released_states(Path("state/comlad"))
         shutil.rmtree("state/comlad/notes")
         assert not succeeds(server.address, *SCRIPT, "counter")
         assert "the saved values of never_undo are missing" in site_log()
 
-        wait_until(_has_no_device, "the device's exit")
+        wait_for_released_states(Path("state/comlad"))
         shutil.rmtree("state")
         assert succeeds(server.address, *SCRIPT, "counter"), site_log()
         server.finish()
 
     assert "may have repeated its noise" in (server.out / "summary.json").read_text("utf-8")
-
-
-def _has_no_device() -> bool:
-    """Return True if no device holds its state, and could therefore write deleted files again."""
-    try:
-        for directory in Path("state/comlad").iterdir():
-            lock(directory).close()
-    except BlockingIOError:
-        return False
-    return True
 
 
 def test_no_update_leaves_if_never_undo_cannot_be_saved() -> None:

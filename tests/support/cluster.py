@@ -13,6 +13,7 @@ from typing import Any
 
 import tomli_w
 
+from comlad.system.locks import lock
 from comlad_deploy.processes import module_command, server_command
 from comlad_server.side_process import process_environment
 
@@ -105,6 +106,22 @@ def wait_for_count(count: Callable[[], int], target: int, what: str) -> None:
     while highest < target:
         wait_until(lambda: count() > highest, f"{what} {highest + 1}")  # noqa: B023 (called at once)
         highest = max(highest + 1, count())
+
+
+def wait_for_released_states(root: Path, still_running: int = 0) -> None:
+    """Wait until at most `still_running` devices hold a state directory in `root`.
+
+    The device process of a killed script exits a moment later, and first restores deleted files.
+    """
+
+    def is_held(directory: Path) -> bool:
+        try:
+            lock(directory).close()
+        except BlockingIOError:
+            return True
+        return False
+
+    wait_until(lambda: sum(map(is_held, root.iterdir())) <= still_running, "a device's exit")
 
 
 class Server:
