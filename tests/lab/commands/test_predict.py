@@ -65,6 +65,20 @@ def test_scores_a_compressed_libsvm_test_file_as_the_run_did() -> None:
     assert prediction.metrics["accuracy"] == summary["accuracy"] == 0.75
 
 
+def test_a_wider_libsvm_file_fits_a_model_that_had_it_as_its_test_set() -> None:
+    Path("train").write_text("+1 1:1\n-1 2:1\n" * 20)
+    Path("wide").write_text("+1 1:1 4:1\n-1 2:1\n")
+    problem = {"kind": "logistic-regression", "data": "train", "standardize": False}
+    run_on(Path.cwd(), problem, rounds=5, rate=0.02)
+
+    with raises("mismatch", "data") as caught:
+        load_model("out").predict("wide")
+    run_on(Path.cwd(), problem | {"test": "wide"}, "--overwrite", rounds=5, rate=0.02)
+
+    assert "use this file as [problem] test" in str(caught.value)
+    assert load_model("out").predict("wide").labels.tolist() == [1, -1]
+
+
 def test_covers_every_kind_with_samples() -> None:
     kinds = {kind for kind, part in PROBLEMS.builtin.items() if issubclass(part, SampleData)}
 

@@ -204,9 +204,8 @@ class Encoding:
         if indices.min() < 0:
             first_unknown = indices.argmin()  # the first index of −1
             unknown_name = _label_text(labels[first_unknown].item())
-            suggestion = join_names([f'"{name}"' for name in (*self.classes, unknown_name)])
             problem = f"sample {first_unknown + 1} has the unknown label {unknown_name!r}"
-            fix = f"to allow it, set [problem] classes = [{suggestion}]"
+            fix = _unknown_label_fixes(self.classes, unknown_name)
             raise data_error(source, f"{problem}; {fix}", "unknown-name")
         return indices
 
@@ -236,6 +235,7 @@ class Encoding:
 
         if len(self.shape) == 1:
             samples = samples.padded(source, width=self.shape[0])
+            _check_sparse_width(source, samples, width=self.shape[0])
         features = samples.features
         problem = f"samples have shape {features.shape[1:]}, but the model expects {self.shape}"
         check_data(features.shape[1:] == self.shape, source, problem, "mismatch")
@@ -281,6 +281,32 @@ def normalized_label(label: object) -> str:
     if is_number(text) and abs(float(text)) < MAX_EXACT_INTEGER:
         return _label_text(float(text))
     return text
+
+
+def _check_sparse_width(source: str, samples: Samples, width: int) -> None:
+    """Raise ConfigError if a file that omits zeros has more than `width` features."""
+    if not samples.omits_zeros:
+        return
+    found = samples.features.shape[1]
+    problem = f"the samples have {found} features, but the model has only {width}"
+    fix = (
+        f"remove the further features, or train a wider model: set [problem] shape = [{found}] "
+        'with data = "devices", and otherwise use this file as [problem] test'
+    )
+    check_data(found <= width, source, f"{problem}; {fix}", "mismatch")
+
+
+def _unknown_label_fixes(classes: tuple[str, ...], unknown_name: str) -> str:
+    """Describe both fixes: the label may be a new class, or a different name for a known one."""
+    rename = (
+        f"the classes are {join_names(classes)}. If the label means one of them, use the same "
+        "labels in all files, and list them in [problem] classes"
+    )
+    suggestion = join_names([f'"{name}"' for name in (*classes, unknown_name)])
+    extend = f"If it is a new class, set classes = [{suggestion}]"
+    if len(classes) == 2:
+        extend += ' with a multiclass model, such as kind = "softmax-regression"'
+    return f"{rename}. {extend}"
 
 
 def _regression_targets(source: str, labels: Array) -> Array:

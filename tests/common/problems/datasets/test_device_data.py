@@ -130,6 +130,28 @@ def test_error_says_what_does_not_fit(
     assert fact in error_for(described, write("own.csv", text), code)
 
 
+def test_libsvm_labels_fit_once_they_are_listed_as_the_classes(write: Write) -> None:
+    source = write("own", "+1 1:1\n-1 2:1\n")
+    problem = SampleData(data="devices", shape=(2,), classes=2, standardize=False)
+
+    message = error_for(problem, source, "unknown-name")
+    arrays = read_device_data(replace(problem, classes=("-1", "1")), source, (0,), 3)
+
+    assert "list them in [problem] classes" in message
+    assert arrays["labels"].tolist() == [1, 0]
+
+
+def test_a_wider_libsvm_file_fits_with_the_suggested_shape(write: Write) -> None:
+    source = write("own", "1 1:1\n0 3:1\n")
+    problem = SampleData(data="devices", shape=(2,), classes=2, standardize=False)
+
+    message = error_for(problem, source, "mismatch")
+    arrays = read_device_data(replace(problem, shape=(3,)), source, (0,), 3)
+
+    assert "shape = [3]" in message
+    assert arrays["features"].tolist() == [[1, 0, 0], [0, 0, 1]]
+
+
 def numbered(*sizes: int) -> dict[str, Any]:
     """The arrays of devices with so many samples, which are numbered over all devices."""
     numbers = np.arange(sum(sizes), dtype=np.int64)

@@ -65,6 +65,13 @@ def test_a_missing_class_does_not_shift_the_others() -> None:
     assert loaded(LIBSVM, "1 1:5\n").held_out["labels"].tolist() == [1]
 
 
+def test_labels_with_different_names_must_be_renamed() -> None:
+    with raises("unknown-name", "test") as caught:
+        loaded(LIBSVM, "0 1:5\n1 2:7\n")
+
+    assert "the classes are -1, 1. If the label means one of them" in str(caught.value)
+
+
 def test_a_new_class_must_be_listed() -> None:
     test = "age,weight,label\n20,100,yes.\n"
 
