@@ -1,4 +1,7 @@
-"""Rerun a random sample of each report's published runs. Exits with status 1 on a difference."""
+"""Rerun a random sample of each report's published runs.
+
+The exit status is 1 if a run differs, and 2 if no run could be checked.
+"""
 
 import argparse
 import logging
@@ -8,9 +11,8 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Sequence
-from typing import get_args
 
-from bench.published_runs.check import Outcome, check_report
+from bench.published_runs.check import Agreement, check_report
 from bench.published_runs.reports import Report, find_reports
 
 _MAX_DETAILS = 12
@@ -40,32 +42,45 @@ def main(reports: Sequence[Report], arguments: Sequence[str]) -> int:
 
     seed = random.randrange(10**6) if options.seed is None else options.seed
     print(f"sample seed: {seed}")
-    outcomes: dict[Report, Counter[Outcome]] = {}
+    agreements: dict[Report, Counter[Agreement]] = {}
     for report in selected:
         print(f"\n{report.name}", flush=True)
-        outcomes[report] = Counter()
-        for finding in check_report(report, options.runs, seed, options.max_seconds):
-            outcomes[report][finding.outcome] += 1
-            print(f"  {finding.outcome:14}{finding.text}", flush=True)
-            for line in finding.details[:_MAX_DETAILS]:
+        agreements[report] = Counter()
+        for result in check_report(report, options.runs, seed, options.max_seconds):
+            agreements[report][result.agreement] += 1
+            print(f"  {result.agreement:14}{result.text}", flush=True)
+            for line in result.details[:_MAX_DETAILS]:
                 print(f"{'':18}{line}")
-            if len(finding.details) > _MAX_DETAILS:
-                print(f"{'':18}and {len(finding.details) - _MAX_DETAILS} more")
+            if len(result.details) > _MAX_DETAILS:
+                print(f"{'':18}and {len(result.details) - _MAX_DETAILS} more")
 
-    _print_summary(outcomes, seed)
-    return int(any(counts["differs"] for counts in outcomes.values()))
+    _print_summary(agreements, seed)
+    if any(counts["differs"] for counts in agreements.values()):
+        return 1
+    return 0 if any(map(_is_checked, agreements.values())) else 2
 
 
-def _print_summary(outcomes: dict[Report, Counter[Outcome]], seed: int) -> None:
-    agreeing = sum(counts["agrees"] for counts in outcomes.values())
+def _is_checked(counts: Counter[Agreement]) -> bool:
+    return counts.total() > counts["not checked"]
+
+
+def _print_summary(agreements: dict[Report, Counter[Agreement]], seed: int) -> None:
+    agreeing = sum(counts["agrees"] for counts in agreements.values())
+    inconclusive = [report for report, counts in agreements.items() if counts["inconclusive"]]
+    unchecked = [report for report, counts in agreements.items() if not _is_checked(counts)]
+    differing = [report for report, counts in agreements.items() if counts["differs"]]
+
     print(f"\nruns that agree: {agreeing} (sample seed {seed})")
-    for outcome in get_args(Outcome):
-        names = [report.name for report, counts in outcomes.items() if counts[outcome]]
-        if names and outcome != "agrees":
-            print(f"{outcome}: {', '.join(names)}")
-
-    for topic in sorted({report.topic for report, counts in outcomes.items() if counts["differs"]}):
+    _print_reports("inconclusive", inconclusive)
+    _print_reports("not checked", unchecked)
+    _print_reports("differs", differing)
+    for topic in sorted({report.topic for report in differing}):
         print(f"to recompute {topic}, run make results-{topic}")
+
+
+def _print_reports(agreement: Agreement, reports: Sequence[Report]) -> None:
+    if reports:
+        print(f"{agreement}: {', '.join(report.name for report in reports)}")
 
 
 if __name__ == "__main__":

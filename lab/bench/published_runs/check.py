@@ -13,7 +13,7 @@ from bench.published_runs.comparison import Row, deviations, is_within_noise
 from bench.published_runs.reports import NotCheckableError, Report
 from comlad.errors import describe_exception
 
-Outcome = Literal["agrees", "inconclusive", "not checked", "differs"]
+Agreement = Literal["agrees", "inconclusive", "not checked", "differs"]
 
 # These variables select the kernels of an older x86-64 CPU, which round differently.
 _OLDER_CPU = {
@@ -24,17 +24,17 @@ _OLDER_CPU = {
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
-    """The outcome for one run or for a whole report, with a line of text and further details."""
+class CheckResult:
+    """The result for one run or for a whole report, with a line of text and further details."""
 
-    outcome: Outcome
+    agreement: Agreement
     text: str
     details: Sequence[str] = ()
 
 
 def check_report(
     report: Report, count: int, seed: int, max_seconds: float = math.inf
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Check that a report has a row for each run, and repeat some of the runs.
 
     Args:
@@ -46,52 +46,52 @@ def check_report(
     try:
         runs = report.runs()
     except NotCheckableError as error:
-        yield Finding("not checked", str(error))
+        yield CheckResult("not checked", str(error))
         return
     except Exception as error:  # a script may raise anything
-        yield Finding("differs", f"cannot list the runs: {describe_exception(error)}")
+        yield CheckResult("differs", f"cannot list the runs: {describe_exception(error)}")
         return
 
     columns = list(runs[0])
     expected = {_name(run, columns): run for run in runs}
     published = {_name(row, columns): row for row in report.rows()}
     if obsolete := sorted(published.keys() - expected.keys()):
-        yield Finding("differs", "these published runs no longer exist:", obsolete)
+        yield CheckResult("differs", "these published runs no longer exist:", obsolete)
     if missing := sorted(expected.keys() - published.keys()):
-        yield Finding("differs", "these runs are not published:", missing)
+        yield CheckResult("differs", "these runs are not published:", missing)
 
     names = [name for name in published if name in expected]
     affordable = [name for name in names if _measured_seconds(published[name]) <= max_seconds]
     if count and len(affordable) < len(names):
         excluded = len(names) - len(affordable)
         text = f"{excluded} of {len(names)} runs took more than {max_seconds:g} s"
-        yield Finding("not checked", text)
+        yield CheckResult("not checked", text)
 
     random.Random(f"{seed} {report.name}").shuffle(affordable)
     for name in affordable[:count]:
         yield _check_run(report, name, expected[name], published[name])
 
 
-def _check_run(report: Report, name: str, run: Row, published: Row) -> Finding:
+def _check_run(report: Report, name: str, run: Row, published: Row) -> CheckResult:
     try:
         row = _closest_rerun(report, run, published)
         found = deviations(published, row)
         if not found:
-            return Finding("agrees", f"{name}{_describe_model(published, row)}")
+            return CheckResult("agrees", f"{name}{_describe_model(published, row)}")
 
         details = [str(deviation) for deviation in found]
         if row.get("failure") and not published.get("failure"):
-            return Finding("differs", f"{name} now fails: {row['failure']}")
+            return CheckResult("differs", f"{name} now fails: {row['failure']}")
         noise = deviations(row, _control_run(report, run, row))
     except NotCheckableError as error:
-        return Finding("not checked", f"{name}: {error}")
+        return CheckResult("not checked", f"{name}: {error}")
     except Exception as error:  # a script may raise anything
-        return Finding("differs", f"{name} now fails: {describe_exception(error)}")
+        return CheckResult("differs", f"{name} now fails: {describe_exception(error)}")
 
     effect = f"changes {max(noise, key=lambda each: each.size)}" if noise else "changes nothing"
     details.append(f"different rounding {effect}")
     is_noise = all(is_within_noise(deviation, noise) for deviation in found)
-    return Finding("inconclusive" if is_noise else "differs", name, details)
+    return CheckResult("inconclusive" if is_noise else "differs", name, details)
 
 
 def _closest_rerun(report: Report, run: Row, target: Row) -> Row:

@@ -112,7 +112,7 @@ def test_excuses_a_missing_input_only_if_the_recipe_prepares_it(
 ) -> None:
     problem = 'kind = "ridge-regression", data = "out/table.csv"'
     edit(topic / "toy.toml", 'kind = "quadratic", dimension = 4', problem)
-    assert check_all(topic) == 0
+    assert check_all(topic) == 2
     assert "runs that agree: 0" in capsys.readouterr().out
 
     edit(topic / "toy.toml", "out/table.csv", "table.csv")
@@ -138,19 +138,33 @@ def test_a_run_that_is_sensitive_to_rounding_is_inconclusive(
 def test_lists_runs_that_take_too_long(topic: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (topic / "results.csv").write_text(to_csv(row | {"seconds": "9"} for row in rows_in(topic)))
 
-    assert check_all(topic, "--max-seconds", "5") == 0
+    assert check_all(topic, "--max-seconds", "5") == 2
 
     output = capsys.readouterr().out
     assert "4 of 4 runs took more than 5 s" in output
     assert "not checked: toy" in output
 
 
+def test_a_report_counts_as_checked_if_only_some_runs_take_too_long(
+    topic: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    slow, *others = rows_in(topic)
+    rows = [slow | {"seconds": "9"}, *(row | {"seconds": "1"} for row in others)]
+    (topic / "results.csv").write_text(to_csv(rows))
+
+    assert check_all(topic, "--max-seconds", "5") == 0
+
+    output = capsys.readouterr().out
+    assert "1 of 4 runs took more than 5 s" in output
+    assert "not checked: toy" not in output
+
+
 def test_the_seed_selects_the_sample(topic: Path) -> None:
     (report,) = find_reports(topic.parents[2])
 
     def sample(seed: int) -> str:
-        (finding,) = check_report(report, count=1, seed=seed)
-        return finding.text
+        (result,) = check_report(report, count=1, seed=seed)
+        return result.text
 
     samples = [sample(seed) for seed in range(5)]
 
