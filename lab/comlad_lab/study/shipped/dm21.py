@@ -20,9 +20,7 @@ from scipy.stats import linregress
 from comlad_lab.study._claims import Comparison
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
-from comlad_lab.study.shipped.verdicts import CheckedStatement, Statement, untestable
-
-Checks = Iterator[CheckedStatement]
+from comlad_lab.study.shipped.verdicts import CheckedStatement, Checks, Statement, untestable
 
 _DM21 = "Byz-DM21"
 _VR = "Byz-VR-DM21"
@@ -42,12 +40,12 @@ _in_abstract = partial(Statement, paper="Byz-DM21", place="Abstract")
 UNTESTABLE = (
     untestable(
         _in_abstract(f"{_VR} progressively eliminates the variance of its estimates"),
-        "The abstract gives no schedule for η, and with a constant η we observe a floor that "
-        "variance reduction does not lower.",
+        "The abstract gives no schedule for η, and with a constant η the report `dm21-variance` "
+        "shows a floor that variance reduction does not lower.",
     ),
     untestable(
         _in_abstract("The results extend to the Polyak-Łojasiewicz condition"),
-        "The abstract does not state the result, and our own test is listed below.",
+        "The abstract does not state the result, so the report `dm21-linear` makes our own test.",
     ),
 )
 

@@ -11,7 +11,7 @@ limits here are ours. They were fixed before the published seeds were run, excep
 that are marked with `_ADDED_LATER`, and the comparison of Com-LAD-CWTM-NNM with Com-CWTM-NNM.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 
@@ -23,9 +23,7 @@ from comlad_lab.study._claims import Comparison
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study.shipped.dm21 import final_gradient
-from comlad_lab.study.shipped.verdicts import CheckedStatement, Statement, untestable
-
-Checks = Iterator[CheckedStatement]
+from comlad_lab.study.shipped.verdicts import CheckedStatement, Checks, Statement, untestable
 
 _in_paper = partial(Statement, paper="LAD")
 _about_fig4 = partial(_in_paper, place="Sec. VII-A, Fig. 4")

@@ -4,7 +4,7 @@ A `Statement` is a claim in words. A study checks it with a `CheckedStatement`, 
 checks it directly. Both end as a `Finding`, which is one row of the overview.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -118,6 +118,9 @@ class CheckedStatement(Claim):
         """The comparison with the largest mean. The NaN of a failed run counts as largest."""
         means = [comparison.mean for comparison in self.comparisons]
         return self.comparisons[int(np.argmax(means))]
+
+
+Checks = Iterator[CheckedStatement]
 
 
 def findings_of(claims: Iterable[Claim]) -> list[Finding]:
