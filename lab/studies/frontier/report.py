@@ -54,7 +54,7 @@ OVERVIEW = {
     "low-bandwidth": ("Low-bandwidth setting (ours)", RED, (9, -3)),
     "dense": ("LAD with momentum,\nuncompressed", BLUE, (9, -12)),
     "com-lad": ("Com-LAD (paper)", BLUE, (-9, 0)),
-    "byz-dm21": ("Byz-DM21", BLUE, (-9, -2)),
+    "byz-dm21": ("Byz-DM21 + LAD", BLUE, (-9, -2)),
     "draco": ("DRACO", BLUE, (0, 10)),
 }
 
