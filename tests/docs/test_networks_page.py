@@ -57,42 +57,45 @@ def test_states_the_accuracy_of_the_convolutional_network() -> None:
     assert says(f"{mean} with the mean, {single} with d = 1, and {triple} with d = 3")
 
 
-def numbers_by_row(table: str) -> dict[str, list[float]]:
-    """The numbers of a table without standard deviations, by the name of their row."""
+def cells_by_row(table: str) -> dict[str, list[str]]:
+    """The cells of a table without emphasis, by the name of their row."""
     _header, _alignment, *lines = table.splitlines()
     rows = [line.replace("*", "").strip("| ").split(" | ") for line in lines]
-    return {name: [float(value) for value in values] for name, *values in rows}
+    return {name: values for name, *values in rows}
 
 
-def step_limit_rows() -> dict[str, list[float]]:
+def step_limit_rows() -> dict[str, list[str]]:
     """The accuracy, γL and its limit for each method in the section on the step size limit."""
     _, _, section = PAGE.partition("## The step size limit of Byz-DM21")
-    return numbers_by_row(re.findall(r"(?:\|.*\n)+", section)[0])
+    return cells_by_row(re.findall(r"(?:\|.*\n)+", section)[0])
 
 
 def test_shows_the_accuracies_and_curvatures_of_the_step_limit_study() -> None:
-    accuracies = numbers_by_row(first_table("networks-step-limit"))
-    curvatures = numbers_by_row((ROOT / "lab/studies/networks/tables.md").read_text("utf-8"))
+    accuracies = cells_by_row(first_table("networks-step-limit"))
+    curvatures = cells_by_row((ROOT / "lab/studies/networks/tables.md").read_text("utf-8"))
 
     rows = step_limit_rows()
 
     assert rows.keys() == accuracies.keys() == curvatures.keys()
     for method, (accuracy, step, _limit) in rows.items():
+        learning_rate = 0.01 if "γ = 0.01" in method else 0.05
+        curvature = float(curvatures[method][0])
         assert [accuracy] == accuracies[method]
-        assert step == pytest.approx(0.05 * curvatures[method][0], abs=0.006)
+        assert float(step) == pytest.approx(learning_rate * curvature, abs=0.006)
 
 
 def test_the_step_limit_study_supports_the_explanation() -> None:
     rows = step_limit_rows()
-    baseline, _, baseline_limit = rows["Byz-DM21"]
-    fixed, _, _ = rows["Byz-DM21, fixed subsets"]
-    (cell,) = cells("networks-bytes", "Byz-DM21, top 10 %")
-    deviation = float(cell.split()[-1])
+    accuracy = {method: means("networks-step-limit", method)[0] for method in rows}
+    gain = {method: accuracy[method] - accuracy["Byz-DM21"] for method in rows}
+    unstable = [method for method, (_, step, limit) in rows.items() if float(step) > float(limit)]
+    gap_below_limit = accuracy["EF21-SGDM, γ = 0.01"] - accuracy["Byz-DM21, γ = 0.01"]
 
-    for method, (accuracy, step, limit) in rows.items():
-        assert (accuracy > baseline) == (limit > baseline_limit)
-        assert (step > limit) == method.startswith("Byz-DM21")
-    for accuracy, step, _ in (rows["EF21-SGDM"], rows["Byz-VR-DM21"]):
-        assert accuracy - baseline >= 2 * deviation
-        assert step > 10 * baseline_limit
-    assert says(f"lowers the accuracy by {baseline - fixed:.0f} points")
+    assert unstable == ["Byz-DM21", "Byz-DM21, fixed subsets", "Byz-DM21, η = 0.3"]
+    for method in ("EF21-SGDM", "Byz-VR-DM21"):
+        assert gain[method] > 11
+        assert float(rows[method][1]) > 10 * 0.235
+    assert abs(gap_below_limit) < 1
+    assert says(f"differ by {abs(gap_below_limit):.1f} points")
+    assert says(f"gains {gain['Byz-DM21, η = 0.3']:.0f} points")
+    assert says(f"lowers the accuracy by {-gain['Byz-DM21, fixed subsets']:.0f} points")
