@@ -2,6 +2,7 @@
 
 import argparse
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -26,13 +27,22 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _byzantine_options(options: argparse.Namespace) -> "ClientOptions":
-    honest = shared_options(options)
+    return _with_attack(shared_options(options), options)
+
+
+def _with_attack(honest: "ClientOptions", options: argparse.Namespace) -> "ClientOptions":
+    """Add the attack that the files define now to the options of an honest device."""
     if options.experiment is None:
         client = _with_attack_from_options(honest, options)
     else:
         client = _with_attack_from_experiment(honest, options)
     if runs_program(client.attack):
         client.attack.check_program()
+
+    # A stale attack would silently give the next run's results the wrong label.
+    is_piped = options.experiment is not None and not options.experiment.is_file()
+    if options.keep_running and not is_piped:
+        client = replace(client, reload_attack=partial(_with_attack, honest, options))
     return client
 
 

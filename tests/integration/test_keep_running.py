@@ -12,7 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 from scripts import settings_script
-from support.cluster import PATIENCE_S, free_address, wait_until
+from support.cluster import PATIENCE_S, SMALL, free_address, wait_until, write_experiment_file
+from support.cluster import devices as started_devices
 from support.expected_errors import raises
 from support.loopback import loopback_server
 
@@ -27,6 +28,14 @@ pytestmark = pytest.mark.integration
 
 SCRIPT = [sys.executable, settings_script.__file__]
 DEVICE = [sys.executable, "-m", "comlad_device"]
+SCALED_ATTACK = """
+from dataclasses import dataclass
+
+@dataclass(frozen=True)
+class Scaled:
+    def __call__(self, view):
+        return {factor} * view.honest
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -168,7 +177,7 @@ class TestChangedSettings:
         )
         assert started_scripts() == [f"{first.summary['run_id']} first"] * 2
         if mode == "loop":
-            assert replay_run(reader, None).equal
+            assert replay_run(reader, None).is_exact
         else:
             with raises("conflict", "--replay"):
                 replay_run(reader, None)
@@ -195,6 +204,39 @@ def test_a_study_does_not_take_the_last_finite_score_of_a_diverged_run_as_its_re
     assert result.verdict == "diverged"
     assert "site_loss is not finite" in str(result.failure)
     assert result.script_versions == ["1"]
+
+
+@pytest.mark.long
+def test_an_attacker_follows_the_edits_of_its_files_between_runs(tmp_path: Path) -> None:
+    address = free_address()
+    devices = SMALL["devices"] | {"byzantine": [0]}
+    tables = SMALL | {"rounds": 2, "devices": devices, "aggregator": {"kind": "mean"}}
+    custom = {"kind": f"{tmp_path}/scaled.py:Scaled"}
+    edits = [
+        ({"kind": "sign-flip"}, 1),
+        ({"kind": "alie", "z": 0.5}, 1),
+        (custom, 3),
+        (custom, -40),
+    ]
+    file = write_experiment_file(tmp_path, tables | {"attack": {"kind": "sign-flip"}})
+    attacker = [sys.executable, "-m", "comlad_device.byzantine", f"--experiment={file}"]
+
+    networked = []
+    simulated = []
+    with (
+        site(address, *attacker, "--keep-running"),
+        started_devices(address, "1-3", options=["--keep-running"]),
+    ):
+        for number, (attack, factor) in enumerate(edits):
+            Path("scaled.py").write_text(SCALED_ATTACK.format(factor=factor))
+            edited = tables | {"attack": attack}
+            write_experiment_file(tmp_path, edited)
+            with loopback_server(edited, Path(f"run-{number}"), listen=address) as server:
+                networked.append(server.finish()["model_sha256"])
+            simulated.append(comlad.run(edited, progress=False).summary["model_sha256"])
+
+    assert networked == simulated
+    assert len(set(networked)) == len(edits)
 
 
 @pytest.mark.long

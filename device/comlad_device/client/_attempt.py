@@ -57,11 +57,14 @@ class Attempt:
             MessageError: The Welcome is invalid.
         """
         process = self.process
-        options = process.options
         self.admission = None
         process.states.begin_stream()
 
-        welcome = decode_welcome(sent, process.devices, options.code)
+        welcome = decode_welcome(sent, process.devices, process.options.code)
+        is_new_run = welcome.run_id != process.run_id
+        if is_new_run:
+            process.reload_attack()
+        options = process.options
         check_privacy(
             welcome,
             attack=options.attack,
@@ -70,7 +73,7 @@ class Attempt:
             reports=options.reports,
         )
 
-        if welcome.run_id != process.run_id:
+        if is_new_run:
             process.begin_run(welcome)
         if self.run is None or not self.run.matches(welcome):
             self.run = JoinedRun(welcome, options)

@@ -49,7 +49,6 @@ class Client:
         script: ScriptProcess | None = None,
         start_script: Callable[[], ScriptProcess] | None = None,
     ) -> None:
-        self.options = options
         has_script = script is not None or start_script is not None
         self._process = ProcessState(options, start_script, has_script=has_script)
         self._attempt = Attempt(self._process, script)
@@ -96,6 +95,10 @@ class Client:
         return rounds
 
     @property
+    def options(self) -> ClientOptions:
+        return self._process.options
+
+    @property
     def run_id(self) -> str | None:
         """The id of the run that the devices joined last, if any."""
         return self._process.run_id
@@ -110,6 +113,10 @@ class Client:
         self._attempt = Attempt(self._process)
         if self._process.final is not None:
             self._process.final.reset()
+
+    def close_attack(self) -> None:
+        """End the attack's programs, so that the next run starts new ones."""
+        self._process.close_attack()
 
     def check_saved(self) -> None:
         """Raise ConfigError if the run has ended before the requested models could be saved."""

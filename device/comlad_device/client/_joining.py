@@ -28,10 +28,10 @@ async def join_run(
 ) -> Admission:
     """Read the Welcome, fetch the dataset, send Ready, and load the devices' saved states."""
     process = attempt.process
-    options = process.options
     await process.pending.discard()
     await process.ahead.take()
     welcome, run = attempt.accept_welcome(sent)
+    options = process.options  # a new run may have replaced them
     connector.admitted()  # --connect-timeout must not include a long download
     welcome.local.import_optimizer()
     threadpool_limits(1)  # again, because a plug-in may have loaded its own BLAS

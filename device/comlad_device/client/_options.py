@@ -1,4 +1,4 @@
-"""The options of a client, which are fixed for the life of its process."""
+"""The options of a client. Only those of its attack can change, and only between runs."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -38,6 +38,8 @@ class ClientOptions:
         slowdown: Emulates slower hardware.
         final: The request for the final model; None if this process does not need the model.
         keeps_running: The process waits for the next run, which may extend the same run.
+        reload_attack: Returns these options with the attack that its files now define. It is called
+            before each new run. None keeps the attack.
     """
 
     server: str
@@ -59,6 +61,7 @@ class ClientOptions:
     slowdown: Slowdown = field(default_factory=Slowdown)
     final: FinalModelRequest | None = None
     keeps_running: bool = False
+    reload_attack: Callable[[], "ClientOptions"] | None = None
 
     def create_connector(self) -> Connector:
         return self.connector(self.server, self.keys, self.connect_timeout_s)

@@ -4,6 +4,7 @@ With --keep-running, these rules apply:
 
 - A script is started only once a server has admitted the device to a run that needs one.
 - A finished run is not joined again, unless it is resumed with more rounds.
+- An attacker reads its experiment file and its plug-in again for each new run.
 - No failure ends the process, because the server's operator may fix its cause. The exception is
   --connect-timeout. A termination signal ends it for good, once its script has exited.
 """
@@ -15,7 +16,6 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
-from comlad.algorithms.attacks import closing_attack
 from comlad.errors import AttackError, ConfigError, Notice, describe_exception, log_notice
 from comlad_device.client._client import Client
 from comlad_device.connection.reconnect import NoServerError, ServerRefusedError
@@ -52,8 +52,7 @@ async def keep_running(client: Client, scripts: ScriptLauncher) -> None:
         started = monotonic()
         earlier_run = client.run_id
         try:
-            with closing_attack(client.options.attack):
-                await _join_next_run(client, scripts)
+            await _join_next_run(client, scripts)
         except Exception as error:
             timeout_s = client.options.connect_timeout_s
             has_timed_out = isinstance(error, NoServerError) and bool(timeout_s)
@@ -81,10 +80,13 @@ def describe_failure(error: Exception, server: str) -> str:
 
 async def _join_next_run(client: Client, scripts: ScriptLauncher) -> None:
     """Take part in the server's run, unless it is already over."""
-    rounds = await _train(client, scripts)
-    if client.has_joined:
-        await _complete(client, scripts, rounds)
-        logger.info("waiting for the next run at %s", client.options.server)
+    try:
+        rounds = await _train(client, scripts)
+        if client.has_joined:
+            await _complete(client, scripts, rounds)
+            logger.info("waiting for the next run at %s", client.options.server)
+    finally:
+        client.close_attack()
 
 
 async def _train(client: Client, scripts: ScriptLauncher) -> int:

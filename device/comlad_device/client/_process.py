@@ -5,6 +5,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from comlad.algorithms.attacks import runs_program
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import PROCESS_KEY_BYTES, Welcome
 from comlad_device.client._options import ClientOptions
@@ -68,6 +69,17 @@ class ProcessState:
     @property
     def run_id(self) -> str | None:
         return None if self.known_run is None else self.known_run.id
+
+    def reload_attack(self) -> None:
+        """Read the attack's files again, if the options allow it; raises ConfigError on a fault."""
+        if self.options.reload_attack is not None:
+            self.close_attack()
+            self.options = self.options.reload_attack()
+
+    def close_attack(self) -> None:
+        """End the attack's programs, so that the next run starts new ones."""
+        if runs_program(self.options.attack):
+            self.options.attack.close()
 
     def begin_run(self, welcome: Welcome) -> None:
         """Switch to a run with a new ID, which must not use anything from an earlier run."""
