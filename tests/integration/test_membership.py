@@ -68,7 +68,7 @@ def resume(run: PreparedRun, out: str = "simulated") -> dict[str, Any]:
 def replays_exactly(out: str) -> bool:
     reader = RunReader(Path(out))
     list(reader.read())
-    return replay_run(reader, DATA).equal
+    return replay_run(reader, DATA).is_exact
 
 
 def test_the_schedule_continues_with_the_new_members() -> None:

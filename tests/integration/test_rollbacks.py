@@ -51,7 +51,7 @@ def assert_is_clean_and_repeatable(out: Path) -> None:
     assert not np.load(out / "model.npy")[MARKED].any()
     assert any(SENTENCE in line for line in verify(out, rounds=1))
     list((run := RunReader(out)).read())
-    assert replay_run(run, None).equal
+    assert replay_run(run, None).is_exact
     assert SENTENCE in status_line(run.status())
 
 

@@ -55,7 +55,7 @@ def experiment(*assignments: str) -> PreparedRun:
 def is_replayed(server: LoopbackServer) -> bool:
     run = RunReader(server.out)
     list(run.read())
-    return replay_run(run, None).equal
+    return replay_run(run, None).is_exact
 
 
 def late_replies(server: LoopbackServer, device: int) -> list[RoundRecord]:

@@ -33,7 +33,7 @@ def experiment(*assignments: str) -> PreparedRun:
 def is_replayed(directory: Path) -> bool:
     run = RunReader(directory)
     list(run.read())
-    return replay_run(run, None).equal
+    return replay_run(run, None).is_exact
 
 
 def test_a_budget_that_never_binds_changes_neither_model_nor_bytes(tmp_path: Path) -> None:

@@ -155,7 +155,7 @@ def assert_accuses_no_honest_device(case: Table, summary: Summary, directory: Pa
 def assert_can_be_repeated(case: Table, home: Path, out: str) -> None:
     reader = RunReader(home / out)
     list(reader.read())
-    assert replay_run(reader, data_of(case, home)).equal
+    assert replay_run(reader, data_of(case, home)).is_exact
     if "audit" in case:
         try:
             list(verify(home / out, 3))

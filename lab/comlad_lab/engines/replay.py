@@ -9,6 +9,7 @@ from pathlib import Path
 from threadpoolctl import threadpool_limits
 
 from comlad.algorithms.attacks import (
+    ATTACKS,
     AttackCapabilities,
     StatefulAttack,
     closing_attack,
@@ -39,6 +40,7 @@ _ATTACK_ASSUMPTION = (
     "a replay simulates the attack of the server's experiment, so comlad-byzantine must run the "
     "same [attack], with the same parameters, on exactly the devices in devices.byzantine"
 )
+_CUSTOM_ATTACK_ASSUMPTION = "a custom attack must draw all of its random numbers from view.rng"
 _FILTER_LIMITATION = (
     "a replay is exact only if the filter program is unchanged and deterministic, and if no "
     "program that remembers earlier rounds has missed a round or was restarted"
@@ -73,14 +75,22 @@ class ReplayResult:
     divergence: str
     limitation: str
 
+    @property
+    def is_exact(self) -> bool:
+        """True if both the model and the measured update norms agree with the record."""
+        return self.equal and not self.divergence
+
     def __str__(self) -> str:
         text = "in one process"
         if self.absences:
             text += f", omitting the {self.absences} missing or rejected replies"
-        if self.equal:
+        if self.is_exact:
             return f"{text}: the same model, bit for bit"
 
-        parts = [f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"]
+        if self.equal:  # for example, the defense has removed two different attacks completely
+            parts = [f"{text}: the same model, but from DIFFERENT UPDATES"]
+        else:
+            parts = [f"{text}: A DIFFERENT MODEL, sha256 {self.model_sha256}"]
         if self.decoding:
             parts.append(self.decoding)
         if self.divergence:
@@ -140,13 +150,14 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     state = replayed.simulation.session.state
     digest = model_sha256(state.model, state.buffers)
     equal = digest == run.final_summary().model_sha256
+    divergence = _describe_divergence(file, replayed.norms, prepared.experiment)
     return ReplayResult(
         equal=equal,
         model_sha256=digest,
         absences=totals.faults["missing"] + totals.faults["rejected"],
         changed_data=_devices_with_changed_data(prepared, participation),
         decoding=describe_decoding(recorded_undecoded, replayed.undecoded),
-        divergence="" if equal else _describe_divergence(file, replayed.norms),
+        divergence=divergence,
         limitation="" if equal else _limitation(prepared.experiment, participation),
     )
 
@@ -179,7 +190,9 @@ def _replay_rounds(
     return _ReplayedRounds(simulation, undecoded, norms)
 
 
-def _describe_divergence(file: Path, replayed_norms: Sequence[Mapping[int, float]]) -> str:
+def _describe_divergence(
+    file: Path, replayed_norms: Sequence[Mapping[int, float]], experiment: Experiment
+) -> str:
     """Name the first round and the devices whose update norms differ from those in rounds.jsonl.
 
     A round is compared only if both runs have measured it. Return "" if no norm differs.
@@ -194,6 +207,8 @@ def _describe_divergence(file: Path, replayed_norms: Sequence[Mapping[int, float
             noun = "devices" if len(devices) > 1 else "device"
             text = f"the update norms first differ in round {record.round}"
             text += f", for {noun} {format_ids(devices)}"
+            if experiment.attack is not None and not ATTACKS.is_builtin(experiment.attack):
+                text += f"; {_CUSTOM_ATTACK_ASSUMPTION}"
             if record.participation.was_networked:
                 text += f"; {_ATTACK_ASSUMPTION}"
             return text

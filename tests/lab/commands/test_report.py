@@ -14,15 +14,32 @@ from support.viewing import report as write_report
 from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad_lab.cli import main as comlad
+from comlad_lab.engines.replay import replay_run
+from comlad_server.records import RunReader
 
 Report = Callable[..., dict[str, Any]]
+
+RANDOM_ATTACK = """
+from dataclasses import dataclass
+import numpy as np
+
+@dataclass(frozen=True)
+class Noise:
+    def __call__(self, view):
+        return {generator}.normal(size=view.honest.shape)
+"""
 
 
 @pytest.fixture(scope="module")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory of a run."""
-    directory = tmp_path_factory.mktemp("report")
-    file = write_experiment_file(directory, DIGITS | {"rounds": 6, "evaluation": {"every": 4}})
+    tables = DIGITS | {"rounds": 6, "evaluation": {"every": 4}}
+    return run_in_process(tables, tmp_path_factory.mktemp("report"))
+
+
+def run_in_process(tables: dict[str, Any], directory: Path) -> Path:
+    """Run an experiment, and return the directory of its results."""
+    file = write_experiment_file(directory, tables)
     comlad(["run", str(file), "--engine", "inprocess", "--out", str(directory / "out"), "--json"])
     return directory / "out"
 
@@ -150,6 +167,36 @@ class TestReplay:
         text = (run / "report.txt").read_text()
         assert re.search(f"first differ in round 0, for devices {attackers}[;\n]", text)
         assert ("comlad-byzantine" in text) == was_networked
+
+    def test_names_different_updates_that_gave_the_same_model(
+        self, tmp_path: Path, report: Report
+    ) -> None:
+        attack = {"kind": "sign-flip", "factor": -1e6}
+        changes = {"rounds": 2, "attack": attack, "aggregator": {"kind": "krum"}}
+        out = run_in_process(DIGITS | changes, tmp_path)
+        tables = tomllib.loads((out / "experiment.toml").read_text())
+        tables["attack"]["factor"] = -2e6
+        (out / "experiment.toml").write_text(tomli_w.dumps(tables))
+
+        replay = report(out, "--replay")["replay"]
+
+        assert replay["equal"]
+        assert "first differ in round 0" in replay["divergence"]
+        assert "the same model, but from DIFFERENT UPDATES" in (out / "report.txt").read_text()
+
+    @pytest.mark.parametrize("generator", ["view.rng", "np.random.default_rng()"])
+    def test_tells_a_random_attack_where_to_draw_its_numbers(
+        self, generator: str, tmp_path: Path
+    ) -> None:
+        (tmp_path / "noise.py").write_text(RANDOM_ATTACK.format(generator=generator))
+        changes = {"attack": {"kind": "./noise.py:Noise"}, "aggregator": {"kind": "mean"}}
+        reader = RunReader(run_in_process(DIGITS | changes | {"rounds": 2}, tmp_path))
+        reader.rows()
+
+        replay = replay_run(reader, None)
+
+        assert replay.equal == (generator == "view.rng")
+        assert ("from view.rng" in str(replay)) == (not replay.equal)
 
     def test_stops_after_as_many_rounds_as_the_run(self, run: Path, report: Report) -> None:
         shorter = run.parent / "shorter"
