@@ -8,6 +8,7 @@ A sharded model, as `save_pretrained` writes it, has an index that names the fil
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -39,6 +40,7 @@ _SIZE_BYTES = 8  # the size of the header's length, and the alignment of the dat
 _METADATA = "__metadata__"
 # The files that may describe the model of a directory, in order of preference.
 _DIRECTORY_FILES = ("model.safetensors", "model.safetensors.index.json")
+_SHARD_NAME = re.compile(r"(?P<model>.+)-\d{5}-of-(?P<count>\d{5})\.safetensors")
 
 
 class StoredTensor(NamedTuple):
@@ -195,12 +197,23 @@ def _read_index(path: Path) -> dict[str, Path]:
 def _model_file(path: Path) -> Path:
     """The safetensors file or the index that `path` names, directly or as its directory."""
     if not path.is_dir():
+        _check_not_a_shard(path)
         return path
     for name in _DIRECTORY_FILES:
         if (path / name).exists():
             return path / name
     problem = f"{path} contains neither {' nor '.join(_DIRECTORY_FILES)}"
     raise ConfigError(f"{problem}; name the model's file or its index", code="missing")
+
+
+def _check_not_a_shard(path: Path) -> None:
+    """Raise ConfigError if a file's name marks it as only one part of a model."""
+    match = _SHARD_NAME.fullmatch(path.name)
+    if match is None or int(match["count"]) == 1:
+        return
+    index = path.with_name(f"{match['model']}.safetensors.index.json")
+    problem = f"{path} is only one of the {int(match['count'])} shards of a model"
+    raise ConfigError(f"{problem}; name its index instead: {index}", code="mismatch")
 
 
 def _unsupported(name: str, kind: object) -> ConfigError:

@@ -97,7 +97,7 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
                 is_missing = isinstance(error.__cause__, FileNotFoundError) and not isfile(file)
                 if not is_missing or file.resolve() == Path(path).resolve():
                     raise
-                fix = "give the path relative to the TOML file, not to the current directory"
+                fix = "copy the file there, or correct the path, which is relative to the TOML file"
                 raise ConfigError(f"{error}; {fix}", key=error.key, code=error.code) from error
 
     return _replace_references(tables, load)

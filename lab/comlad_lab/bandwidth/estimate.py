@@ -102,7 +102,8 @@ def _layout(model: Path | str) -> Layout:
         return read_layout(Path(model))
     if match is None:
         requirement = "must be a count such as 1e9 or 7B, or a .safetensors file"
-        raise invalid_value_error("--parameters", model, requirement)
+        hint = "a PyTorch model's count is sum(p.numel() for p in model.parameters())"
+        raise invalid_value_error("--parameters", model, requirement, hint)
 
     number, suffix = match.groups()
     count = Decimal(number) * _FACTORS[suffix]

@@ -31,6 +31,17 @@ def write_shards(directory: Path, arrays: dict[str, np.ndarray]) -> None:
     (directory / INDEX).write_text(json.dumps({"weight_map": files}))
 
 
+def test_refuses_one_of_several_shards_and_names_the_index(tmp_path: Path) -> None:
+    for name in ("model-00001-of-00002.safetensors", "whole-00001-of-00001.safetensors"):
+        write_tensors(tmp_path / name, ARRAYS)
+
+    with pytest.raises(ConfigError, match="one of the 2 shards") as caught:
+        TensorFiles(tmp_path / "model-00001-of-00002.safetensors")
+
+    assert str(tmp_path / INDEX) in str(caught.value)
+    assert TensorFiles(tmp_path / "whole-00001-of-00001.safetensors").keys() == ARRAYS.keys()
+
+
 def test_the_library_reads_a_written_file(tmp_path: Path) -> None:
     write_tensors(tmp_path / "model", ARRAYS)
 
