@@ -151,6 +151,9 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     digest = model_sha256(state.model, state.buffers)
     equal = digest == run.final_summary().model_sha256
     divergence = _describe_divergence(file, replayed.norms, prepared.experiment)
+    limitation = ""
+    if divergence or not equal:
+        limitation = _limitation(prepared.experiment, participation)
     return ReplayResult(
         equal=equal,
         model_sha256=digest,
@@ -158,7 +161,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
         changed_data=_devices_with_changed_data(prepared, participation),
         decoding=describe_decoding(recorded_undecoded, replayed.undecoded),
         divergence=divergence,
-        limitation="" if equal else _limitation(prepared.experiment, participation),
+        limitation=limitation,
     )
 
 
