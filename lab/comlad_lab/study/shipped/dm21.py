@@ -45,7 +45,7 @@ UNTESTABLE = (
     ),
     untestable(
         _in_abstract("The results extend to the Polyak-Łojasiewicz condition"),
-        "The abstract does not state the result, so the report `dm21-linear` makes our own test.",
+        "The abstract does not state the result, so `dm21-linear` tests a statement of ours.",
     ),
 )
 
