@@ -90,10 +90,16 @@ def test_the_step_limit_study_supports_the_explanation() -> None:
     gain = {method: accuracy[method] - accuracy["Byz-DM21"] for method in rows}
     unstable = [method for method, (_, step, limit) in rows.items() if float(step) > float(limit)]
     gap_below_limit = accuracy["EF21-SGDM, γ = 0.01"] - accuracy["Byz-DM21, γ = 0.01"]
+    (cell,) = cells("networks-bytes", "Byz-DM21, top 10 %")
+    deviation = float(cell.split()[-1])
 
+    for method, (_, _, limit) in rows.items():
+        if "γ = 0.01" not in method:
+            assert (gain[method] > 0) == (float(limit) > 0.235)
     assert unstable == ["Byz-DM21", "Byz-DM21, fixed subsets", "Byz-DM21, η = 0.3"]
     for method in ("EF21-SGDM", "Byz-VR-DM21"):
         assert gain[method] > 11
+        assert gain[method] >= 2 * deviation
         assert float(rows[method][1]) > 10 * 0.235
     assert abs(gap_below_limit) < 1
     assert says(f"differ by {abs(gap_below_limit):.1f} points")

@@ -1,5 +1,5 @@
 # Run with `make results-networks`.
-# Duration: 70 minutes
+# Duration: an hour and a half
 # Environment: torch
 # Needs: the Debian package dataset-fashion-mnist
 set -eu
