@@ -9,15 +9,13 @@ from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
-from comlad_deploy.fork_server import ForkedProcess, ForkServer
+from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkRequest, ForkServer
+from comlad_deploy.namespaces import command_in
 from comlad_device import ATTACK_FAILED
 from comlad_server.side_process import process_environment
 
 Process = asyncio.subprocess.Process | ForkedProcess
 
-# The start of a command that runs a module. Python's option -P keeps the working directory out of
-# `sys.path`, so that the new process resolves plugins in the same way as this one.
-RUN_MODULE = (sys.executable, "-P", "-m")
 # A process has this many seconds to exit after SIGTERM before it is killed.
 _GRACE_S = 10.0
 # Matches a log line below the level ERROR, which starts with a date and a time.
@@ -31,7 +29,9 @@ async def start(
     cwd: str | None,
     variables: Mapping[str, str],
     unset: Collection[str] = (),
+    namespace: int | None = None,
     fork_server: ForkServer | None = None,
+    name: str = "comlad",
 ) -> Process:
     """Start a process in a new session, with a pipe as its stderr.
 
@@ -41,27 +41,37 @@ async def start(
         cwd: The working directory, or None for the current one.
         variables: Additional environment variables.
         unset: Environment variables that the process must not inherit.
-        fork_server: Starts the process if possible, which requires a command that begins with
-            `RUN_MODULE`, the current directory, `PIPE` or `DEVNULL`, and no `unset`.
+        namespace: The holder PID of a network namespace to run in.
+        fork_server: Starts the process if possible. The command must begin with `RUN_MODULE`.
+        name: The name of a forked process in `top`.
     """
-    runs_module = tuple(command[: len(RUN_MODULE)]) == RUN_MODULE
-    can_fork = runs_module and cwd is None and stdout in (PIPE, DEVNULL) and not unset
-    if fork_server is not None and can_fork:
+    inherited = {key: value for key, value in process_environment().items() if key not in unset}
+    environment = {**inherited, **variables}
+
+    if fork_server is not None:
         module, *arguments = command[len(RUN_MODULE) :]
-        process = await fork_server.start(
-            module, arguments, variables=variables, has_stdout=stdout == PIPE
+        request = ForkRequest(
+            module,
+            arguments,
+            name=name,
+            environment=environment,
+            # This link also works if the working directory has been deleted.
+            directory=os.path.join(f"/proc/{os.getpid()}/cwd", cwd or ""),
+            namespace=namespace,
         )
+        process = await fork_server.start(request, stdout=stdout)
         if process is not None:
             return process
 
-    inherited = {name: value for name, value in process_environment().items() if name not in unset}
+    if namespace is not None:
+        command = command_in(namespace, command)
     return await asyncio.create_subprocess_exec(
         *command,
         stdin=DEVNULL,
         stdout=stdout,
         stderr=PIPE,
         cwd=cwd,
-        env={**inherited, **variables},
+        env=environment,
         start_new_session=True,  # Ctrl-C reaches only this process, which stops the others
     )
 

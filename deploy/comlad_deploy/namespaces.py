@@ -6,6 +6,7 @@ holder stops every process in the namespace and exits. Nothing is left behind, e
 program is killed.
 """
 
+import ctypes
 import os
 import shutil
 import subprocess
@@ -110,6 +111,20 @@ def command_in(holder: int, command: list[str]) -> list[str]:
     """
     user = [] if _is_privileged() else ["--user", "--preserve-credentials"]
     return [_find_program("nsenter"), f"--target={holder}", *user, "--net", *command]
+
+
+def enter_namespace(holder: int) -> None:
+    """Move this process into the namespace of a holder, as `command_in` does for a new process.
+
+    Raises:
+        OSError: The holder has exited, or the kernel refuses. The process must have one thread.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)  # os.setns requires Python 3.12
+    kinds = ["net"] if _is_privileged() else ["user", "net"]
+    for kind in kinds:
+        with open(f"/proc/{holder}/ns/{kind}", "rb") as namespace:
+            if libc.setns(namespace.fileno(), 0) != 0:
+                raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
 
 
 def run_ip(holder: int, lines: list[str]) -> None:

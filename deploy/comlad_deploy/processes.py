@@ -11,7 +11,7 @@ import logging
 import shutil
 import signal
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -27,10 +27,10 @@ from comlad.rounds import Devices, process_groups
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
-from comlad_deploy._subprocesses import RUN_MODULE, Process
+from comlad_deploy._subprocesses import Process
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.emulation.summary import summarize
-from comlad_deploy.fork_server import ForkServer
+from comlad_deploy.fork_server import RUN_MODULE, ForkServer, libraries_of
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import SCRIPT_FAILED, SHARES_GROUP
 from comlad_server.records import RunReader, Summary, parse_summary, read_summary
@@ -69,6 +69,7 @@ async def run_processes(
     keys: Path | None = None,
     strict: bool = False,
     fork_server: ForkServer | None = None,
+    fresh_interpreters: bool = False,
 ) -> Summary:
     """Run an experiment, and return the contents of summary.json, even with a bad verdict.
 
@@ -85,8 +86,9 @@ async def run_processes(
         keys: The directory of `comlad keys`; enables mutual TLS. An external attacker gets only a
             temporary copy of its own key.
         strict: End the run if a training script fails, even if enough devices remain.
-        fork_server: Starts the server and the devices much faster than new interpreters would.
-            Scripts, external attacks and processes behind emulated links do not use it.
+        fork_server: A fork server that consecutive runs share (default: one for this run). It
+            starts comlad's own programs, but not training scripts or external attacks.
+        fresh_interpreters: Use no fork server. Forks share memory, which distorts its measurement.
 
     Raises:
         ConfigError: The experiment cannot run as processes, or not with these keys.
@@ -103,6 +105,11 @@ async def run_processes(
             network = stack.enter_context(emulate(experiment.network, ids, experiment.seed))
         failures = ScriptFailures(experiment, strict=strict)
         watchdog_variables = stack.enter_context(watchdog())
+        if fresh_interpreters:
+            fork_server = None
+        else:
+            fork_server = fork_server or stack.enter_context(closing(ForkServer()))
+            fork_server.warm_up(libraries_of(experiment))
         cluster = _Cluster(
             directory,
             watch=watch,
@@ -164,6 +171,12 @@ class _DeviceCommand:
     script: Devices | None = None
     own_keys: Path | None = None
 
+    @property
+    def process_name(self) -> str:
+        """The role and the first device ID, abbreviated to fit the 15 bytes that Linux keeps."""
+        role = "dev" if self.program == "comlad-device" else "byz"
+        return f"comlad-{role}-{self.ids[0]}"
+
 
 class _Cluster:
     """The running server and device processes of one run."""
@@ -198,16 +211,24 @@ class _Cluster:
         command = server_command(experiment, self._directory, options)
         if self._keys or self._network:
             command += _security_options(self._keys)
+        variables = self._watchdog_variables | {"COMLAD_STARTS_SCRIPTS": "1"}
+        namespace = None
         if self._network is None:
             command += ["--listen", "127.0.0.1:0"]
-        # Count the bytes on the links too: the namespaces are private, so they carry only this
-        # run's traffic.
         else:
-            command = self._network.on_server([*command, "--listen", "0.0.0.0:0", "--count-link"])
+            # The namespaces are private, so the counters of their links include only this run.
+            command += ["--listen", "0.0.0.0:0", "--count-link"]
+            variables["COMLAD_EMULATED"] = "1"
+            namespace = self._network.server_pid
 
-        variables = self._watchdog_variables | {"COMLAD_STARTS_SCRIPTS": "1"}
         server = await _subprocesses.start(
-            command, stdout=PIPE, cwd=None, variables=variables, fork_server=self._fork_server
+            command,
+            stdout=PIPE,
+            cwd=None,
+            variables=variables,
+            namespace=namespace,
+            fork_server=self._fork_server,
+            name="comlad-server",
         )
         self._processes.append(server)
         failure = _subprocesses.wait_for_failure(
@@ -230,8 +251,7 @@ class _Cluster:
         command = list(device.arguments)
         if device.program:
             command.append(f"--server={host}:{port}")
-        if self._network is not None:
-            command = self._network.on_device(index, command)
+        namespace = None if self._network is None else self._network.device_pids[index]
 
         variables = self._device_variables(device, host, port)
         output = DEVNULL
@@ -251,7 +271,9 @@ class _Cluster:
                 variables=variables,
                 # An external command uses TLS if this variable is set, so only the run may set it.
                 unset=() if device.program else ("COMLAD_KEYS",),
-                fork_server=self._fork_server,
+                namespace=namespace,
+                fork_server=self._fork_server if device.program else None,
+                name=device.process_name,
             )
         except OSError as error:
             if error.errno == errno.EMFILE:

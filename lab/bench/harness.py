@@ -69,6 +69,8 @@ def run(
 ) -> dict[str, Any]:
     """Run an experiment with a server process and device processes, and return its summary.
 
+    Each process is a new interpreter, as on separate hosts, so that it shares no memory.
+
     Args:
         tables: The tables of the experiment file.
         per_process: The number of devices in each device process.
@@ -79,7 +81,9 @@ def run(
     watch = (server or WatchedServer()).observe
     with TemporaryDirectory() as name:
         directory = Path(name)
-        work = run_processes(prepared, directory, per_process, watch, server_options=options)
+        work = run_processes(
+            prepared, directory, per_process, watch, server_options=options, fresh_interpreters=True
+        )
         summary = asyncio.run(work)
         if server is not None:
             lines = (directory / "rounds.jsonl").read_text().splitlines()

@@ -112,12 +112,16 @@ def end_marked_processes(marker: str, grace_s: float = _GRACE_S) -> None:
         time.sleep(_POLL_S)
 
 
-def end_descendants() -> None:
-    """Send SIGTERM to the descendants of this process, and SIGKILL after a grace period."""
+def end_children() -> None:
+    """Send SIGTERM to this process's children, and SIGKILL to all descendants after a grace period.
+
+    The other descendants get no SIGTERM from here, because their parent or a watchdog sends it.
+    """
     import psutil
 
     descendants = psutil.Process().children(recursive=True)
-    for process in descendants:
+    # A server starts before its devices. It must stop first, or it may close rounds without them.
+    for process in sorted(psutil.Process().children(), key=lambda process: process.pid):
         with suppress(psutil.Error):
             process.terminate()
 

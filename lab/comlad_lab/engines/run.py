@@ -67,7 +67,7 @@ class RunSettings:
         dashboard: Whether to serve the dashboard on localhost. The "dashboard" event has its URL.
         strict: Whether to end the run if the training script of any device fails.
         participation: For a replay, the devices that took part in each recorded round.
-        fork_server: Starts the processes of the run; see `run_processes`.
+        fork_server: A fork server that consecutive runs share (default: one for this run).
     """
 
     engine: Engine = "inprocess"

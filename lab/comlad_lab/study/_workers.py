@@ -37,7 +37,7 @@ from comlad.experiment import Experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.threads import usable_cores
 from comlad.system.watchdog import watchdog
-from comlad_deploy.fork_server import ForkServer
+from comlad_deploy.fork_server import ForkServer, libraries_of
 from comlad_deploy.scripts import running_scripts
 from comlad_deploy.supervisor import run_server
 from comlad_lab.engines.inprocess import Simulation
@@ -108,7 +108,7 @@ _MAIN_MODULE_LOCK = Lock()
 def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised.
 
-    A networked run forks its processes from `fork_server`, or starts new interpreters without one.
+    A networked run forks its processes from `fork_server`, or otherwise starts its own.
     """
     try:
         return _compute_or_raise(job, fork_server)
@@ -131,13 +131,8 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     if key != job.key:
         return RunResult(failure="an input file or comlad itself changed since the study began")
 
-    if (
-        fork_server
-        and job.engine == "processes"
-        and job.federation is None
-        and not experiment.network
-    ):
-        fork_server.warm_up()  # while this process loads the data
+    if fork_server and job.engine == "processes" and job.federation is None:
+        fork_server.warm_up(libraries_of(experiment))  # while this process loads the data
     prepared = job.prepare()
     if job.engine == "processes":
         result = _run_networked(prepared, job, fork_server)
