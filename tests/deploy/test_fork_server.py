@@ -3,22 +3,33 @@
 import asyncio
 import os
 import signal
-import subprocess
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
-from support.cluster import SMALL, wait_until
+from support.cluster import (
+    SMALL,
+    comlad,
+    descendants_of,
+    has_ended,
+    running,
+    wait_for_exits,
+    wait_until,
+    write_experiment_file,
+)
 from support.parity import assert_same_run, run_simulated
 
 from comlad.config import with_assignments
+from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad_deploy import _subprocesses
-from comlad_deploy.fork_server import ForkedProcess, ForkServer
+from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkServer
+from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import run_processes
 from comlad_server.setup import prepare
 
@@ -34,6 +45,7 @@ DESCRIBE = """
 import atexit
 atexit.register(print, "exit handler")
 print(__name__, sys.argv, sys.path, repr(sys.stdin.read()), os.environ["GIVEN"])
+print(os.getcwd(), sorted(os.environ), signal.pthread_sigmask(signal.SIG_BLOCK, []))
 print(os.getsid(0) == os.getpid(), os.listdir("/proc/self/fd"), signal.set_wakeup_fd(-1))
 print([signal.getsignal(number) for number in sorted(signal.valid_signals())])
 for stream in (sys.stdout, sys.stderr):
@@ -42,6 +54,25 @@ for stream in (sys.stdout, sys.stderr):
 print("reason", file=sys.stderr)
 sys.exit(7)
 """
+OWNER = f"""
+import asyncio
+from comlad_deploy import _subprocesses
+from comlad_deploy.fork_server import RUN_MODULE, ForkServer
+
+async def main():
+    server = ForkServer()
+    command = [*RUN_MODULE, "program", {SLEEP!r}]
+    child = await _subprocesses.start(
+        command, stdout=asyncio.subprocess.PIPE, cwd=None, variables={{}}, fork_server=server
+    )
+    print(await child.stdout.readline(), flush=True)
+    await child.wait()
+
+asyncio.run(main())
+"""
+ATTACKED = with_assignments(
+    SMALL, ["devices.byzantine=[3]", "attack.kind=sign-flip", "aggregator.kind=median"]
+)
 
 
 @pytest.fixture(scope="module")
@@ -59,11 +90,10 @@ def fork_server(program_on_path: None) -> Iterator[ForkServer]:
         yield server
 
 
-async def start(code: str, fork_server: ForkServer | None) -> _subprocesses.Process:
-    command = [*_subprocesses.RUN_MODULE, "program", code]
-    return await _subprocesses.start(
-        command, stdout=PIPE, cwd=None, variables={"GIVEN": "1"}, fork_server=fork_server
-    )
+async def start(code: str, fork_server: ForkServer | None, **options: Any) -> _subprocesses.Process:
+    options = {"stdout": PIPE, "cwd": None, "variables": {"GIVEN": "1"}} | options
+    command = [*RUN_MODULE, "program", code]
+    return await _subprocesses.start(command, fork_server=fork_server, **options)
 
 
 async def outcome(process: _subprocesses.Process) -> tuple[int, bytes, bytes]:
@@ -75,20 +105,15 @@ async def outcome(process: _subprocesses.Process) -> tuple[int, bytes, bytes]:
     return await process.wait(), stdout, stderr
 
 
-def run(code: str, fork_server: ForkServer | None, *, is_forked: bool) -> tuple[int, bytes, bytes]:
+def run(
+    code: str, fork_server: ForkServer | None, *, is_forked: bool, **options: Any
+) -> tuple[int, bytes, bytes]:
     async def main() -> tuple[int, bytes, bytes]:
-        process = await start(code, fork_server)
+        process = await start(code, fork_server, **options)
         assert isinstance(process, ForkedProcess) == is_forked
         return await outcome(process)
 
     return asyncio.run(main())
-
-
-def has_ended(process: psutil.Process) -> bool:
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 def test_behaves_like_a_new_interpreter(fork_server: ForkServer) -> None:
@@ -96,6 +121,35 @@ def test_behaves_like_a_new_interpreter(fork_server: ForkServer) -> None:
 
     assert forked == run(DESCRIBE, None, is_forked=False)
     assert forked[0] == 7
+
+
+def test_follows_the_owners_current_directory_and_variables(
+    fork_server: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fork_server.warm_up()
+    (tmp_path / "site").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("ADDED", "later")
+    code = "print(os.getcwd(), os.environ['ADDED'], 'PATH' in os.environ)"
+
+    _, output, _ = run(code, fork_server, is_forked=True, cwd="site", unset=["PATH"])
+
+    assert output.decode() == f"{tmp_path / 'site'} later False\n"
+
+
+def test_reports_a_missing_directory(fork_server: ForkServer) -> None:
+    with pytest.raises(FileNotFoundError, match="no-such-directory"):
+        run("", fork_server, is_forked=False, cwd="no-such-directory")
+
+
+def test_a_long_command_line_leaves_the_variables_visible_to_a_watchdog(
+    fork_server: ForkServer,
+) -> None:
+    code = "import psutil; print(psutil.Process().environ()['PATH'])" + " " * 50_000
+
+    _, output, _ = run(code, fork_server, is_forked=True)
+
+    assert output.decode() == os.environ["PATH"] + "\n"
 
 
 def test_flushes_the_files_that_a_plugin_leaves_open(
@@ -123,8 +177,11 @@ def test_forks_from_a_single_thread(fork_server: ForkServer) -> None:
     assert run(code, fork_server, is_forked=True) == (0, b"1 True\n", b"")
 
 
-def test_a_signal_to_all_processes_leaves_the_child_time_to_finish(fork_server: ForkServer) -> None:
-    code = "os.kill(os.getppid(), signal.SIGTERM); sys.exit(5)"
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"])
+def test_a_signal_to_all_processes_leaves_the_child_time_to_finish(
+    fork_server: ForkServer, name: str
+) -> None:
+    code = f"os.kill(os.getppid(), signal.{name}); sys.exit(5)"
 
     assert run(code, fork_server, is_forked=True)[0] == 5
 
@@ -139,19 +196,96 @@ def test_reports_the_signal_that_stopped_a_child(fork_server: ForkServer) -> Non
     assert asyncio.run(main()) == -signal.SIGTERM
 
 
-def test_an_attacked_run_gives_the_results_of_the_simulation(
-    fork_server: ForkServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_run_forks_by_default_and_gives_the_results_of_the_simulation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    attacked = with_assignments(
-        SMALL, ["devices.byzantine=1", "attack.kind=sign-flip", "aggregator.kind=median"]
-    )
-    prepared = prepare(read_experiment(attacked))
+    prepared = prepare(read_experiment(ATTACKED))
     monkeypatch.delattr(asyncio, "create_subprocess_exec")  # every process must be forked
 
-    asyncio.run(run_processes(prepared, tmp_path / "forked", fork_server=fork_server))
+    asyncio.run(run_processes(prepared, tmp_path / "forked"))
 
     run_simulated(prepared, tmp_path / "simulated")
     assert_same_run(tmp_path / "forked", tmp_path / "simulated")
+
+
+@pytest.mark.parametrize(
+    "links",
+    [{}, pytest.param({"network": {"rtt_ms": 1}}, marks=pytest.mark.long)],
+    ids=["loopback", "emulated"],
+)
+def test_each_device_has_its_own_name_command_line_and_connection(
+    links: dict[str, Any], tmp_path: Path
+) -> None:
+    if links:
+        try:
+            check_requirements()
+        except ConfigError as error:
+            pytest.skip(f"NOT TESTED HERE: {error}")
+    file = write_experiment_file(tmp_path, ATTACKED | links | {"rounds": 10**6})
+    rounds = tmp_path / "rounds.jsonl"
+
+    with running(comlad("run", file, "--out", tmp_path)) as command:
+        wait_until(lambda: rounds.exists() and rounds.stat().st_size > 0, "a round")
+        processes = descendants_of(command)
+        by_name = {process.name(): process for process in processes}
+        names = ["comlad-dev-0", "comlad-dev-1", "comlad-dev-2", "comlad-byz-3"]
+        lines = [" ".join(by_name[name].cmdline()) for name in names]
+        sockets = [tcp_sockets(by_name[name]) for name in names]
+
+    assert "comlad-server" in by_name
+    assert all(f"--device {device} " in line for device, line in enumerate(lines))
+    assert [len(each) for each in sockets] == [1, 1, 1, 1]
+    assert len(set.union(*sockets)) == 4
+    wait_for_exits(processes)
+
+
+def tcp_sockets(process: psutil.Process) -> set[str]:
+    """The inodes of a process's TCP sockets. psutil does not look into other network namespaces."""
+    directory = Path(f"/proc/{process.pid}")
+    inodes = set()
+    for table in directory.glob("net/tcp*"):
+        inodes.update(line.split()[9] for line in table.read_text().splitlines())
+    files = {Path(os.path.realpath(link)).name for link in directory.glob("fd/*")}
+    return {inode for inode in inodes if f"socket:[{inode}]" in files}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "problem",
+    [
+        {"kind": "softmax-regression"},
+        pytest.param({"kind": "torch", "model": "mlp", "data": "digits"}, marks=pytest.mark.torch),
+    ],
+    ids=["numpy", "torch"],
+)
+def test_fresh_interpreters_give_the_same_model_and_bytes(
+    problem: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepared = prepare(read_experiment(ATTACKED | {"rounds": 2, "problem": problem}))
+
+    asyncio.run(run_processes(prepared, tmp_path / "forked", 3))
+    monkeypatch.delattr(ForkServer, "warm_up")
+    asyncio.run(run_processes(prepared, tmp_path / "fresh", 3, fresh_interpreters=True))
+
+    assert_same_run(tmp_path / "forked", tmp_path / "fresh")
+
+
+@pytest.mark.torch
+@pytest.mark.usefixtures("program_on_path")
+def test_preloads_pytorch_only_on_request_and_reseeds_it() -> None:
+    draw = "print(sys.modules['torch'].rand(4).tolist())"
+    count_threads = "print(len(os.listdir(f'/proc/{os.getppid()}/task')))"
+    with closing(ForkServer()) as server:
+        server.warm_up(("torch",))
+        first = run(draw, server, is_forked=True)
+        second = run(draw, server, is_forked=True)
+        threads = run(count_threads, server, is_forked=True)
+        server.warm_up()
+        has_torch = run("print('torch' in sys.modules)", server, is_forked=True)
+
+    assert first[1] != second[1]
+    assert threads == (0, b"1\n", b"")
+    assert has_torch == (0, b"False\n", b"")
 
 
 @pytest.mark.long
@@ -171,31 +305,22 @@ def test_a_killed_fork_server_fails_its_children_and_is_replaced(fork_server: Fo
 @pytest.mark.usefixtures("program_on_path")
 def test_starts_an_interpreter_if_the_fork_server_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     with closing(ForkServer()) as broken:
-        monkeypatch.setattr("comlad_deploy.fork_server.__name__", "no_such_module")
+        monkeypatch.setattr("comlad_deploy.fork_server._MAIN_MODULE", "no_such_module")
 
         assert run("print('started')", broken, is_forked=False) == (0, b"started\n", b"")
 
 
 @pytest.mark.long
 @pytest.mark.usefixtures("program_on_path")
-def test_ends_its_children_and_itself_if_the_owner_is_killed() -> None:
-    code = f"""
-import asyncio
-from comlad_deploy.fork_server import ForkServer
-
-async def main():
-    server = ForkServer()
-    child = await server.start("program", [{SLEEP!r}], variables={{}}, has_stdout=True)
-    print(await child.stdout.readline(), flush=True)
-    await child.wait()
-
-asyncio.run(main())
-"""
-    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as owner:
+@pytest.mark.parametrize("kills_fork_server", [False, True])
+def test_no_process_outlives_a_killed_owner(kills_fork_server: bool) -> None:
+    with running([sys.executable, "-c", OWNER], stdout=PIPE) as owner:
         assert owner.stdout is not None
         owner.stdout.readline()
-        descendants = psutil.Process(owner.pid).children(recursive=True)
+        fork_server, child = descendants_of(owner)
+        if kills_fork_server:
+            owner.send_signal(signal.SIGSTOP)  # it must not react
+            fork_server.kill()
         owner.kill()
 
-    assert len(descendants) == 2
-    wait_until(lambda: all(map(has_ended, descendants)), "the end of both processes")
+    wait_for_exits([fork_server, child])

@@ -15,7 +15,14 @@ from typing import Any
 import pytest
 from scripts.stranger import Stranger, join, messages, request
 from support import packet_capture
-from support.cluster import PATIENCE_S, read_rounds, summary_in, wait_until, write_experiment_file
+from support.cluster import (
+    PATIENCE_S,
+    read_rounds,
+    running,
+    summary_in,
+    wait_until,
+    write_experiment_file,
+)
 from support.loopback import LoopbackServer, loopback_server
 
 from comlad.errors import ConfigError
@@ -237,7 +244,7 @@ def test_a_lossy_link_without_bbr_has_retransmissions_and_a_warning(tmp_path: Pa
     out = tmp_path / "out"
     programs = Path(sys.executable).parent
     link = {"loss": 0.03, "rtt_ms": 4, "congestion": "cubic"}
-    with emulate(link, [[0, 1, 2]], lock_congestion=True) as network:
+    with emulate(link, [[0, 1, 2]], lock_congestion=True) as network, ExitStack() as stack:
         server = [f"{programs}/comlad-server", f"--experiment={file}", f"--out={tmp_path}/out"]
         device = [f"{programs}/comlad-device", f"--server={network.server_host(0)}:5757"]
         commands = (
@@ -246,7 +253,7 @@ def test_a_lossy_link_without_bbr_has_retransmissions_and_a_warning(tmp_path: Pa
             ),
             network.on_device(0, [*device, "--device=0-2", "--insecure", "--cache=none"]),
         )
-        started = [subprocess.Popen(each, stderr=subprocess.PIPE, text=True) for each in commands]
+        started = [stack.enter_context(running(each, stderr=subprocess.PIPE)) for each in commands]
 
         def is_reported() -> bool:
             text = "".join(each.read_text() for each in out.glob("rounds.jsonl"))

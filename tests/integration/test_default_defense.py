@@ -1,18 +1,19 @@
 """The default defense stops an attacker, and every launcher names it once."""
 
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 import tomli_w
+from support.cluster import run_comlad, running
 from support.expected_errors import raises
 from support.study_samples import run_study
 
 import comlad
 from comlad.experiment import read_experiment_file
 from comlad_deploy.kubernetes import Deployment, write_manifests
+from comlad_deploy.processes import module_command
 from comlad_lab.bandwidth.measurement import bandwidth_study
 from comlad_lab.check._setup import read_setup
 
@@ -71,10 +72,10 @@ def test_the_python_api_names_it(progress: bool, capsys: pytest.CaptureFixture[s
     ],
 )
 def test_comlad_run_says_it_once(options: str, expected: str) -> None:
-    command = [sys.executable, "-m", "comlad_lab.cli", "run", FILE.name, "--per-process=4"]
 
-    done = subprocess.run([*command, *options.split()], capture_output=True, text=True, check=True)
+    done = run_comlad("run", FILE.name, "--per-process=4", *options.split())
 
+    assert done.returncode == 0, done.stderr
     output = done.stdout + done.stderr
     assert output.count(expected) == 1
     assert output.count(DEFAULT) + output.count(WARNING) == 1
@@ -82,15 +83,12 @@ def test_comlad_run_says_it_once(options: str, expected: str) -> None:
 
 @pytest.mark.long
 def test_the_server_names_it_even_at_the_log_level_of_compose() -> None:
-    command = [sys.executable, "-m", "comlad_server", f"--experiment={FILE}"]
+    command = module_command("comlad_server", f"--experiment={FILE}")
     command += ["--listen=127.0.0.1:0", "--log-level=warning"]
 
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as server:
-        try:
-            assert server.stderr is not None
-            first_line = server.stderr.readline()
-        finally:
-            server.kill()
+    with running(command, stderr=subprocess.PIPE) as server:
+        assert server.stderr is not None
+        first_line = server.stderr.readline()
 
     assert DEFAULT in first_line
 

@@ -7,9 +7,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
-from support.cluster import PATIENCE_S, SMALL, comlad, summary_in, wait_until, write_experiment_file
+from support.cluster import (
+    PATIENCE_S,
+    SMALL,
+    comlad,
+    descendants_of,
+    running,
+    summary_in,
+    wait_for_exits,
+    wait_until,
+    write_experiment_file,
+)
 from support.loopback import LoopbackServer, loopback_server
 from support.notices import codes, only_notice
 
@@ -172,14 +181,14 @@ def test_a_signal_to_comlad_run_loses_no_state(number: signal.Signals, tmp_path:
     file = write_experiment_file(tmp_path, MOMENTUM | {"rounds": 10**6})
     out = tmp_path / "out"
     command = comlad("run", file, "--out", out, "--per-process", 3)
-    process = psutil.Popen(command, stderr=subprocess.DEVNULL, start_new_session=True)
     rounds = out / "rounds.jsonl"
-    wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")
-    children = process.children(recursive=True)
+    with running(command, stderr=subprocess.DEVNULL) as process:
+        wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")
+        children = descendants_of(process)
 
-    os.killpg(process.pid, number)
-    process.wait(PATIENCE_S)
-    wait_until(lambda: not any(map(is_running, children)), "the end of all processes")
+        os.killpg(process.pid, number)
+        process.wait(PATIENCE_S)
+    wait_for_exits(children)
     stopped = summary_in(out)["rounds"]
     longer = prepared(MOMENTUM, stopped + 5)
 
@@ -187,10 +196,3 @@ def test_a_signal_to_comlad_run_loses_no_state(number: signal.Signals, tmp_path:
     summary = serve(longer, tmp_path)
     assert "lost_states" not in summary
     assert summary["model_sha256"] == uninterrupted(MOMENTUM, stopped + 5, tmp_path)
-
-
-def is_running(process: psutil.Process) -> bool:
-    try:
-        return bool(process.status() != psutil.STATUS_ZOMBIE)
-    except psutil.NoSuchProcess:
-        return False

@@ -6,16 +6,18 @@ import socket
 import subprocess
 from pathlib import Path
 
-import psutil
 import pytest
 from support.clients import new_client
 from support.cluster import (
     PATIENCE_S,
     SMALL,
     comlad,
+    descendants_of,
     devices,
     free_address,
     read_rounds,
+    running,
+    wait_for_exits,
     wait_until,
     write_experiment_file,
 )
@@ -125,23 +127,23 @@ def test_a_run_that_is_stopped_before_its_first_round_has_a_summary(tmp_path: Pa
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("program", ["comlad_device", "comlad_server"])
-def test_a_command_ends_if_one_of_its_processes_is_killed(tmp_path: Path, program: str) -> None:
+@pytest.mark.parametrize("name", ["comlad-dev-2", "comlad-server", "comlad-forks"])
+def test_a_command_ends_if_one_of_its_processes_is_killed(tmp_path: Path, name: str) -> None:
     file = write_experiment_file(tmp_path, ENDLESS)
     rounds = tmp_path / "rounds.jsonl"
     command = comlad("run", file, "--out", tmp_path, "--per-process", 2)
-    with psutil.Popen(command, stderr=subprocess.PIPE, text=True) as run:
+    with running(command, stderr=subprocess.PIPE) as run:
         wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")
-        children = run.children(recursive=True)
+        children = descendants_of(run)
 
-        next(child for child in children if program in child.cmdline()).kill()
+        (victim,) = [child for child in children if child.name() == name]
+        victim.kill()
         _, errors = run.communicate(timeout=PATIENCE_S)
 
     assert run.returncode == 1
     assert "SIGKILL" in errors.splitlines()[-1]
-    assert len(children) == 4  # including the watchdog
-    assert not psutil.wait_procs(children, timeout=PATIENCE_S)[1]
-    if program == "comlad_device":
+    wait_for_exits(children)
+    if name == "comlad-dev-2":
         assert '"stopped"' in (tmp_path / "summary.json").read_text()
 
 
@@ -153,7 +155,7 @@ def test_a_command_says_which_devices_it_waits_for(tmp_path: Path) -> None:
     }
     file = write_experiment_file(tmp_path, tables)
     command = comlad("run", file, "--out", tmp_path / "out", "--per-process", 3)
-    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as run:
+    with running(command, stderr=subprocess.PIPE) as run:
         assert run.stderr is not None
         lines = iter(run.stderr.readline, "")
         said = any("waiting" in line and "device 3" in line for line in lines)

@@ -21,6 +21,7 @@ from support.cluster import (
     devices,
     free_address,
     run_comlad,
+    running,
     serving,
     summary_in,
     wait_until,
@@ -275,9 +276,7 @@ def test_ctrl_c_does_not_reach_the_program(tmp_path: Path) -> None:
     given = tables("rounds=1000000", attack=filter_table("flip", tmp_path / "pids"))
     command = comlad_command("run", write_experiment_file(tmp_path, given), "--engine=inprocess")
 
-    with subprocess.Popen(
-        command, cwd=tmp_path, stderr=subprocess.PIPE, text=True, start_new_session=True
-    ) as process:
+    with running(command, cwd=tmp_path, stderr=subprocess.PIPE) as process:
         wait_until(lambda: bool(pids_in(tmp_path / "pids")), "the program")
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does
         _, errors = process.communicate(timeout=PATIENCE_S)
@@ -291,7 +290,7 @@ def test_a_stalled_program_does_not_outlive_a_killed_run(tmp_path: Path) -> None
     attack = filter_table("never reads", tmp_path / "pids")
     file = write_experiment_file(tmp_path, tables(attack=attack))
 
-    with subprocess.Popen(comlad_command("run", file, "--engine=inprocess"), cwd=tmp_path) as run:
+    with running(comlad_command("run", file, "--engine=inprocess"), cwd=tmp_path) as run:
         wait_until(lambda: bool(pids_in(tmp_path / "pids")), "the program")
         run.kill()
 

@@ -1,7 +1,6 @@
 """Server and devices on separate hosts: links that are cut, programs that are killed."""
 
 import json
-import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -11,6 +10,7 @@ import pytest
 from support.cluster import (
     PATIENCE_S,
     SAFE_DEADLINE_S,
+    Process,
     run_summary,
     running,
     summary_in,
@@ -64,11 +64,11 @@ class Cluster:
         self._keys = keys
         self._log = stack.enter_context((directory / "log").open("w"))
 
-    def server(self, *options: str) -> subprocess.Popen[str]:
+    def server(self, *options: str) -> Process:
         words = ["--listen", "0.0.0.0:5757", "--resume", "--checkpoint-every", "10", *options]
         return self._start(self.network.on_server(server_command(self.file, self.out, words)))
 
-    def device(self, index: int) -> subprocess.Popen[str]:
+    def device(self, index: int) -> Process:
         attack = ["--attack", "sign-flip"] if index == 2 else []
         program = "comlad_device.byzantine" if attack else "comlad_device"
         address = f"{self.network.server_host(index)}:5757"
@@ -95,7 +95,7 @@ class Cluster:
     def log(self) -> str:
         return Path(self._log.name).read_text()
 
-    def _start(self, command: list[str]) -> subprocess.Popen[str]:
+    def _start(self, command: list[str]) -> Process:
         process = running(command, self._keys, stdout=self._log, stderr=self._log)
         return self._stack.enter_context(process)
 

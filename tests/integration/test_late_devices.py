@@ -97,7 +97,7 @@ def test_holds_a_finished_run_and_writes_only_json(tmp_path: Path) -> None:
 
     with (
         log.open("w") as both,
-        running(command, None, stdout=both, stderr=subprocess.STDOUT) as server,
+        running(command, stdout=both, stderr=subprocess.STDOUT) as server,
     ):
         wait_until(lambda: '"event": "finished"' in log.read_text(), "the end")
         main(["watch", address, "--json"])  # returns, since the run is over

@@ -13,7 +13,7 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
-from support.cluster import PATIENCE_S, SMALL, comlad, devices, serving
+from support.cluster import PATIENCE_S, SMALL, comlad, devices, running, serving
 from support.viewing import watch
 
 from comlad_lab.commands.watch import WatchError
@@ -46,10 +46,8 @@ def observed(tmp_path_factory: pytest.TempPathFactory) -> Observed:
     request = health_pb2.HealthCheckRequest
     with ExitStack() as stack:
         server = stack.enter_context(serving(SMALL, directory, *options, "--table", "3600"))
-        watcher = subprocess.Popen(
-            comlad("watch", server.address, "--json"), stdout=subprocess.PIPE, text=True
-        )
-        stack.callback(watcher.communicate, timeout=PATIENCE_S)
+        watch = comlad("watch", server.address, "--json")
+        watcher = stack.enter_context(running(watch, stdout=subprocess.PIPE))
         assert watcher.stdout is not None
         first = watcher.stdout.readline()
         channel = stack.enter_context(grpc.insecure_channel(server.address))

@@ -236,7 +236,7 @@ def test_the_ledger_counts_over_restarts_of_device_and_server(tmp_path: Path) ->
 
     with serving(tables, tmp_path, "--checkpoint-every", 1) as server:
         command = [sys.executable, "-c", _KILLED, "--server", server.address, "--device", "0"]
-        with running([*command, *options], None) as killed:
+        with running([*command, *options]) as killed:
             assert killed.wait(PATIENCE_S) == -signal.SIGKILL
         server.process.terminate()
         server.end()

@@ -15,13 +15,14 @@ from packaging.requirements import Requirement
 from support.cluster import (
     PATIENCE_S,
     SMALL,
-    devices,
     run_comlad,
+    running,
     serving,
     summary_in,
     write_experiment_file,
 )
 
+from comlad_deploy.processes import module_command
 from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
 from comlad_lab.cli import main as deploy
@@ -431,7 +432,8 @@ def test_a_script_imports_neither_pytorch_nor_grpc() -> None:
 @pytest.mark.long
 @pytest.mark.skipif(sys.platform != "linux", reason="memory is counted as Linux does")
 def test_a_device_process_fits_its_container() -> None:
-    with devices("127.0.0.1:1", 0) as (process,):
+    command = module_command("comlad_device", "--server=127.0.0.1:1", "--log-level=info")
+    with running([*command, "--device=0"], fresh=True, stderr=subprocess.PIPE) as process:
         assert process.stderr is not None
         assert "no server" in process.stderr.readline()
 

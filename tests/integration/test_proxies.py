@@ -55,7 +55,7 @@ def proxy(command: list[str], configuration: str, directory: Path, server: str) 
         with socket.socket() as probe:
             return probe.connect_ex(split_address(address)) == 0
 
-    with running([installed(command[0]), *command[1:], str(file)], None):
+    with running([installed(command[0]), *command[1:], str(file)]):
         wait_until(listens, command[0])
         yield address
 
@@ -133,7 +133,7 @@ def test_a_device_behind_traefik_exits_after_the_run(tmp_path: Path) -> None:
 
     with loopback_server(SMALL, tmp_path) as server:
         routes.write_text(BLOCKS["yaml"].replace("127.0.0.1:5757", server.address))
-        with running(command, None):
+        with running(command):
             wait_until(is_routed, "traefik")
             assert server.connect(range(4), address=address).result(PATIENCE_S) == 10
             server.finish()

@@ -9,18 +9,20 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from support.cluster import (
     DIGITS,
     PATIENCE_S,
     SMALL,
     comlad,
+    descendants_of,
     devices,
     free_address,
     read_rounds,
+    running,
     serving,
     summary_in,
+    wait_for_exits,
     wait_until,
     write_experiment_file,
 )
@@ -226,20 +228,20 @@ def test_an_interrupted_command_can_be_resumed(
     file = write_experiment_file(tmp_path, BASE | {"rounds": 10**6})
     out = tmp_path / "out"
     command = comlad("run", file, "--out", out, "--engine", engine, "--per-process", 9)
-    process = psutil.Popen(command, stderr=subprocess.PIPE, text=True)
     rounds = out / "rounds.jsonl"
-    wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")
-    children = process.children(recursive=True)
+    with running(command, stderr=subprocess.PIPE) as process:
+        wait_until(lambda: rounds.exists() and rounds.read_text().count("\n") > 5, "some rounds")
+        children = descendants_of(process)
 
-    process.send_signal(number)
-    _, errors = process.communicate(timeout=PATIENCE_S)
+        process.send_signal(number)
+        _, errors = process.communicate(timeout=PATIENCE_S)
     stopped = summary_in(out)
     longer = prepared(BASE, stopped["rounds"] + 10)
     summary = run(longer, out, engine, resume=True)
 
     assert process.returncode == 130
-    assert len(children) == (4 if engine == "processes" else 0)  # including the watchdog
-    assert not psutil.wait_procs(children, timeout=PATIENCE_S)[1]
+    assert bool(children) == (engine == "processes")
+    wait_for_exits(children)
     assert re.fullmatch(r"comlad: interrupted.*\n", errors)
     assert reason in stopped["stopped"]
     uninterrupted = run(longer, tmp_path / "uninterrupted")

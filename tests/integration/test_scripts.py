@@ -21,9 +21,11 @@ from scripts.training_script import data_of, evaluate, new_model, train
 from support.breaking_link import breaking_link
 from support.cluster import (
     PATIENCE_S,
+    Process,
     free_address,
     read_rounds,
     run_comlad,
+    running,
     serving,
     summary_in,
     wait_until,
@@ -106,7 +108,7 @@ def site(address: str, device: int, *faults: str) -> Iterator[subprocess.Popen[s
             process.kill()
 
 
-def assert_succeed(*processes: subprocess.Popen[str]) -> None:
+def assert_succeed(*processes: Process) -> None:
     for process in processes:
         errors = process.communicate(timeout=PATIENCE_S)[1]
         assert process.returncode == 0, errors
@@ -272,7 +274,7 @@ def test_one_signal_ends_a_blocked_script_and_its_children(command: str, engine:
     Path("run.toml").write_text(tomli_w.dumps(experiment("fork:0:2", "wait:0:2", count=1)))
     Path("study.toml").write_text('experiment.from = "run.toml"\nseeds = 1\n')
     options = command, f"{command}.toml", "--engine", engine, "--out", "out"
-    with subprocess.Popen([Path(sys.executable).with_name("comlad"), *options]) as process:
+    with running([str(Path(sys.executable).with_name("comlad")), *options]) as process:
         script = wait_for_script(0)
 
         process.terminate()
@@ -423,19 +425,18 @@ def test_a_script_that_blocks_after_quick_rounds_keeps_reconnecting(tmp_path: Pa
 @pytest.mark.long
 def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path, keys: Path) -> None:
     tables = experiment(rounds=1, problem={"weights": "equal"})
-    with serving(tables, tmp_path, keys=keys) as server:
+    with serving(tables, tmp_path, keys=keys) as server, ExitStack() as stack:
         variables = {**os.environ, "COMLAD_SERVER": server.address, "COMLAD_KEYS": str(keys)}
         attack = [sys.executable, "-m", "comlad_device.byzantine", "--attack", "sign-flip"]
         commands = [[], [], [*attack, "--set", "factor=-1", "--"]]
-        sites = [
-            subprocess.Popen(
+        sites = []
+        for device, command in enumerate(commands):
+            script = running(
                 [*command, sys.executable, SCRIPT],
                 env={**variables, "COMLAD_DEVICE": str(device)},
                 stderr=subprocess.PIPE,
-                text=True,
             )
-            for device, command in enumerate(commands)
-        ]
+            sites.append(stack.enter_context(script))
         assert_succeed(*sites)
         server.finish()
 

@@ -6,16 +6,18 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 from support.cluster import (
     PATIENCE_S,
     SMALL,
+    Process,
     comlad,
+    descendants_of,
     devices,
     free_address,
     running,
     serving,
+    wait_for_exits,
     wait_until,
     write_experiment_file,
 )
@@ -59,7 +61,7 @@ def hanging_in(method: str, directory: Path) -> dict[str, Any]:
     return ENDLESS | {"problem": {"kind": "slow.py:Slow", "dimension": 20, "method": method}}
 
 
-def press_ctrl_c_until_exit(process: subprocess.Popen[str]) -> None:
+def press_ctrl_c_until_exit(process: Process) -> None:
     """Two signals that are sent in a row may arrive as one."""
 
     def has_exited() -> bool:
@@ -96,13 +98,13 @@ def test_a_server_ends_during_an_evaluation_with_a_checkpoint_of_the_rounds_befo
 def test_a_second_ctrl_c_ends_a_run_and_its_processes(tmp_path: Path, engine: str) -> None:
     file = write_experiment_file(tmp_path, hanging_in("evaluate", tmp_path))
 
-    with running(comlad("run", file, "--engine", engine, "--out", tmp_path / "out"), None) as run:
+    with running(comlad("run", file, "--engine", engine, "--out", tmp_path / "out")) as run:
         wait_until((tmp_path / "busy").exists, "the evaluation")
-        children = psutil.Process(run.pid).children()
+        children = descendants_of(run)
         press_ctrl_c_until_exit(run)
 
     assert run.returncode in (130, -signal.SIGINT)
-    assert not psutil.wait_procs(children, PATIENCE_S)[1]
+    wait_for_exits(children)
 
 
 @pytest.mark.parametrize("program", ["server", "inprocess", "processes"])
@@ -119,7 +121,7 @@ def test_goes_on_after_sighup_under_nohup(tmp_path: Path, program: str) -> None:
         if program == "server":
             command = server_command(file, out, ["--listen", address])
             stack.enter_context(devices(address, 0))
-        process = stack.enter_context(running(["nohup", *command], None, stdout=subprocess.DEVNULL))
+        process = stack.enter_context(running(["nohup", *command], stdout=subprocess.DEVNULL))
         stack.callback(process.wait, PATIENCE_S)
         stack.callback(process.terminate)
         wait_until(lambda: rounds() > 0, "a round")

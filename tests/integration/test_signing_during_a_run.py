@@ -2,13 +2,20 @@
 
 import json
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import PATIENCE_S, SAFE_DEADLINE_S, SMALL, Server, devices, serving, wait_until
+from support.cluster import (
+    PATIENCE_S,
+    SAFE_DEADLINE_S,
+    SMALL,
+    Server,
+    devices,
+    run_comlad,
+    serving,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -19,8 +26,8 @@ EXPERIMENT: dict[str, Any] = SMALL | {
 
 
 def comlad_keys(*words: object) -> None:
-    command = [sys.executable, "-m", "comlad_lab.cli", "keys", *map(str, words)]
-    subprocess.run(command, check=True, timeout=PATIENCE_S)
+    done = run_comlad("keys", *words)
+    assert done.returncode == 0, done.stderr
 
 
 def enroll(site: Path, holder: str) -> Path:

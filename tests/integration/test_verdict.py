@@ -227,7 +227,7 @@ def test_a_kill_after_the_last_round_does_not_hide_an_infinite_final_loss(tmp_pa
 
     with ExitStack() as stack:
         with serving(tables, tmp_path, listen=address) as server:
-            process = stack.enter_context(running(device, None, stderr=subprocess.DEVNULL))
+            process = stack.enter_context(running(device, stderr=subprocess.DEVNULL))
             wait_until((server.out / "summary.json").exists, "the provisional summary")
         provisional = summary_in(server.out)
         gate.touch()

@@ -125,7 +125,7 @@ def test_trains_without_proc_and_sys(tmp_path: Path) -> None:
     sandbox = unshared("mount -t tmpfs none /proc; mount -t tmpfs none /sys", "sh")
     file = write_experiment_file(tmp_path, EXPERIMENT)
 
-    with running([*sandbox, *comlad("run", file, "--out", tmp_path / "out")], None) as process:
+    with running([*sandbox, *comlad("run", file, "--out", tmp_path / "out")]) as process:
         assert process.wait() == 0
 
 

@@ -46,7 +46,7 @@ def attacked(tables: dict[str, Any], directory: Path, *honest: object) -> Iterat
     prepared = prepare(read_experiment(tables))
     options = ("--largest", str(transport_bound(prepared.method)))
     with (
-        serving(tables, directory, "--log-format", "json") as server,
+        serving(tables, directory, "--log-format", "json", fresh=True) as server,
         devices(server.address, *honest),
     ):
         wait_until(lambda: server.rounds_closed() > 0, "the first round")
@@ -60,7 +60,7 @@ def peer(target: Attacked, kind: str, device: int | None) -> Iterator[Path]:
     command = [sys.executable, "-m", "tools.hostile", kind]
     command += [target.server.address, "--device", str(device or 0), *target.options]
     tests = Path(__file__).parents[1]
-    with log.open("w") as output, running(command, None, stdout=output, cwd=tests):
+    with log.open("w") as output, running(command, stdout=output, cwd=tests):
         yield log
 
 

@@ -6,16 +6,20 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
 import tomli_w
 
 from comlad.system.locks import lock
 from comlad_deploy.processes import module_command, server_command
 from comlad_server.side_process import process_environment
+from support.forks import Fork, can_fork
+
+Process = subprocess.Popen[str] | Fork
 
 # Timeout of every wait in a test; far longer than any wait takes.
 PATIENCE_S = 60.0
@@ -57,9 +61,10 @@ def comlad(*arguments: object) -> list[str]:
 
 def run_comlad(*arguments: object, **options: Any) -> subprocess.CompletedProcess[str]:
     """Run comlad until it exits."""
-    return subprocess.run(
-        comlad(*arguments), capture_output=True, text=True, check=False, **options
-    )
+    command = comlad(*arguments)
+    with running(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as process:
+        output, errors = process.communicate()
+    return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
 
 def run_summary(experiment: Path, out: Path, *arguments: object) -> dict[str, Any]:
@@ -132,7 +137,7 @@ class Server:
         directory: Contains both files, and the results in `out`.
     """
 
-    def __init__(self, process: subprocess.Popen[str], directory: Path) -> None:
+    def __init__(self, process: Process, directory: Path) -> None:
         self.process = process
         self.out = directory / "out"
         self._log = directory / "server.log"
@@ -182,6 +187,7 @@ def serving(
     *options: object,
     listen: str = "127.0.0.1:0",
     keys: Path | None = None,
+    fresh: bool = False,
 ) -> Iterator[Server]:
     """A server for an experiment; killed at the end of the block."""
     file = write_experiment_file(directory, tables)
@@ -190,7 +196,7 @@ def serving(
     with (  # files, since a server blocks if nobody empties a pipe
         (directory / "server.log").open("w") as log,
         (directory / "server.jsonl").open("w") as events,
-        running(command, keys, stdout=events, stderr=log) as process,
+        running(command, keys, fresh=fresh, stdout=events, stderr=log) as process,
     ):
         yield Server(process, directory)
 
@@ -202,7 +208,7 @@ def devices(
     options: Sequence[object] = (),
     keys: Path | None = None,
     program: str = "comlad_device",
-) -> Iterator[list[subprocess.Popen[str]]]:
+) -> Iterator[list[Process]]:
     """A device process for each value of --device; None omits the option."""
     command = module_command(program, "--server", address, "--log-level=info", *map(str, options))
     commands = [command if i is None else [*command, "--device", str(i)] for i in ids]
@@ -212,12 +218,50 @@ def devices(
 
 @contextmanager
 def running(
-    command: list[str], keys: Path | None, **streams: Any
-) -> Iterator[subprocess.Popen[str]]:
-    """A process with --keys, if there are any; killed at the end of the block."""
-    command = command if keys is None else [*command, "--keys", str(keys)]
-    with subprocess.Popen(command, env=process_environment(), text=True, **streams) as process:
+    command: list[str],
+    keys: Path | None = None,
+    *,
+    env: Mapping[str, str] | None = None,
+    fresh: bool = False,
+    **options: Any,
+) -> Iterator[Process]:
+    """A process in a new session; killed at the end of the block, even if the test fails.
+
+    Args:
+        command: It is forked if it comes from `comlad` or `module_command`.
+        keys: The value of --keys, if any.
+        env: All environment variables (default: those of this process).
+        fresh: Start a new interpreter, for example to measure its memory.
+        options: The `cwd`, `stdout` and `stderr` of `subprocess.Popen`.
+    """
+    if keys is not None:
+        command = [*command, "--keys", str(keys)]
+    if env is None:
+        env = process_environment()
+
+    process: Process
+    if can_fork(command, env) and not fresh:
+        process = Fork(command, env=env, **options)
+    else:
+        process = subprocess.Popen(command, env=env, text=True, start_new_session=True, **options)
+    with process:
         try:
             yield process
         finally:
             process.kill()
+
+
+def descendants_of(process: Process) -> list[psutil.Process]:
+    return psutil.Process(process.pid).children(recursive=True)
+
+
+def has_ended(process: psutil.Process) -> bool:
+    """Return True if a process has exited, even if nobody has collected its status yet."""
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def wait_for_exits(processes: Sequence[psutil.Process]) -> None:
+    wait_until(lambda: all(map(has_ended, processes)), "the end of all processes")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from comlad_deploy.namespaces import command_in
-from support.cluster import running, wait_until
+from support.cluster import Process, running, wait_until
 
 __all__ = ["Host", "installed", "library", "resolve_names", "unshared"]
 
@@ -84,11 +84,11 @@ class Host:
         (self._directory / name).write_text("".join(f"{line}\n" for line in lines))
         return str(self._directory / name)
 
-    def start(self, command: list[str], log: str = "comlad") -> subprocess.Popen[str]:
+    def start(self, command: list[str], log: str = "comlad") -> Process:
         file = self._stack.enter_context((self._directory / f"{log}.log").open("a"))
         variables = [f"{name}={value}" for name, value in self.environment.items()]
         own = ["unshare", "--mount", "sh", "-ec", _MOUNT, str(self._directory), "env", *variables]
-        process = running(command_in(self._holder, own + command), None, stdout=file, stderr=file)
+        process = running(command_in(self._holder, own + command), stdout=file, stderr=file)
         return self._stack.enter_context(process)
 
     def log(self, name: str = "comlad") -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
-from support.cluster import PATIENCE_S, SMALL, comlad, run_comlad, write_experiment_file
+from support.cluster import PATIENCE_S, SMALL, comlad, run_comlad, running, write_experiment_file
 from support.expected_errors import raises
 
 from comlad_lab.commands.dashboard import local_dashboard, show_runs
@@ -56,7 +56,7 @@ def test_shows_a_directory_until_it_is_interrupted(tmp_path: Path) -> None:
     run_comlad("run", file, "--engine", "inprocess", "--out", tmp_path / "out" / "first")
 
     command = comlad("dashboard", tmp_path / "out", "--listen", "127.0.0.1:0")
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    with running(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         url = process.stdout.readline().split()[1]
         with urlopen(f"{url}runs", timeout=PATIENCE_S) as response:
