@@ -208,11 +208,8 @@ def test_a_run_forks_by_default_and_gives_the_results_of_the_simulation(
     assert_same_run(tmp_path / "forked", tmp_path / "simulated")
 
 
-@pytest.mark.parametrize(
-    "links",
-    [{}, pytest.param({"network": {"rtt_ms": 1}}, marks=pytest.mark.long)],
-    ids=["loopback", "emulated"],
-)
+@pytest.mark.long
+@pytest.mark.parametrize("links", [{}, {"network": {"rtt_ms": 1}}], ids=["loopback", "emulated"])
 def test_each_device_has_its_own_name_command_line_and_connection(
     links: dict[str, Any], tmp_path: Path
 ) -> None:
@@ -231,6 +228,8 @@ def test_each_device_has_its_own_name_command_line_and_connection(
         names = ["comlad-dev-0", "comlad-dev-1", "comlad-dev-2", "comlad-byz-3"]
         lines = [" ".join(by_name[name].cmdline()) for name in names]
         sockets = [tcp_sockets(by_name[name]) for name in names]
+        command.terminate()
+        command.wait()
 
     assert "comlad-server" in by_name
     assert all(f"--device {device} " in line for device, line in enumerate(lines))
