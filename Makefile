@@ -8,6 +8,9 @@ ROUNDS ?= 100
 # This version has no wheels for Python 3.15; pass a newer one there.
 TORCH ?= 2.13.0
 TIMM_TORCH ?= torch==2.14.1 torchvision==0.29.1
+# An additional index for PyTorch. https://download.pytorch.org/whl/cpu has the small CPU builds.
+TORCH_INDEX ?=
+FROM_TORCH_INDEX := $(addprefix --extra-index-url ,$(TORCH_INDEX))
 FLWR ?= 1.42.0
 NVFLARE ?= 2.9.0
 # The tested versions of all packages except PyTorch. make CONSTRAINTS= installs the newest ones.
@@ -22,12 +25,25 @@ LONG_WORKERS ?= 4
 BUF ?= npx --yes @bufbuild/buf@1.75.0
 SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*.proto)
 
-.PHONY: help demo cluster-demo docs clean test check format hooks coverage simulate same-results \
-  long-test torch-test timm-test examples-test flower-test nvflare-test cluster-test install-test \
-  audit-trials check-results proto proto-baseline reference constraints dist install-dev \
-  install-examples
+# The markers of the tests that have their own targets.
+ORDINARY := not (torch or docker or timm or examples or flower or nvflare or installers)
+# The long tests of these paths run for every change. They cover the round, the byte counts, the
+# defenses, authorization, recovery and deployment.
+CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
+  $(patsubst %,tests/integration/test_%.py,bytes bytes_in_faults compression default_defense \
+    faults filter_attacks five_hosts identity multi_host operations parity plugin quorum resume \
+    revocation)
+# The exceptions, whose long tests need a second environment or a Slurm cluster.
+NOT_CENTRAL := tests/common/rounds/privacy/test_mechanism.py tests/server/audit/test_verifier.py \
+  tests/deploy/test_distribution.py tests/deploy/test_installation.py tests/deploy/test_slurm.py
+TEST_FILES = $(sort $(shell find tests -name 'test_*.py'))
+OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRAL)
 
-# Keep this within one screen: 24 lines of 80 columns.
+.PHONY: help demo cluster-demo docs clean test check format hooks coverage simulate same-results \
+  central-test long-test torch-test torch-long-test timm-test examples-test flower-test \
+  nvflare-test compose-test cluster-test kubernetes-test install-test audit-trials check-results \
+  proto proto-baseline reference constraints dist install-dev
+
 help:
 	@echo "Try comlad"
 	@echo "  make demo          compare the accuracy and bytes of five methods under attack"
@@ -45,9 +61,9 @@ help:
 	@echo "  make clean         delete the virtual environments and out/"
 	@echo
 	@echo "Run the slower tests"
-	@echo "  make long-test     many processes or many rounds (half an hour)"
+	@echo "  make central-test  parity, byte counts, faults and TLS with real processes"
 	@echo "  make torch-test    neural networks (installs PyTorch)"
-	@echo "  make cluster-test  Compose, Kubernetes and systemd (needs Docker)"
+	@echo "  make compose-test  the cluster demo (needs Docker)"
 	@echo "  make simulate      random faults on a virtual network"
 	@echo
 	@echo "CONTRIBUTING.md describes the other tests and the maintenance targets."
@@ -60,17 +76,22 @@ cluster-demo:
 	deploy/compose/demo.sh
 
 test: $(VENV)/.dev
-	$(BIN)/pytest --quiet -n 2 --dist worksteal
+	$(BIN)/pytest --quiet -m "not long and $(ORDINARY)" -n 2 --dist worksteal
 	@echo "CONTRIBUTING.md lists the slower tests, which were not run."
 
-long-test: $(VENV)/.dev $(VENV)-oldest/.numpy
-	OLDEST_PYTHON=$(abspath $(VENV)-oldest/bin/python) \
-	  $(BIN)/pytest -m "long and not torch" -n $(LONG_WORKERS) --dist worksteal
+central-test: $(VENV)/.dev
+	$(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal \
+	  $(CENTRAL) $(addprefix --ignore=,$(NOT_CENTRAL))
 
-# Includes the long tests that need PyTorch. PyTorch stays in .venv, so make test includes the
-# other tests afterwards.
+long-test: $(VENV)/.dev $(VENV)-oldest/.numpy
+	@OLDEST_PYTHON=$(abspath $(VENV)-oldest/bin/python) \
+	  $(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal $(OTHER_FILES)
+
 torch-test: $(VENV)/.torch
-	$(BIN)/pytest -m "torch and not docker" -n 2 --dist worksteal
+	$(BIN)/pytest -m "torch and not (long or integration)" -n 2 --dist worksteal
+
+torch-long-test: $(VENV)/.torch
+	$(BIN)/pytest -m "torch and (long or integration)" -n 2 --dist worksteal
 
 # timm needs torchvision, which requires a matching PyTorch build.
 timm-test: $(VENV)-timm/.installed
@@ -86,14 +107,19 @@ flower-test: $(VENV)-flower/.installed
 nvflare-test: $(VENV)-flower/.nvflare
 	$(VENV)-flower/bin/pytest -m nvflare tests/common/adapters/nvflare
 
-# .ci/run installs these first, so that concurrent stages do not run pip in the same environment.
+# .ci/run installs this first, so that concurrent stages do not run pip in the same environment.
 install-dev: $(VENV)/.dev
 
-install-examples: $(VENV)/.examples
+compose-test: $(VENV)/.dev
+	$(BIN)/pytest -m docker tests/deploy/test_cluster_demo.py
 
-# The Kubernetes tests run only if KUBERNETES_LOAD is set; see docs/guides/kubernetes.md.
 cluster-test: $(VENV)/.dev
-	$(BIN)/pytest -m docker tests/deploy
+	$(BIN)/pytest -m docker tests/deploy \
+	  --ignore=tests/deploy/test_cluster_demo.py --ignore=tests/deploy/test_kubernetes_cluster.py
+
+# Needs a cluster and KUBERNETES_LOAD; see CONTRIBUTING.md.
+kubernetes-test: $(VENV)/.dev
+	$(BIN)/pytest -m docker tests/deploy/test_kubernetes_cluster.py
 
 # The installers are not pinned, because users have their newest versions.
 install-test: $(VENV)/.dev
@@ -222,7 +248,7 @@ $(VENV)/.checks: $(VENV)/.dev $(BIN)/pre-commit
 
 # comlad is already installed, so pip adds the extra's packages without building comlad again.
 $(VENV)/.torch: $(VENV)/.dev $(BIN)/torchrun
-	$(BIN)/python $(INSTALL) "comlad[models]" torch==$(TORCH)
+	$(BIN)/python $(INSTALL) "comlad[models]" torch==$(TORCH) $(FROM_TORCH_INDEX)
 	@touch $@
 
 $(VENV)/.examples: $(VENV)/.torch
@@ -232,7 +258,7 @@ $(VENV)/.examples: $(VENV)/.torch
 $(VENV)-timm/.installed: $(SOURCES)
 	$(PYTHON) -m venv $(VENV)-timm
 	$(VENV)-timm/bin/python -m pip install --quiet --no-compile --editable ".[models,timm]" \
-	  $(TIMM_TORCH) pytest pytest-timeout
+	  $(TIMM_TORCH) $(FROM_TORCH_INDEX) pytest pytest-timeout
 	@touch $@
 
 $(VENV)-flower/.installed: $(SOURCES)

@@ -110,7 +110,9 @@ def test_the_pinned_versions_have_wheels_for_the_newest_python(shell: Shell) -> 
     shell.run(f"{resolve} pyproject.toml --extra lab --group dev --constraints constraints.txt")
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 15), reason="the older protoc has no wheels")
+@pytest.mark.skipif(
+    sys.version_info >= (3, 15), reason="NOT APPLICABLE: the older protoc has no wheels"
+)
 def test_every_pinned_protoc_generates_the_same_messages(shell: Shell) -> None:
     """The build hook relies on this when it lowers the required version of protobuf."""
     requirements = [Requirement(text) for text in PROJECT["build-system"]["requires"]]

@@ -1,4 +1,4 @@
-"""docs/guides/kubernetes.md in the cluster that kubectl uses: `make cluster-test`.
+"""docs/guides/kubernetes.md in the cluster that kubectl uses: `make kubernetes-test`.
 
 KUBERNETES_LOAD is the command that copies an image from Docker into that cluster. Without it no
 cluster is touched.

@@ -46,9 +46,7 @@ Run = Callable[[dict[str, Any]], tuple[LoopbackServer, float]]
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     """Run with AVX disabled on device 8; returns the server and the model's relative error."""
     if platform.machine() != "x86_64":
-        pytest.skip(
-            "NOT TESTED: heterogeneous hardware. A different CPU type is simulated on x86-64 only"
-        )
+        pytest.skip("NOT APPLICABLE: a different CPU type is simulated on x86-64 only")
 
     def run(changes: dict[str, Any]) -> tuple[LoopbackServer, float]:
         prepared = prepare(read_experiment(NINE | changes))

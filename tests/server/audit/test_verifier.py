@@ -24,7 +24,7 @@ from comlad_server.setup import PreparedRun
 PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
 on_x86 = pytest.mark.skipif(
     platform.machine() != "x86_64",
-    reason="NOT TESTED: other CPU types are simulated on x86-64 only",
+    reason="NOT APPLICABLE: other CPU types are simulated on x86-64 only",
 )
 
 

@@ -1,0 +1,244 @@
+"""The Compose cluster with different data, attackers and faults."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
+from support.compose_demo import (
+    CURRENT,
+    IMAGE,
+    ROOT,
+    SETTINGS,
+    compose,
+    in_process,
+    remaining_objects,
+    report_in,
+    run,
+    run_demo,
+    started_demo,
+    wait_for_line,
+)
+
+from comlad.config import read_toml
+from comlad_deploy.compose import write_compose
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(1500)]
+
+# Enough for all kills to come before the last round, however fast the machine is.
+ROUNDS = 2000
+
+
+@pytest.fixture(scope="module", autouse=True)
+def built_image() -> None:
+    compose("build", "setup")
+
+
+def test_hospitals_train_on_data_of_their_own(tmp_path: Path) -> None:
+    output = run("make", "-sC", ROOT, "cluster-demo", DATA="own", OUT=str(tmp_path), ROUNDS="50")
+
+    report = json.loads((tmp_path / "report.json").read_text())
+    alone = json.loads((tmp_path / "comparison" / "results.json").read_text())["runs"]
+    assert report["configured_byzantine"] == [4]
+    assert report["transport"] == "mtls"
+    assert report["replay"]["equal"]
+    assert report["accuracy"] > 0.9
+    assert [run["labels"]["experiment"] for run in alone] == [
+        *(f"device {device} alone" for device in range(4)),
+        "all together",
+    ]
+    assert "| device 3 alone |" in output
+    assert (tmp_path / "comparison" / "curves.png").exists()
+    assert remaining_objects() == []
+
+
+def test_containers_run_a_training_script(tmp_path: Path) -> None:
+    example = shutil.copytree(ROOT / "examples" / "scikit-learn", tmp_path / "example")
+    subprocess.run([sys.executable, "initial.py"], cwd=example, check=True)
+    with (example / "train.py").open("a") as script:
+        script.write("    import humanize\n    open('saved-by-the-script', 'w').close()\n")
+    write_compose(5, False, example / "compose.yaml")
+    file = "--file", example / "compose.yaml"
+    settings = {"BYZANTINE": "4", "PACKAGES": "humanize", **CURRENT}
+    settings |= {"COMLAD_SOURCE": str(ROOT), "COMLAD_IMAGE": f"{IMAGE}-script"}
+
+    try:
+        compose(*file, "build", "setup", **settings)
+        output = compose(*file, "up", "--no-build", **settings)
+        form = "{{.RestartCount}} {{.State.ExitCode}}"
+        ends = {inspect(name, form) for name in ("server", "report", "device-0", "device-4")}
+    finally:
+        compose(*file, "down", "--volumes", **settings)
+
+    summary = summary_in(example / "out" / "run")
+    assert ends == {"0 0"}, output
+    assert (summary["rounds"], summary["transport"]) == (20, "mtls")
+    assert summary["sites"]["metrics"]["accuracy"] > 0.9
+    assert (example / "out" / "run" / "model.safetensors").exists()
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"step": {"learning_rate": 1e200}}, "diverged: the loss"),
+        ({"step": {"learning_rate": 1e308}}, "every round was skipped"),
+    ],
+)
+def test_a_run_that_cannot_resume_fails_the_report_and_restarts_no_server(
+    tmp_path: Path, changes: dict[str, Any], reason: str
+) -> None:
+    file = write_experiment_file(tmp_path, SMALL | {"evaluation": {"every": 1}} | changes)
+    script = """
+        exec 2>&1; mkdir /out; DEVICES=1 ROUNDS=3 cluster setup 1
+        comlad-device --server 127.0.0.1:5757 --device 0 --keys /keys &
+        cluster server; echo "server: $?"
+        cluster report; echo "report: $?"
+    """
+
+    output = run(
+        *("docker", "run", "--rm", "--user=0", f"--volume={file}:/experiment/experiment.toml:ro"),
+        *(SETTINGS["COMLAD_IMAGE"], "sh", "-c", script),
+    )
+
+    for text in (reason, "server: 0", "the run has failed", "report: 1"):
+        assert text in output
+
+
+def test_wrong_settings_fail_once_before_the_cluster_starts(tmp_path: Path) -> None:
+    output = run_demo(tmp_path, 2, ATTACK="alie", ATTACK_PARAMETERS="factor=-2.0")
+
+    _, error = output.splitlines()
+    assert "alie has no key 'factor'" in error
+
+
+def test_a_filter_in_an_image_gives_the_model_of_sign_flip_on_twenty_devices(
+    tmp_path: Path,
+) -> None:
+    image = f"{IMAGE}-flip"
+    build = "docker", "build", "--network=host", f"--build-arg=COMLAD_IMAGE={IMAGE}"
+    run(*build, f"--tag={image}", ROOT / "examples/attacker")
+    compose_file = (ROOT / "deploy/compose/compose.yaml").read_bytes()
+
+    # A robust aggregator can discard the attackers, so that all attacks give the same model.
+    tables = read_toml(ROOT / "deploy/compose/experiment.toml") | {"aggregator": {"kind": "mean"}}
+    (tmp_path / "experiments").mkdir()
+    file = write_experiment_file(tmp_path / "experiments", tables)
+    settings = {"EXPERIMENT": str(file), "DEVICES": "20", "ROUNDS": "5", "ATTACKER_IMAGE": image}
+
+    output = run_demo(tmp_path, **settings, **CURRENT)
+
+    report = report_in(tmp_path)
+    assert report["experiment"]["attack"]["kind"] == "filter"
+    assert [device["accepted"] for device in report["by_device"]] == [5] * 20
+    assert report["model_sha256"] == in_process(tmp_path, "--set=attack={kind='sign-flip'}")
+    assert "not replayed: only the attackers' containers run ATTACKER_IMAGE" in output
+    assert (ROOT / "deploy/compose/compose.yaml").read_bytes() == compose_file
+
+
+def test_runs_the_attack_command_of_an_experiment_after_an_interrupted_demo(tmp_path: Path) -> None:
+    attacker = tmp_path / "attacker"
+    attacker.write_text("#!/bin/sh\nexec comlad-byzantine --attack sign-flip --set factor=-0.3\n")
+    attacker.chmod(0o700)
+    (tmp_path / "experiments").mkdir()
+    changes = {"devices": {"count": 3, "byzantine": 1}, "attack": {"command": ["../attacker"]}}
+    write_experiment_file(tmp_path / "experiments", SMALL | changes)
+    experiment = "experiments/small.toml"
+
+    with started_demo(tmp_path, EXPERIMENT=experiment, ROUNDS="1000000") as interrupted:
+        wait_for_line(interrupted, tmp_path, "the dashboard is at")
+        os.killpg(interrupted.pid, signal.SIGINT)
+        assert interrupted.wait() == 130
+    assert remaining_objects() == []
+    output = run_demo(tmp_path, EXPERIMENT=experiment)
+
+    built_in = "--set=attack={kind='sign-flip', factor=-0.3}"
+    assert report_in(tmp_path)["model_sha256"] == in_process(tmp_path, built_in)
+    assert "not replayed: one process cannot simulate an external attacker" in output
+
+
+@pytest.mark.parametrize(
+    ("lines", "status", "message"),
+    [
+        ('CMD ["cat"]', 1, "LABEL comlad.attack=filter"),
+        ('LABEL comlad.attack=filter\nCMD ["absent"]', 2, "absent is not on its PATH"),
+    ],
+    ids=["no label", "no program"],
+)
+def test_a_broken_attacker_image_fails_with_a_fix(
+    tmp_path: Path, lines: str, status: int, message: str
+) -> None:
+    (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\n{lines}\n")
+    image = f"{IMAGE}-broken"
+    run("docker", "build", f"--tag={image}", tmp_path)
+    tmp_path.chmod(0o755)  # an attacker's user must be able to read the experiment
+    file = write_experiment_file(tmp_path, SMALL | {"devices": {"count": 3, "byzantine": 1}})
+    file.chmod(0o644)
+
+    output = run_demo(tmp_path, status, EXPERIMENT=str(file), ATTACKER_IMAGE=image)
+
+    assert message in output
+
+
+def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path: Path) -> None:
+    settings = {"DEVICES": "4", "BYZANTINE": "0", "ATTACK": "alie", "ROUNDS": str(ROUNDS)}
+    can_crash = os.geteuid() == 0 and "DOCKER_HOST" not in os.environ
+
+    with started_demo(tmp_path, **settings, **CURRENT) as process:
+        wait_for_line(process, tmp_path, f"of {ROUNDS}, loss")
+        wait_for_count(rounds_closed, 100, "round")
+        run("docker", "kill", container("server"))
+        wait_for_line(process, tmp_path, "restarting it from its last checkpoint")
+        if can_crash:
+            kill("device-2")
+            wait_until(lambda: inspect("device-2", "{{.RestartCount}}") == "1", "the restart")
+        wait_for_count(rounds_closed, rounds_closed() + 50, "round")
+        run("docker", "kill", container("report"))
+        run("docker", "kill", container("device-3"))
+        process.wait()
+
+    output = (tmp_path / "log").read_text()
+    assert process.returncode == 0, output
+    assert "device 3 was stopped" in output
+    report = report_in(tmp_path)
+    assert report["experiment"]["attack"]["kind"] == "alie"
+    assert report["rounds"] == ROUNDS
+    assert report["resumed"]
+    assert report["by_device"][3]["missing"] > 0
+    assert report["replay"]["equal"]
+
+
+def kill(service: str) -> None:
+    """Kill a container's process, as the kernel does; after docker kill it is not restarted."""
+    process = int(inspect(service, "{{.State.Pid}}"))
+    # With a remote engine, the PID would belong to a different machine.
+    command = Path(f"/proc/{process}/cmdline").read_bytes()
+    assert b"comlad-device" in command
+    os.kill(process, 9)
+
+
+def container(service: str) -> str:
+    # Polling compose ps would take a whole core away from the cluster.
+    label = "--filter=label=com.docker.compose"
+    project = f"{label}.project={SETTINGS['COMPOSE_PROJECT_NAME']}"
+    return run("docker", "ps", "--all", "--quiet", project, f"{label}.service={service}").strip()
+
+
+def inspect(service: str, form: str) -> str:
+    return run("docker", "inspect", "--format", form, container(service)).strip()
+
+
+def rounds_closed() -> int:
+    script = "wc -l < /results/rounds.jsonl || echo 0"
+    done = subprocess.run(
+        ["docker", "exec", container("server"), "sh", "-c", script],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return int(done.stdout) if done.stdout.strip().isdigit() else 0

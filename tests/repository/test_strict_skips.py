@@ -1,0 +1,43 @@
+"""In CI, a missing tool fails a test instead of skipping it."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+TESTS = """
+import pytest
+
+@pytest.mark.skipif(True, reason="needs a browser")
+def test_marked(): ...
+
+def test_imports():
+    pytest.importorskip("no_such_package")
+
+def test_cpu():
+    pytest.skip("NOT APPLICABLE: a different CPU")
+"""
+
+
+@pytest.mark.parametrize(
+    ("value", "outcomes"),
+    [("1", ["ERROR", "FAILED", "SKIPPED"]), ("", ["SKIPPED", "SKIPPED", "SKIPPED"])],
+    ids=["CI", "developer"],
+)
+def test_only_ci_fails_a_test_whose_tool_is_missing(
+    value: str, outcomes: list[str], tmp_path: Path
+) -> None:
+    file = tmp_path / "test_tools.py"
+    file.write_text(TESTS)
+    options = ["-v", "--disable-plugin-autoload", "-p", "timeout", "-p", "no:cacheprovider"]
+    options += [f"--config-file={ROOT / 'pyproject.toml'}", f"--confcutdir={tmp_path}"]
+    command = [sys.executable, "-m", "pytest", *options, str(file)]
+    variables = os.environ | {"COMLAD_TEST_STRICT": value, "PYTEST_ADDOPTS": ""}
+
+    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+    assert re.findall(r"::test_\w+ .*?(ERROR|FAILED|SKIPPED)", done.stdout) == outcomes
