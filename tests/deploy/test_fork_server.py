@@ -241,7 +241,7 @@ def test_each_device_has_its_own_name_command_line_and_connection(
 def tcp_sockets(process: psutil.Process) -> set[str]:
     """The inodes of a process's TCP sockets. psutil does not look into other network namespaces."""
     directory = Path(f"/proc/{process.pid}")
-    inodes = set()
+    inodes: set[str] = set()
     for table in directory.glob("net/tcp*"):
         inodes.update(line.split()[9] for line in table.read_text().splitlines())
     files = {Path(os.path.realpath(link)).name for link in directory.glob("fd/*")}
