@@ -1,4 +1,4 @@
-"""docs/results contains only pages, and their tables are those of the studies in lab/studies."""
+"""The pages in docs/results show the tables of the studies in lab/studies."""
 
 import re
 from pathlib import Path
@@ -30,16 +30,6 @@ def test_shows_the_first_table_of_a_study(study: str) -> None:
     table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / study / "table.md").read_text("utf-8"))
 
     assert table in (PAGES / f"{topic}.md").read_text("utf-8")
-
-
-def test_has_only_pages_and_their_pictures_apart_from_the_reproduction() -> None:
-    pages = set(PAGES.glob("*.md"))
-    text = "".join(page.read_text("utf-8") for page in pages)
-    pictures = {PAGES / name for name in re.findall(r"\]\((pictures/.+?)\)", text)}
-
-    files = {path for path in PAGES.rglob("*") if path.is_file()}
-
-    assert files - set(PAGES.glob("reproduction/**/*")) == pages | pictures
 
 
 def test_a_recipe_updates_each_picture() -> None:

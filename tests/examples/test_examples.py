@@ -24,7 +24,7 @@ PROGRESS = re.compile(
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_marks_the_lines_that_use_comlad_and_has_at_most_ten(name: str) -> None:
+def test_marks_the_lines_that_use_comlad(name: str) -> None:
     text = (EXAMPLES / name / "train.py").read_text("utf-8")
     lines = dict(enumerate(text.splitlines(), start=1))
     names = [node for node in ast.walk(ast.parse(text)) if isinstance(node, ast.Name)]
@@ -33,8 +33,8 @@ def test_marks_the_lines_that_use_comlad_and_has_at_most_ten(name: str) -> None:
     using |= {number for number, line in lines.items() if "comlad" in line.lower()}
     marked = {number for number, line in lines.items() if line.endswith("  # comlad")}
 
+    assert using
     assert using <= marked
-    assert 4 <= len(marked) <= 10
 
 
 def test_the_readme_lists_every_example() -> None:

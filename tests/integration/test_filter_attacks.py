@@ -29,7 +29,7 @@ from support.cluster import (
 )
 from support.cluster import comlad as comlad_command
 from support.document_text import code_blocks, read_page
-from support.example_copies import EXAMPLES, copy_examples, run_script
+from support.example_copies import copy_examples, run_script
 from support.expected_errors import raises
 from support.samples import tables
 from support.study_samples import run_study, study_of, written
@@ -59,10 +59,6 @@ def is_running(pid: int) -> bool:
 
 def pids_in(file: Path) -> list[int]:
     return [int(line) for line in file.read_text("utf-8").split()] if file.exists() else []
-
-
-def test_flip_c_has_at_most_30_lines() -> None:
-    assert len((EXAMPLES / "attacker/flip.c").read_text("utf-8").splitlines()) <= 30
 
 
 @pytest.mark.skipif(

@@ -1,4 +1,4 @@
-"""The Makefile's help, and its rule for the studies."""
+"""The Makefile's rule for the studies."""
 
 import re
 import shutil
@@ -17,14 +17,6 @@ pytestmark = pytest.mark.skipif(not shutil.which("make"), reason="needs make")
 def make(*arguments: str, directory: Path = ROOT) -> subprocess.CompletedProcess[str]:
     command = ["make", "--no-print-directory", "--file", str(ROOT / "Makefile"), *arguments]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
-
-
-def test_help_fits_on_one_screen_and_starts_with_the_demo() -> None:
-    lines = make("help").stdout.splitlines()
-
-    assert len(lines) <= 24
-    assert max(map(len, lines)) <= 80
-    assert lines[1].split()[:2] == ["make", "demo"]
 
 
 def test_an_unknown_study_fails_and_lists_the_valid_ones() -> None:

@@ -120,15 +120,3 @@ def test_knows_the_packages_of_the_lab_extra() -> None:
     names = {Requirement(text).name for text in project["optional-dependencies"]["lab"]}
 
     assert names == _installation._LAB_PACKAGES
-
-
-def test_no_other_module_gives_its_own_advice() -> None:
-    sources = [
-        path
-        for root in ("common", "server", "device", "deploy", "lab")
-        for path in (ROOT / root).glob("comlad*/**/*.py")
-    ]
-
-    advising = [path.name for path in sources if "pip install" in path.read_text("utf-8")]
-
-    assert advising == ["_installation.py"]

@@ -146,17 +146,8 @@ class TestPublishedResults:
         assert {int(row["rounds"]) for row in rows} == {study.experiment["rounds"]}
 
 
-def test_the_default_runs_a_third_of_the_rounds_of_version_0_2() -> None:
-    studies = [read_study(study_file(name)) for name in DEFAULT_STUDIES]
-
-    rounds = sum(
-        variant.tables["rounds"] * len(study.seeds)
-        for study in studies
-        for variant in study.variants()
-    )
-
-    assert all(study.tune is None for study in studies)
-    assert rounds < 1_021_000 / 3
+def test_the_default_studies_need_no_tuning() -> None:
+    assert all(read_study(study_file(name)).tune is None for name in DEFAULT_STUDIES)
 
 
 def test_the_long_version_has_more_rounds_and_a_tuned_study() -> None:

@@ -1,0 +1,23 @@
+"""The reference page lists exactly the fields of `Summary`, which include the devices' claims."""
+
+import re
+from pathlib import Path
+
+from comlad_server.records import DeviceClaims, Summary
+from comlad_server.records._device_record import Claims
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_the_reference_page_lists_every_field() -> None:
+    page = (ROOT / "docs/reference/result-files.md").read_text("utf-8")
+    section = page.partition("\n## summary.json\n")[2].partition("\n#")[0]
+    first_cells = re.findall(r"^\| (`.*?) \|", section, re.MULTILINE)
+
+    documented = re.findall(r"`(\w+)`", " ".join(first_cells))
+
+    assert sorted(documented) == sorted(Summary.__struct_fields__)
+
+
+def test_the_summary_has_a_field_for_every_claim() -> None:
+    assert set(DeviceClaims.__struct_fields__) == set(Claims.__annotations__)
