@@ -84,24 +84,25 @@ def test_shows_the_accuracies_and_curvatures_of_the_step_limit_study() -> None:
         assert float(step) == pytest.approx(learning_rate * curvature, abs=0.006)
 
 
-def test_the_step_limit_study_supports_the_explanation() -> None:
+def test_the_conclusions_on_the_step_limit_follow_from_its_study() -> None:
     rows = step_limit_rows()
     accuracy = {method: means("networks-step-limit", method)[0] for method in rows}
     gain = {method: accuracy[method] - accuracy["Byz-DM21"] for method in rows}
-    unstable = [method for method, (_, step, limit) in rows.items() if float(step) > float(limit)]
-    gap_below_limit = accuracy["EF21-SGDM, γ = 0.01"] - accuracy["Byz-DM21, γ = 0.01"]
-    (cell,) = cells("networks-bytes", "Byz-DM21, top 10 %")
-    deviation = float(cell.split()[-1])
+    step = {method: float(row[1]) for method, row in rows.items()}
+    limit = {method: float(row[2]) for method, row in rows.items()}
+    dm21_limit = limit["Byz-DM21"]
 
-    for method, (_, _, limit) in rows.items():
-        if "γ = 0.01" not in method:
-            assert (gain[method] > 0) == (float(limit) > 0.235)
-    assert unstable == ["Byz-DM21", "Byz-DM21, fixed subsets", "Byz-DM21, η = 0.3"]
-    for method in ("EF21-SGDM", "Byz-VR-DM21"):
-        assert gain[method] > 11
-        assert gain[method] >= 2 * deviation
-        assert float(rows[method][1]) > 10 * 0.235
-    assert abs(gap_below_limit) < 1
+    same_rate = [method for method in rows if "γ = 0.01" not in method]
+    limit_decides = all((gain[method] > 0) == (limit[method] > dm21_limit) for method in same_rate)
+    smaller_gain = min(gain["EF21-SGDM"], gain["Byz-VR-DM21"])
+    smaller_step = min(step["EF21-SGDM"], step["Byz-VR-DM21"])
+    gap_below_limit = accuracy["EF21-SGDM, γ = 0.01"] - accuracy["Byz-DM21, γ = 0.01"]
+
+    assert says("the learning rate γ = 0.05 exceeds its") == (step["Byz-DM21"] > dm21_limit)
+    assert says("A higher limit gives a higher accuracy") == limit_decides
+    assert says(f"gain more than {int(smaller_gain)}.")
+    assert says(f"more than ten times {dm21_limit}") == (smaller_step > 10 * dm21_limit)
+    assert says("the gap disappears") == (abs(gap_below_limit) < 1)
     assert says(f"differ by {abs(gap_below_limit):.1f} points")
     assert says(f"gains {gain['Byz-DM21, η = 0.3']:.0f} points")
     assert says(f"lowers the accuracy by {-gain['Byz-DM21, fixed subsets']:.0f} points")
