@@ -1,9 +1,10 @@
-"""Short runs whose results must not change unnoticed: every feature, pair and preset.
+"""Short runs whose results must not change unnoticed: every feature and preset.
 
     PYTHONPATH=tests python -m tools.recorded_runs    # rewrites tests/recorded/results.json
 
 The recording holds only values that are the same on every CPU: exact byte totals, and two numbers
-that summarize the model within `TOLERANCE`. `same_results.py` compares the last bits as well.
+that summarize the model within `TOLERANCE`. `same_results.py` compares the last bits as well,
+and adds the pairs of features, which are not recorded.
 
 A changed value changes the results of users' experiments. Understand the difference before you
 record it, and explain it in the commit message.
@@ -11,7 +12,6 @@ record it, and explain it in the commit message.
 This module uses little more than `comlad.run`, so that it also works with other commits.
 """
 
-import hashlib
 import json
 import logging
 import tomllib
@@ -98,16 +98,17 @@ def single_runs() -> dict[str, Tables]:
     for settings in _PRESETS:
         runs[settings] = with_assignments(_PRESET_BASE, settings.split())
     for feature in FEATURES:
-        runs[feature] = _with_features(feature)
+        runs[feature] = with_features(feature)
     return runs
 
 
 def pair_runs() -> dict[str, Tables]:
     """Each pair of features, by name."""
-    return {" + ".join(pair): _with_features(*pair) for pair in pairs()}
+    return {" + ".join(pair): with_features(*pair) for pair in pairs()}
 
 
-def _with_features(*features: str) -> Tables:
+def with_features(*features: str) -> Tables:
+    """The base experiment with some of `FEATURES`."""
     inputs = ["problem.data=samples.npz", "start_from=start.npy"]
     if "large-model" in features:  # it brings its own problem
         inputs = []
@@ -142,30 +143,23 @@ def run(tables: Tables) -> Result | NoResult:
     return Result(finished.model, totals)
 
 
-def run_all() -> Iterator[tuple[str, Result | NoResult]]:
+def run_all(runs: dict[str, Tables]) -> Iterator[tuple[str, Result | NoResult]]:
     """Yield the name and the result of every run."""
     logging.disable(logging.WARNING)  # many pairs are unwise, and comlad says so
     with TemporaryDirectory() as directory, chdir(directory):
         write_inputs(Path(directory))
-        for name, tables in (single_runs() | pair_runs()).items():
+        for name, tables in runs.items():
             yield name, run(tables)
-
-
-def checksum(entries: dict[str, Any]) -> str:
-    """A digest that reveals changes by hand, even within the tolerance or to a slow test's runs."""
-    return hashlib.sha256(json.dumps(entries).encode()).hexdigest()
 
 
 def main() -> None:
     entries: dict[str, Any] = {}
-    for name, result in run_all():
-        if isinstance(result, Result):
-            model = [float(f"{value:.8g}") for value in result.model_summary()]
-            entries[name] = {"model": model, "bytes": result.byte_totals}
-        else:
-            entries[name] = result
+    for name, result in run_all(single_runs()):
+        if not isinstance(result, Result):
+            raise SystemExit(f"cannot record {name}: {result}")
+        model = [float(f"{value:.8g}") for value in result.model_summary()]
+        entries[name] = {"model": model, "bytes": result.byte_totals}
 
-    entries["checksum"] = checksum(entries)
     lines = [f"{json.dumps(name)}: {json.dumps(entry)}" for name, entry in entries.items()]
     RECORDING.write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")
 

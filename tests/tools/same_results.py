@@ -2,8 +2,8 @@
 
     make same-results COMMIT=main
 
-Both versions compute the runs of `recorded_runs.py` on this machine and with the same libraries.
-Their models must agree bit for bit, and their byte totals exactly.
+Both versions compute the runs of `recorded_runs.py` and every pair of features, on this machine
+and with the same libraries. Their models must agree bit for bit, and their byte totals exactly.
 """
 
 import argparse
@@ -70,10 +70,10 @@ def compute_results(packages: Path | None) -> dict[str, str]:
 
 def print_results() -> None:
     import comlad
-    from tools.recorded_runs import run_all
+    from tools.recorded_runs import pair_runs, run_all, single_runs
 
     results = {}
-    for name, result in run_all():
+    for name, result in run_all(single_runs() | pair_runs()):
         if isinstance(result, str):
             results[name] = str(result)
         else:
