@@ -35,6 +35,7 @@ def test_marks_the_lines_that_use_comlad(name: str) -> None:
 
     assert using
     assert using <= marked
+    assert len(marked) <= 10  # as examples/README.md states
 
 
 def test_the_readme_lists_every_example() -> None:

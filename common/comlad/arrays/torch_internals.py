@@ -2,7 +2,7 @@
 
 PyTorch may change these names in any release, and comlad sets no upper bound on its version. Each
 function therefore has a test of the behavior that comlad relies on, and raises ConfigError if the
-installed version lacks a name. A different test keeps such names out of all other modules.
+installed version lacks a name. Keep such names out of all other modules.
 
 Importing this module does not import PyTorch, because scripts without PyTorch load it too.
 """

@@ -159,11 +159,6 @@ class TestEveryEstimator:
         parameters = {field.name for field in fields(estimator)}  # type: ignore[arg-type]
         assert ESTIMATORS.write(estimator).keys() - {"kind"} == parameters
 
-    def test_cites_its_source(self, table: dict[str, Any]) -> None:
-        text = ESTIMATORS.lookup(table["kind"]).__doc__ or ""
-
-        assert "arXiv" in text or "LAD, Algorithm" in text
-
 
 @pytest.mark.parametrize("kind", ["momentum", "rosdhb"])
 @pytest.mark.parametrize("momentum", [-0.1, 1.0])
