@@ -72,6 +72,7 @@ def test_a_device_with_a_wrong_model_is_sent_the_right_one(
 
     expected = run_simulated(with_updates(4), tmp_path / "right", per_process=5)
     assert summary["model_sha256"] == expected["model_sha256"]
+    # One more message has the full model of 1,000 float64 values, and a permutation of 5 bytes.
     assert summary["bytes"]["down"]["payload"] == expected["bytes"]["down"]["payload"] + 8005
 
 

@@ -191,6 +191,7 @@ def test_drops_packets_during_a_cut_and_during_an_outage() -> None:
         assert not is_reachable(network, 1, 0.1)
         assert is_reachable(network, 0)
         up = network.measure().up
+    # Each device has sent two empty UDP packets, whose headers have 20 + 8 bytes.
     assert [(x.sent_bytes, x.delivered_bytes, x.dropped_packets) for x in up] == [(56, 28, 1)] * 2
 
 

@@ -111,6 +111,7 @@ class TestParticipants:
     def test_probability_of_more_is_that_of_a_draw(self) -> None:
         devices = Devices(100, 3, per_round=20)
 
+        # All three attackers are drawn with probability (20 * 19 * 18) / (100 * 99 * 98).
         assert devices.probability_of_more_attackers(2) == pytest.approx(1 / 141.84, rel=1e-4)
         assert devices.probability_of_more_attackers(3) == 0
         assert devices.probability_of_more_attackers(-1) == 1

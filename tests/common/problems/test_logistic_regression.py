@@ -130,6 +130,7 @@ class TestSamples:
     def test_are_standardized_over_the_training_samples(self) -> None:
         rows = train_rows(as_in_paper(unit_rows=False))
 
+        # A fifth of the 569 samples is held out.
         assert rows.shape == (455, 30)
         assert rows.mean(axis=0) == pytest.approx(np.zeros(30), abs=1e-12)
         assert rows.std(axis=0) == pytest.approx(np.ones(30))
@@ -167,6 +168,7 @@ class TestSamples:
 
         labels = np.concatenate([data.train["labels"], data.held_out["labels"]])
 
+        # The dataset has 212 malignant and 357 benign tumors.
         assert [(labels == sign).sum() for sign in (-1, 1)] == [212, 357]
 
     def test_two_subsets_get_one_label_each(self) -> None:

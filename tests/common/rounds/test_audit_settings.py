@@ -53,6 +53,7 @@ def shares(table: Audit, distances: dict[int, float], rounds_left: int = 99) -> 
 def test_draws_half_by_the_squared_distance() -> None:
     found = shares(Audit(1), {0: 0, 1: 0, 2: 1e200, 3: 2e200})
 
+    # The uniform half gives each device 0.125. Devices 2 and 3 share the other half as 1 to 4.
     assert found == pytest.approx([0.125, 0.125, 0.225, 0.525], abs=0.03)
 
 
@@ -74,5 +75,6 @@ def test_needs_the_rounds_of_the_formula() -> None:
     rng = fresh_rng()
     rounds = [rounds_to_exclude_all(10, 3, 0.5, rng) for _ in range(500)]
 
+    # With n devices and b attackers left, catching one takes n / (0.5 b) rounds on average.
     assert expected_rounds(10, 3, 0.5) == pytest.approx(2 * (10 / 3 + 9 / 2 + 8))
     assert sum(rounds) / 500 == pytest.approx(expected_rounds(10, 3, 0.5), rel=0.1)

@@ -40,6 +40,7 @@ def test_counts_shared_bytes_once_for_the_stream() -> None:
 
     byte_count.add_message(DOWN, [(3, 1)], 102, parts=[MessagePart(0, 0, 2)])
 
+    # Slot 0 is device 3, which owns 2 of the 102 bytes. The other 100 are shared.
     assert byte_count.by_device()["down"]["message"] == [0, 0, 0, 2]
     assert byte_count.by_stream() == [
         {

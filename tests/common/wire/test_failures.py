@@ -27,6 +27,7 @@ def test_a_declined_without_a_reason_means_skipped() -> None:
 def test_an_honest_text_of_any_length_fits() -> None:
     failure = Failure(FailureReason.NON_FINITE, "\U0001f600" * 5000 + "\ud800")
 
+    # A text is cut to 200 characters, including the ellipsis.
     assert parse_declined(encode_declined(failure)).text == "\U0001f600" * 199 + "…"
 
 

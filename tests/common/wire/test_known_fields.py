@@ -128,6 +128,7 @@ def test_round_robin_signs_of_the_digits_take_30_bytes_in_each_direction() -> No
 
     counted = rounds_of(prepared)[1].byte_count.totals()
 
+    # A third of the 650 signs fits into 28 bytes, and their scale takes 2. There are five devices.
     assert counted["up"]["payload"] == counted["down"]["payload"] == 5 * 30
 
 

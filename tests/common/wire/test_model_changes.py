@@ -115,6 +115,7 @@ def test_sends_float32_in_half_the_bytes() -> None:
     wide = Broadcast(plan_with(BEFORE, 1), Downlink())
     narrow = Broadcast(plan_with(BEFORE, 1), Downlink("float32"))
 
+    # Each of the 1,000 parameters takes 4 bytes instead of 8.
     assert len(round_to(wide, [4, 1])) - len(round_to(narrow, [4, 1])) == 4000
     assert decoded(round_to(narrow, [4, 1]), 1000).model.tobytes() == BEFORE.tobytes()
 

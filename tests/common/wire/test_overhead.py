@@ -72,6 +72,8 @@ class TestOverhead:
         byte_count.add_retransmitted((0,), 300)
 
         up = overhead(byte_count.totals(), byte_count.framing())["up"]
+        # TCP has 520 measured and 300 claimed bytes, so the packet headers have 886 - 820. The rest
+        # is 520 - 500, minus gRPC's prefix of 5 bytes and a frame header of 9.
         assert byte_count.totals()["up"]["tcp"] == 820
         assert (up["retransmitted"], up["rest"], up["packet_headers"]) == (300, 6, 66)
 
@@ -88,6 +90,8 @@ class TestOverhead:
 
         up = overhead(byte_count.totals(), byte_count.framing())["up"]
         assert up["messages"] == 1
+        # gRPC's prefix is a flag and a 4-byte length. A frame header has 9 bytes (RFC 9113). The
+        # server accepts frames of up to 16,384 bytes, including the prefix.
         assert up["grpc_prefix"] == 5
         assert up["http2_frames"] == 9 * frames
         assert up["grpc_prefix"] + up["http2_frames"] + up["rest"] == 100
@@ -100,6 +104,9 @@ class TestOverhead:
             total.add_tcp((0,), (0, 5_000_100))
             total.add_link((0,), Traffic(0, 5_230_000, 0, 3454))
 
+        # Each of the three messages has a prefix of 5 bytes, and two frames of at most 4 MiB with
+        # headers of 9 bytes. That leaves 77 of its 100 extra TCP bytes. Its packet headers have
+        # 5,230,000 - 5,000,100 bytes.
         assert overhead(total.totals(), total.framing())["down"] == {
             "messages": 3,
             "grpc_prefix": 15,

@@ -245,7 +245,10 @@ def test_decodes_the_format_of_the_proto_file() -> None:
     columns = [column([1, 0], table=TABLE), column([1, 2], [0, 1], offset=-3)]
     copies = {"source": "a", "shift": 1, "is_copied": zlib.compress(bytes([0b1011]))}
 
+    # The columns alternate. The first looks up [-9, 7] in TABLE. The second has planes of low and
+    # high bytes, which give [1, 258] before the offset.
     assert decoded(message({"columns": columns}))["b"].tolist() == [-9, -2, 7, 255]
+    # The set bits 0, 1 and 3 copy the next element of "a", cyclically.
     assert decoded(message(copies | {"columns": [column([5])]}))["b"].tolist() == [20, 30, 5, 10]
 
 

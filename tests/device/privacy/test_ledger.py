@@ -41,6 +41,7 @@ def test_a_restarted_device_spends_exactly_the_rest(file: Path) -> None:
     with raises("invalid-value", "--max-epsilon"):
         spend(file, 3)
 
+    # The whole budget of ε = 8 at δ = 1e-5 corresponds to μ = 1.66603.
     assert json.loads(file.read_text())["mu_squared"] == pytest.approx(1.66603**2, rel=1e-5)
 
 

@@ -329,6 +329,7 @@ def test_has_the_noise_of_the_promise(server: Hostile, monkeypatch: pytest.Monke
         server.run(welcome(privacy=pb.Privacy(epsilon=2, delta=1e-5, clip=0.25)), [round_of(0)], 8)
 
     assert np.linalg.norm(server.vectors[0][0]) <= 0.25
+    # ε = 2 at δ = 1e-5 corresponds to μ = 0.50155. The noise is proportional to clip / μ.
     assert server.vectors[1] - server.vectors[0] == pytest.approx(0.25 * 2 / 0.50155 / 10, rel=1e-5)
 
 

@@ -20,6 +20,7 @@ def times_of(table: dict[str, Any], devices: int = 10) -> TransferTimes:
 def test_adds_packet_headers_and_latency() -> None:
     times = times_of({"profile": "lte"})
 
+    # The transfer takes 1 s, plus half of the profile's round-trip time of 70 ms.
     assert times.download(SIZE) == pytest.approx(1.035)
     assert times.round(SIZE, 2 * SIZE) == pytest.approx(3.07)
 

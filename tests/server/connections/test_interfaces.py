@@ -167,6 +167,7 @@ class TestPacketsThatTheInterfaceMisses:
             interface, sent=10_000, segments_sent=10, **uploaded(10_000, 10)
         )
 
+        # Ten segments have 10 * 66 bytes of headers.
         assert traffic == Traffic(10_660, 10_660, 10, 10)
 
     @pytest.mark.parametrize(("name", "header"), [("eth0", 66), ("wg0", 52), ("fd00::1", 86)])
@@ -177,16 +178,19 @@ class TestPacketsThatTheInterfaceMisses:
 
         traffic = Wire(counters, name).count(interface, sent=10_000, segments_sent=10)
 
+        # TCP with timestamps has 32 bytes, IPv4 20, IPv6 40, and Ethernet 14. wg0 has no Ethernet.
         assert traffic == Traffic(0, 10_000 + 10 * header, 0, 10)
 
     def test_keeps_the_tcp_options_that_only_the_interface_saw(self, counters: Counters) -> None:
         traffic = Wire(counters).count(Traffic(10_078, 0, 1, 0), **uploaded(10_000, 10))
 
+        # Ten headers of 66 bytes, plus the 78 - 66 bytes of options.
         assert traffic == Traffic(10_672, 0, 10, 0)
 
     def test_splits_a_large_packet_that_tcp_counts_as_one_segment(self, counters: Counters) -> None:
         traffic = Wire(counters).count(Traffic(9_566, 0, 1, 0), **uploaded(9_500, 1))
 
+        # 9,500 bytes need ten segments, each with a header of 66 bytes.
         assert traffic == Traffic(10_160, 0, 10, 0)
 
     def test_counts_a_lost_packet(self, counters: Counters) -> None:
@@ -194,6 +198,7 @@ class TestPacketsThatTheInterfaceMisses:
 
         traffic = Wire(counters).count(interface, claimed=1000, **uploaded(10_000, 10))
 
+        # Ten received packets and the lost packet have 1,066 bytes each.
         assert traffic == Traffic(11_726, 0, 11, 0)
 
     def test_counts_a_lost_packet_and_the_sack_options(self, counters: Counters) -> None:

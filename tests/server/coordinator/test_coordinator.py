@@ -60,6 +60,7 @@ class TestParticipants:
             driver.handle(event)
 
         assert driver.proceeds_at(100) == (1 if opens else math.inf)
+        # The first round ends at 1 s, and the notice is repeated after a minute.
         assert driver.times(events.Waiting) == ([] if opens else [1, 61])
 
     def test_stop_the_run_if_bans_have_left_too_few(self) -> None:
@@ -354,6 +355,7 @@ def test_a_restored_exchange_keeps_its_progress() -> None:
     driver.restart()
 
     after = driver.coordinator.owed[(4,)]
+    # The device left after 20 s of work, and gets as much time again to reconnect.
     assert after.reconnect_deadline == before.reconnect_deadline == 40
     assert (after.progress.working_at, after.progress.transferred_at) == (20, 20)
     for median_s in (0, math.inf):
@@ -367,6 +369,7 @@ def test_keeps_the_last_time_for_an_event_without_one() -> None:
 
     driver.coordinator.handle(events.Tick())
 
+    # The round opened at 3 s, and its deadline is 5 s.
     assert driver.coordinator.next_wakeup() == 8
 
 

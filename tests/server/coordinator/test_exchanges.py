@@ -37,6 +37,7 @@ def test_credits_the_growth_of_a_byte_count(
 ) -> None:
     progress = measured(*byte_counts, sharing_count=sharing_count)
 
+    # The timeout starts at 60 s. Every 100 new bytes add `sharing_count` seconds.
     assert progress.times_out_at(math.inf) == pytest.approx(expires_at)
     assert progress.transferred_at == transferred_at
 
@@ -44,6 +45,7 @@ def test_credits_the_growth_of_a_byte_count(
 def test_credits_no_more_bytes_than_the_exchange_needs() -> None:
     progress = measured(0, 200, 400, 600, max_bytes=300)
 
+    # 300 bytes add 3 s to the initial 60 s. The third measurement, at 52 s, reaches that limit.
     assert (progress.times_out_at(math.inf), progress.transferred_at) == (63, 52)
 
 
@@ -54,4 +56,5 @@ def test_credits_computation_up_to_ten_times_the_median(median_s: float, expires
     progress.credit_computation(20.0)
     progress.credit_computation(50.0)
 
+    # The last claim adds 50 s to the initial 60 s, but at most ten times the median.
     assert progress.times_out_at(median_s) == expires_at

@@ -100,6 +100,8 @@ def test_awaits_a_long_download_unless_the_wait_has_an_explicit_limit() -> None:
 def test_an_endless_download_counts_only_up_to_twice_the_model() -> None:
     trickle = download(4, rate=1000, size=500_000)
 
+    # Twice the model takes 1,000 s. Then a device may be silent for 60 s, or work for 600 s if f is
+    # 0.
     assert Delivery().seconds(OTHERS, trickle) == 1000 + 60
     assert Delivery(tolerate=0).seconds(OTHERS, trickle, work(4)) == 1000 + 600
 
@@ -108,16 +110,19 @@ def test_a_long_download_survives_a_disconnect() -> None:
     def until_100(now: int) -> Iterable[events.Event]:
         return download(4, rate=10**6, size=10**9)(now) if now <= 100 else ()
 
+    # After a download of 100 s, only the limit of 60 s of silence ends the wait.
     assert Delivery().seconds(OTHERS, until_100, at(100, events.Left((4,)))) == 100 + 60
 
 
 def test_limits_claimed_computation_to_ten_times_the_median() -> None:
+    # A device may be silent for 60 s, and the median time to confirm is 2 s.
     assert Delivery().seconds(OTHERS, work(4)) == 60 + 10 * 2
 
 
 def test_attackers_do_not_set_the_median_if_only_they_want_the_model() -> None:
     delivery = Delivery(wanting=[3, 4], tolerate=2)
 
+    # Without a trusted median, computation adds nothing to the 60 s of silence.
     assert delivery.seconds(work(3, 4), confirm(50, 3)) == 60
 
 
@@ -127,6 +132,7 @@ def test_waits_if_most_devices_evaluate_slowly() -> None:
 
 @pytest.mark.parametrize("devices", [{"tolerate": 0}, {"always_await": [4]}])
 def test_awaits_a_trusted_device_while_it_works(devices: dict[str, Any]) -> None:
+    # Without final_wait_s, the longest wait is 600 s.
     assert Delivery(wait_budget=1.0, **devices).seconds(OTHERS, work(4)) == 600
     assert Delivery(final_wait_s=200.0, **devices).seconds(OTHERS, work(4)) == 200
 
@@ -136,6 +142,7 @@ def test_keeps_to_the_waiting_budget() -> None:
 
 
 def test_awaits_a_disconnected_device_briefly() -> None:
+    # A device has 5 s to reconnect.
     assert Delivery().seconds(OTHERS, at(10, events.Left((4,)))) == 15
 
 
@@ -143,6 +150,7 @@ def test_joining_again_gives_no_more_time() -> None:
     def rejoin(_: int) -> list[events.Event]:
         return [events.Left((4,)), events.Joined((4,), wants_model=True)]
 
+    # The 60 s of silence count from the start of the wait. The other devices confirm at 2 s.
     assert Delivery().seconds(OTHERS, rejoin) == 60
     assert Delivery().seconds(OTHERS, confirm(1, 4), rejoin) == 2
 
@@ -159,6 +167,7 @@ def test_attackers_cannot_take_turns() -> None:
 def test_asks_for_a_tick_after_each_change(event: events.Event) -> None:
     coordinator = Delivery().coordinator
     coordinator.handle(events.Tick(), 0.0)
+    # The next notice about the awaited devices is due after 30 s.
     assert coordinator.next_wakeup() == 30
 
     coordinator.handle(event, 7.0)
@@ -183,6 +192,7 @@ def test_names_the_awaited_devices_every_30_seconds() -> None:
 
 
 def test_awaits_a_dismissed_device_briefly() -> None:
+    # A device has 5 s to reconnect.
     assert Delivery().seconds(OTHERS, at(10, events.Dismissed([4]))) == 15
 
 
@@ -241,6 +251,7 @@ def test_gives_a_straggler_time_to_finish_its_last_round(round_s: float, others_
     while driver.wait(10) is None:
         driver.handle(events.Working((4,)))
 
+    # The straggler gets 60 s of silence, plus ten times the larger of round_s and others_s.
     assert driver.now == round_s + 60 + 10 * 4
 
 
@@ -251,6 +262,7 @@ def test_starts_the_time_for_a_return_with_the_wait() -> None:
 
     publish(driver, others_s=1)
 
+    # The 5 s to reconnect start at 100 s.
     assert driver.proceeds_at() == 105
 
 
@@ -259,6 +271,7 @@ def test_adds_the_time_of_the_others_to_the_budget_of_the_run() -> None:
 
     publish(driver, others_s=2)
 
+    # The others need 10 + 2 s. The budget is the initial 1 s, plus that time again.
     assert driver.proceeds_at() == 12 + 1 + 12
 
 

@@ -105,6 +105,7 @@ class TestDefaultDeadline:
             else:
                 driver.reply(device)
 
+        # The replies arrive after 10, 20, 30 and 40 s, so the median of the five devices is 30 s.
         assert driver.work(0, 1000, computes=True) == 10 * 30 + SILENCE_S
 
     def test_limits_a_computation_if_the_others_have_left(self) -> None:
@@ -175,6 +176,7 @@ class TestDefaultDeadline:
         driver.work(0, 70, computes=True)
         driver.handle(events.Dismissed([8]))
 
+        # After the deadline, the timeouts are recomputed at most once per second.
         assert driver.proceeds_at() == 71
 
     def test_does_not_await_an_overdue_device_again_until_it_replies(self) -> None:
@@ -200,6 +202,7 @@ class TestWithoutToleratedAttackers:
         driver.now = 7
 
         assert driver.play([3600, 1, 1, 1, 1]) == 3600
+        # A long round is reported every 30 s. Device 0 needs 3,599 s more than the others' 1 s.
         assert driver.actions(events.StillWaiting)[:2] == [
             events.StillWaiting(0, [0], 30),
             events.StillWaiting(0, [0], 60),
@@ -348,6 +351,7 @@ class TestTooFewReplies:
         driver.reply(2)
 
         assert not any(exchange.has_timed_out for exchange in driver.coordinator.owed.values())
+        # The round had too few replies at the default deadline of 60 s, and got another 60 s.
         assert driver.proceeds_at() == 120
 
     @pytest.mark.parametrize(
@@ -468,6 +472,7 @@ class TestTooFewReplies:
         driver.rejoin(2)
         driver.error()
 
+        # The deadline of 5 s starts again at 2 s.
         assert driver.now == 7
 
 
@@ -568,5 +573,6 @@ def test_attackers_cannot_train_alone_while_the_honest_host_is_offline() -> None
     driver.join(*range(3, 10))
     driver.reply(*range(3, 10))
 
+    # The first round took 1 s, and the outage 300 s.
     assert driver.proceeds_at() == 301
     assert driver.close() == Tally(tuple(range(10)), f=3)

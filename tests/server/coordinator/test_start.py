@@ -58,6 +58,7 @@ class TestFirstStart:
         driver.wait(1)
         driver.join(2)
 
+        # The quorum must last for 10 s, and is restored at 9 s. The notice is from 10 s.
         assert driver.proceeds_at() == 19
         assert advice(driver) == "the run starts in at most 9 s"
 
@@ -100,6 +101,7 @@ class TestResume:
         driver = Driver(7, tolerate=2, connected=range(5), was_absent={6})
         driver.handle(events.Revoked(6, "revoked"))
 
+        # Device 5 is still missing, so the resumed run waits for 60 s.
         assert driver.proceeds_at() == 60
 
     def test_cannot_be_postponed_by_an_attacker_that_comes_and_goes(self) -> None:
@@ -110,6 +112,7 @@ class TestResume:
             else:
                 driver.join(5)
 
+        # A resumed run starts once all but f of its devices have been connected for 60 s.
         assert driver.now == 60
 
     def test_names_the_setting_that_ends_the_wait(self) -> None:

@@ -16,6 +16,7 @@ class TestGracePeriod:
         driver = Driver(tolerate=1, grace=2.0)
         assert not driver.coordinator.grace_is_known
 
+        # The median is 3 s.
         assert driver.play([1, 2, 3, 5, 50]) == 6
         assert driver.coordinator.grace_is_known
         assert driver.cohort.missing == {4}
@@ -27,12 +28,14 @@ class TestGracePeriod:
         driver = Driver(tolerate=1, grace=2.0)
         driver.play([3] * 5)
 
+        # The second round opens at 3 s, and lasts twice the median of 3 s.
         assert driver.open().coordinator.fixed_end == 9
 
     def test_is_fixed_during_a_round_and_follows_the_devices_afterward(self) -> None:
         driver = Driver(tolerate=1, grace=2.0)
         driver.play([10] * 5)
 
+        # The previous round's median sets the grace period: first 2 * 10 s, then 2 * 1 s.
         assert driver.play([1, 1, 1, 1, 19]) == 19
         assert driver.play([1, 1, 1, 1, 19]) == 2
 
@@ -74,6 +77,7 @@ class TestExcuses:
         while driver.now < 520:
             driver.play([math.inf, 1, 1, 1, 1])
 
+        # Each gap is an excuse of 2, 4, ..., 128, 128 s, plus the deadline of 2 s.
         assert driver.times(events.DeadlineMissed) == [2, 6, 12, 22, 40, 74, 140, 270, 400]
 
     def test_apply_to_a_device_that_joins_again(self) -> None:
@@ -127,6 +131,7 @@ class TestWaitingBudget:
         for _ in range(20):
             driver.play([50, 50, 2, 2, 2, 2, 2])
 
+        # The others need 20 * 2 s in total, and the budget starts at 1 s.
         assert driver.now == 40 + budget * 40 + 1
 
     def test_is_charged_to_a_device_that_joins_at_the_last_moment(self) -> None:
@@ -141,6 +146,7 @@ class TestWaitingBudget:
             driver.proceeds_at()
             driver.close()
 
+        # The others need 20 s. The budget allows that time again, plus the initial 1 s.
         assert driver.now == 20 + 20 + 1
         assert driver.actions(events.Delayed)[0].devices == [4]
 
@@ -156,6 +162,7 @@ class TestWaitingBudget:
             driver.proceeds_at()
             driver.close()
 
+        # The others need 20 s. The budget allows that time again, plus the initial 1 s.
         assert driver.now == 20 + 20 + 1
 
     def test_is_saved_up_in_fast_rounds(self) -> None:
@@ -164,9 +171,11 @@ class TestWaitingBudget:
             driver.play([2] * 5)
 
         assert driver.play([20, 2, 2, 2, 2]) == 20
+        # Twelve rounds give a budget of 1 + 12 * 2 s, of which the previous round has used 18 s.
         assert driver.play([20, 2, 2, 2, 2]) == 2 + 7
 
     def test_gives_up_on_at_most_f_devices(self) -> None:
+        # The round awaits the second slowest device, and then spends the initial budget of 1 s.
         assert Driver(tolerate=1, wait_budget=0.0).play([50, 40, 1, 1, 1]) == 41
 
     def test_is_the_fixed_end_of_the_round(self) -> None:
@@ -192,6 +201,7 @@ class TestDelayReports:
 
         driver.proceeds_at()
 
+        # Device 6 is awaited until its 60 s of silence are over.
         assert driver.actions(events.Delayed) == [events.Delayed([6], seconds=60, others_s=0)]
 
     def test_name_a_slow_device_whenever_its_delay_has_doubled(self) -> None:
@@ -199,6 +209,7 @@ class TestDelayReports:
         for _ in range(9):
             driver.play([1, 1, 6, 1, 1])
 
+        # Each round adds a delay of 5 s to the others' 1 s. Reports start at a delay of 10 s.
         assert driver.actions(events.Delayed) == [
             events.Delayed([2], seconds=10, others_s=2),
             events.Delayed([2], seconds=20, others_s=4),
@@ -218,6 +229,7 @@ class TestDelayReports:
 
         driver.play([math.inf, 1, 1, 1, 1])
 
+        # The round closes after 60 s of silence, of which the others needed 1 s.
         assert driver.actions(events.Delayed) == [events.Delayed([0], seconds=59, others_s=1)]
 
     @pytest.mark.parametrize(("slow_s", "others_s"), [(10.5, 1), (39, 20)])

@@ -47,6 +47,7 @@ class TestF:
 
     def test_is_not_lowered_by_missing_devices(self) -> None:
         assert replied(ten(), 9).tally().f == 3
+        # With f = 3, Multi-Krum needs 2f + 3 = 9 replies.
         assert "8 of 10 devices replied" in str(shortfall(replied(ten(), 8)))
 
     def test_is_lowered_by_every_missing_device_on_request(self) -> None:
@@ -55,14 +56,17 @@ class TestF:
         assert [tally.f for tally in tallies] == [3, 2, 1, 0, 0]
 
     def test_is_lowered_only_once_by_a_rejected_or_banned_device_on_request(self) -> None:
+        # f = 3, minus one rejected and one missing device.
         assert replied(ten(missing="fault"), 8, 1).tally().f == 1
 
         driver = ten(missing="fault")
         driver.handle(events.Banned(0, "failed an audit", 0))
+        # f = 3, minus one banned and one missing device.
         assert replied(driver, 8).tally().f == 1
 
     def test_is_not_lowered_by_devices_that_were_not_drawn(self) -> None:
         assert replied(ten(missing="fault", per_round=9), 9).tally().f == 3
+        # f = 3, minus the rejected and the missing device among the nine that were drawn.
         assert replied(ten(missing="fault", per_round=9), 7, 1).tally().f == 1
 
     def test_is_lowered_once_by_every_excluded_device(self) -> None:
@@ -71,6 +75,7 @@ class TestF:
         driver.handle(events.Revoked(0, "revoked"))
         driver.handle(events.Revoked(1, "revoked"))
 
+        # f = 3, minus devices 0 and 1.
         assert replied(driver, 8).close() == Tally(tuple(range(2, 10)), 1)
 
     def test_is_lowered_by_excluded_devices_that_were_not_drawn(self) -> None:
@@ -78,10 +83,12 @@ class TestF:
         driver.handle(events.Banned(4, "failed an audit", 0))
         driver.round = 1
 
+        # f = 3, minus the banned device.
         assert replied(driver, 9).tally().f == 2
         assert not driver.cohort.rejected
 
     def test_refers_to_the_participants_of_a_round(self) -> None:
+        # A minority of five participants has at most two devices.
         assert replied(Driver(10, tolerate=3, per_round=5), 5).tally().f == 2
         assert replied(Driver(10, tolerate=3, per_round=5), 4, 1).tally().f == 1
 
@@ -209,6 +216,7 @@ class TestCachedUpdates:
         driver = self.opened(cached=range(7))
         driver.reply(0, 1)
 
+        # The default quorum of an asynchronous run is f + 1.
         assert "the quorum is 3" in str(shortfall(driver))
 
     def test_must_have_an_honest_majority(self) -> None:
@@ -232,6 +240,7 @@ class TestCachedUpdates:
         driver.reply(0, 1, 2)
         driver.reject(3)
 
+        # Device 3 is known to be faulty, so one of the two attackers remains.
         assert driver.close() == Tally((0, 1, 2, 4, 5, 6), f=1)
 
     @pytest.mark.parametrize(("replying", "f"), [((0, 1, 2), 1), ((0, 1, 6), 2)])
@@ -252,6 +261,7 @@ class TestCachedUpdates:
         driver = self.opened(range(cached), distrusted, missing="fault")
         driver.reply(0, 1, 2)
 
+        # f = 2, minus the devices without a cached update. A distrusted device counts only once.
         assert driver.tally().f == f
 
 
@@ -283,6 +293,7 @@ class TestWeights:
 
         assert weighting is not None
         assert weighting.weights == dict(enumerate(SAMPLES))
+        # With weights, f is the largest weight that the one attacker can have.
         assert f_and_weights(replied(driver, 5)) == (30, [*SAMPLES])
 
     def test_of_an_accepted_update_cannot_be_changed(self) -> None:
@@ -314,9 +325,11 @@ class TestWeights:
         assert f_and_weights(replied(weighted(), 3)) == (30, [30, 25, 20])
 
     def test_of_a_missing_device_lower_f_on_request(self) -> None:
+        # f = 30 - 15 - 10: the largest weight, minus the weights of the missing devices.
         assert f_and_weights(replied(weighted(missing="fault"), 3)) == (5, [30, 25, 20])
 
     def test_of_a_rejected_device_lower_f(self) -> None:
+        # f = 30 - 10: the largest weight, minus the weight of the rejected device.
         assert f_and_weights(replied(weighted(), 4, 1)) == (20, [30, 25, 20, 15])
 
     @pytest.mark.parametrize(("accepted", "f"), [(4, 20), (5, 30)])
@@ -324,6 +337,7 @@ class TestWeights:
         driver = weighted(max_staleness=2).open(distrusted=[4])
         driver.reply(*range(accepted))
 
+        # f = 30 - 10 until device 4, whose weight is 10, has an accepted reply again.
         assert driver.tally().f == f
 
     def test_leave_no_attacker_after_a_ban(self) -> None:
@@ -353,6 +367,7 @@ class TestWeights:
     def test_refer_to_the_participants_of_a_round(self) -> None:
         driver = weighted((10, 10, 10, 10, 25), per_round=3, connected=[0, 1, 2])
 
+        # The device with 25 samples was not drawn, so the attacker has at most 10.
         assert f_and_weights(replied(driver, 3)) == (10, [10, 10, 10])
 
     def test_of_an_unlucky_draw_skip_the_round_at_once(self) -> None:
@@ -366,6 +381,7 @@ class TestWeights:
     def test_need_an_honest_majority(self, aggregator: str, last: int, is_enough: bool) -> None:
         driver = replied(weighted((30, 20, last, 25, 25), aggregator=aggregator), 3)
 
+        # The honest weight 20 + last must exceed the attacker's 30.
         assert (shortfall(driver) is None) == is_enough
 
     def test_must_suffice_for_the_aggregator(self) -> None:

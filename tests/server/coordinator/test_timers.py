@@ -10,6 +10,7 @@ class TestProgressTimer:
 
         timer.advance(300, now=20.0)
 
+        # At 100 bytes per second, 300 bytes add 3 s.
         assert timer.expires_at == 68
 
     def test_saves_up_no_time(self) -> None:
@@ -17,12 +18,14 @@ class TestProgressTimer:
 
         timer.advance(10**9, now=20.0)
 
+        # The timer never expires more than 60 s from now.
         assert timer.expires_at == 80
 
     def test_is_revived_only_by_bytes_with_a_start_time(self) -> None:
         timer = ProgressTimer(now=0.0, silence_s=60.0, min_rate=100.0)
 
         timer.advance(500, now=100.0)
+        # 500 bytes add 5 s: here to the old expiry at 60 s, and below to their start at 99 s.
         assert timer.expires_at == 65
 
         timer.advance(500, now=100.0, since=99.0)

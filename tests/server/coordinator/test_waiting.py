@@ -169,6 +169,7 @@ def test_the_final_model_does_not_wait_for_a_revoked_device() -> None:
 
     driver.handle(events.Revoked(2, "stolen"))
 
+    # Only the 5 s that any device has to reconnect remain.
     assert driver.proceeds_at() == 5
 
 

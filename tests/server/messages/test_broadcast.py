@@ -191,6 +191,7 @@ class TestCountedBytes:
         broadcast.count_simulated([(3,)], {}, counted)
 
         assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
+        # The model has 10 float64 values, and the permutation 300 entries of 2 bytes.
         assert counted.by_device()["down"]["payload"][3] == 680
         assert counted.by_stream() == []
 
@@ -203,8 +204,10 @@ class TestCountedBytes:
         broadcast.count_simulated([devices], {}, counted)
 
         own = counted.by_device()["down"]["message"]
+        # A task is a varint, which has 7 bits per byte.
         assert [own[device] for device in devices] == [1, 1, 2, 3]
         shared = len(round_to(broadcast, devices)) - 7
+        # The model has 10 float64 values, and the permutation 20,000 entries of 2 bytes.
         assert counted.by_stream()[0]["down"] == {"payload": 80 + 40_000, "message": shared}
 
     def test_of_last_accepted_replies_belong_to_each_device(self) -> None:

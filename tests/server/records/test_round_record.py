@@ -115,6 +115,8 @@ class TestSummary:
 
         assert summary["streams"] == [stream | {"up": {"message": 20}}]
         keys = ("grpc_prefix", "http2_frames", "rest", "packets", "packet_headers")
+        # Two rounds have 2 prefixes of 5 bytes, and 4 frame headers of 9 bytes. With five devices,
+        # the rest is 10 * (12 - 2) - 10 - 36, and the packet headers are 10 * (32 - 12).
         assert [summary["overhead"]["up"][key] for key in keys] == [10, 36, 54, 6, 200]
 
     def test_has_the_size_of_estimator_states(self) -> None:

@@ -188,6 +188,7 @@ def test_count_as_payload_in_both_directions() -> None:
     ours, theirs = (run(Simulation(each))[1].bytes for each in (buffered(), plain()))
 
     for direction in ("up", "down"):
+        # Each of the seven devices transfers B float64 values.
         assert ours[direction]["payload"] - theirs[direction]["payload"] == 7 * 8 * B
 
 

@@ -63,6 +63,7 @@ def test_steps_along_the_aggregate() -> None:
     state, outcome = close_with(prepared, first_plan(prepared), before, payloads)
 
     assert state.round == 1
+    # The mean of 1, ..., 5 is 3, and 10 - 0.5 * 3 = 8.5.
     assert state.model.tolist() == [8.5] * 6
     assert outcome == Outcome()
 

@@ -244,4 +244,5 @@ def test_keeps_the_open_file_limit_if_raising_it_is_forbidden(
     monkeypatch.setattr(resource, "getrlimit", lambda _: (1024, 4096))
     monkeypatch.setattr(resource, "setrlimit", Mock(side_effect=error))
 
+    # 128 of the 1,024 files are reserved, and a connection needs two.
     assert connection_limit(small()) == 448

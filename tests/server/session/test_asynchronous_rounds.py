@@ -122,6 +122,7 @@ def test_a_cached_update_expires_after_max_staleness_rounds() -> None:
 
     found = records(Simulation(experiment(ASYNCHRONOUS, "rounds=7"), arrivals=source))
 
+    # Device 0 replies only in round 0, and max_staleness is 4. It stays busy with round 1.
     assert [each.staleness.get(0) for each in found] == [0, 1, 2, 3, 4, None, None]
     assert [each.round for each in found if 0 in each.participation.sent] == [0, 1]
     assert [each.round for each in found if 0 in each.participation.missing] == [5, 6]

@@ -110,6 +110,7 @@ def test_is_called_in_the_documented_order() -> None:
 def test_can_change_the_plan() -> None:
     simulation, _ = start()
 
+    # The test's hook sets this ID.
     assert simulation.run_round().opened.plan.plan_id == 7
 
 

@@ -140,6 +140,7 @@ def test_evaluates_the_model_only_when_that_is_due() -> None:
     summary, records = run(small("rounds=8", "evaluation.every=3"))
 
     lines = [record.to_json() for record in records]
+    # Every third round and the last round are evaluated. Rounds count from 0.
     assert [line["round"] for line in lines if "loss" in line] == [2, 5, 7]
     assert summary["loss"] == everything["loss"]
 

@@ -136,6 +136,7 @@ def test_refuses_impossible_parameters(parameters: dict[str, float], key: str) -
 
 
 def test_has_a_kappa_only_if_exact() -> None:
+    # κ = 4(1 + f/(n - 2f))² = 4 * (4/3)².
     assert GeometricMedian().kappa(100, 20) == pytest.approx(64 / 9)
     assert GeometricMedian(iterations=3).kappa(100, 20) == np.inf
     assert GeometricMedian(smoothing=0.1).kappa(100, 20) == np.inf

@@ -103,6 +103,7 @@ def test_refuses_to_select_none() -> None:
 def test_has_the_kappa_of_the_paper() -> None:
     assert Krum("n-f-1").kappa(100, 20) == pytest.approx(8.0)
     assert Krum("n-f-1").kappa(100, 35) == pytest.approx(13.0)
+    # κ = 6(n - f)/(m + 1 - f), with m = n - f - 2 = 78 neighbors.
     assert Krum().kappa(100, 20) == pytest.approx(480 / 59)
     assert MultiKrum("n-f-1").kappa(100, 20) == pytest.approx(8.0)
     assert MultiKrum("n-f-1", select=81).kappa(100, 20) == np.inf

@@ -135,6 +135,7 @@ def test_has_no_limit_of_f_if_not_exact() -> None:
 
 def test_has_the_lesser_of_two_proven_kappas() -> None:
     assert MDA().kappa(10, 1) == pytest.approx(8 / 9)
+    # κ = f/(n - 2f) * (1 + √(n - f))².
     assert MDA().kappa(100, 35) == pytest.approx(35 / 30 * (1 + 65**0.5) ** 2)
     assert MDA(exact=False).kappa(10, 1) == pytest.approx(2)
     assert MDA(exact=False).kappa(100, 35) == pytest.approx(35 / 30 * (2 + 65**0.5) ** 2)

@@ -32,6 +32,7 @@ def test_does_not_overflow_at_the_largest_floats() -> None:
 
 
 def test_has_the_kappa_of_allouah_et_al() -> None:
+    # κ = 4(1 + f/(n - 2f))² = 4 * (4/3)².
     assert Median().kappa(100, 20) == pytest.approx(64 / 9)
     assert Median().kappa(100, 30) == 12.25
     assert Median().kappa(4, 2) == float("inf")

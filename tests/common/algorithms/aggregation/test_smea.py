@@ -98,5 +98,6 @@ def test_names_the_largest_possible_f(n: int, most: int) -> None:
 
 
 def test_has_a_kappa() -> None:
+    # κ = 4f/(n - 2f).
     assert SMEA().kappa(100, 2) == pytest.approx(8 / 96)
     assert SMEA().kappa(4, 2) == np.inf

@@ -75,6 +75,7 @@ def test_refuses_an_impossible_trim(trim: float) -> None:
 
 def test_has_the_kappa_of_allouah_et_al() -> None:
     assert TrimmedMean().kappa(100, 20) == pytest.approx(8 / 3)
+    # κ = 6ρ(1 + ρ), with ρ = f/(n - 2f) = 0.75.
     assert TrimmedMean(30).kappa(100, 30) == TrimmedMean(0.3).kappa(100, 30) == 7.875
 
 

@@ -42,6 +42,7 @@ class TestMaximise:
             tried.append(x)
             return x
 
+        # The step starts at 10, and doubles after each improvement.
         assert maximize(rising, 6) == 310
         assert tried == [0, 10, 30, 70, 150, 310]
 

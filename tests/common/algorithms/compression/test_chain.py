@@ -148,6 +148,7 @@ class TestTheory:
     def test_adds_the_bits_of_indices_and_values(self) -> None:
         indices = RandomSparsification(30).index_bits(100)
 
+        # QSGD sends a norm of 64 bits, and 3 bits for the sign and level of each value.
         assert Chain(RandomSparsification(30), Qsgd(3)).payload_bits(100) == pytest.approx(
             indices + 64 + 30 * 3
         )

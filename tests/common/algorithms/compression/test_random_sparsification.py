@@ -94,6 +94,8 @@ class TestTheory:
         assert ((sent - signs) ** 2).sum() == pytest.approx((8 / keep - 1) * 8)
 
     def test_delta_and_bits_of_figure_6(self) -> None:
+        # δ = 100/30 - 1. The values take 30 * 64 = 1,920 bits, and the indices log2 C(100, 30) =
+        # 84.6.
         assert RandomSparsification(30).delta(100) == pytest.approx(2.333, abs=5e-4)
         assert RandomSparsification(30, dtype="float64").payload_bits(100) == pytest.approx(
             2004.6, abs=0.1

@@ -24,6 +24,7 @@ def test_parses_a_rate(text: str, bits: float) -> None:
 
 
 def test_adds_headers_to_every_packet() -> None:
+    # A packet carries up to 1,448 bytes, plus 52 bytes of IP and TCP headers.
     assert [packet_bytes(size) for size in (0, 1, 1448, 1449)] == [0, 53, 1500, 1553]
 
 

@@ -24,6 +24,7 @@ def classes_by_subset(subsets: int, split: SplitKind, seed: int = 0) -> list[np.
 def test_holds_out_a_fifth_of_the_digits() -> None:
     data = SampleData().load(10, 0)
 
+    # A fifth of the 1,797 digits is held out.
     assert len(data.train["labels"]) == 1438
     assert len(data.held_out["labels"]) == 359
     assert data.train["features"].shape == (1438, 8, 8)

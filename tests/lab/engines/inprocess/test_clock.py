@@ -95,6 +95,7 @@ def test_a_finished_upload_leaves_its_share_to_the_others() -> None:
 def test_pauses_transfers_during_an_outage(table: str) -> None:
     found = run("network.compute_s=1", f"{table}.outages=[{{from_s=1.5, for_s=20}}]")
 
+    # The second reply is ready at 2 s, and waits for the end of the outage at 1.5 + 20 s.
     assert times(found) == [1, 21.5, 22.5, 23.5]
 
 
