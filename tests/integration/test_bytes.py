@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from support.cluster import PATIENCE_S, read_rounds
 from support.loopback import run_on_loopback
+from support.retransmissions import pin_retransmissions
 
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare
@@ -26,7 +27,11 @@ EXPERIMENT: dict[str, Any] = {
 }
 
 
-def test_devices_are_charged_with_the_bytes_of_their_connections(tmp_path: Path) -> None:
+def test_devices_are_charged_with_the_bytes_of_their_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pin_retransmissions(monkeypatch)
+
     summary = run_on_loopback(prepare(read_experiment(EXPERIMENT)), tmp_path)
 
     for record in read_rounds(tmp_path):

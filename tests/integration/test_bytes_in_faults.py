@@ -24,6 +24,7 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.loopback import LoopbackServer, loopback_server
+from support.retransmissions import pin_retransmissions
 
 from comlad.errors import ConfigError
 from comlad_deploy.emulation import emulate
@@ -36,6 +37,8 @@ pytestmark = [
 ]
 
 MODEL_BYTES = 8 * 5_000
+# A bound for the Welcome message and the HTTP/2 frames of one stream, which take about 700 bytes.
+HANDSHAKE_BYTES = 1_500
 
 
 def experiment(model_bytes: int = MODEL_BYTES, **changes: Any) -> dict[str, Any]:
@@ -128,10 +131,12 @@ def test_repeated_rounds_are_counted_twice(tmp_path: Path) -> None:
     assert twice["bytes"]["up"]["payload"] == 2 * once["bytes"]["up"]["payload"]
 
 
+@pytest.mark.parametrize("retransmitted", [0, 2**15])
 @pytest.mark.parametrize("leaves", [False, True])
 def test_the_dataset_of_a_stream_that_never_becomes_ready_is_counted(
-    tmp_path: Path, leaves: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leaves: bool, retransmitted: int
 ) -> None:
+    pin_retransmissions(monkeypatch, retransmitted)
     with loopback_server(experiment(), tmp_path) as server, Stranger(server.address) as stranger:
         stranger.send(join([0, 1, 2]))
         stranger.welcome = welcome = stranger.read().welcome
@@ -142,10 +147,13 @@ def test_the_dataset_of_a_stream_that_never_becomes_ready_is_counted(
 
         summary = server.stop()
 
-    assert summary["setup"]["down"]["tcp"] == pytest.approx(size, rel=0.05)
+    assert size < summary["setup"]["down"]["tcp"] - retransmitted < size + HANDSHAKE_BYTES
 
 
-def test_a_second_stream_does_not_count_its_connection_again(tmp_path: Path) -> None:
+def test_a_second_stream_does_not_count_its_connection_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pin_retransmissions(monkeypatch)
     with loopback_server(experiment(), tmp_path) as server, Stranger(server.address) as stranger:
         stranger.send(join([0]))
         stranger.welcome = welcome = stranger.read().welcome
@@ -157,7 +165,7 @@ def test_a_second_stream_does_not_count_its_connection_again(tmp_path: Path) -> 
 
         summary = server.stop()
 
-    assert size < summary["setup"]["down"]["tcp"] < 1.2 * size
+    assert size < summary["setup"]["down"]["tcp"] < size + 2 * HANDSHAKE_BYTES
 
 
 def test_messages_that_never_left_the_server_are_not_counted(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from support.clients import new_client
 from support.cluster import PATIENCE_S, SMALL, wait_until
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import run_simulated
+from support.retransmissions import pin_retransmissions
 
 from comlad.experiment import read_experiment
 from comlad_device.connection.downloads import Datasets
@@ -57,6 +58,7 @@ def test_devices_download_the_digits_compactly_and_train_the_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(_datasets, "_MAX_INLINE_BYTES", 0)  # as for large data
+    pin_retransmissions(monkeypatch)
     tables = {
         "rounds": 2,
         "devices": {"count": 4, "deadline_s": PATIENCE_S},

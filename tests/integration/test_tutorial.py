@@ -127,7 +127,8 @@ def test_make_demo_trains_five_methods(tmp_path: Path) -> None:
     assert len(accuracies) == 5
     assert min(accuracies[3:]) > accuracies[1] > accuracies[0]
     dense = 2 * 4 * 650 * 10 * 30  # float32 in both directions
-    shares = [sum(way["tcp"] for way in run["bytes"].values()) / dense for run in runs]
+    # The TCP bytes would include retransmissions, which depend on the machine's load.
+    shares = [sum(way["message"] for way in run["bytes"].values()) / dense for run in runs]
     assert min(shares[:2]) > 1 > max(shares[2:])
     assert shares[4] < 0.1
     assert "Com-LAD" in done.stdout
