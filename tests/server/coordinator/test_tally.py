@@ -362,6 +362,7 @@ class TestWeights:
         driver = Driver(20, is_weighted=True, tolerate=1, per_round=5, connected=range(5))
         driver.handle(events.Claimed(dict.fromkeys(range(20), 300) | {4: 10**6}))
 
+        # The cap is 1/(3f + 1) of the drawn weight: 400 of 4 * 300 + 400.
         assert f_and_weights(replied(driver, 4)) == (400, [300] * 4)
 
     def test_refer_to_the_participants_of_a_round(self) -> None:
