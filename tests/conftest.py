@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.library_caches import cache_protocol_members, cache_thread_pool_search
 from threadpoolctl import threadpool_limits
 
 # For the processes that tests start, which share few cores.
@@ -87,6 +88,14 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 def one_blas_thread() -> Iterator[None]:
     """The number of BLAS threads changes the last bits of results, which tests compare."""
     with threadpool_limits(1):
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def library_caches() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        cache_thread_pool_search(patch)
+        cache_protocol_members(patch)
         yield
 
 

@@ -1,0 +1,36 @@
+"""Caches for library calls that cost little in one run, but add up over thousands of tests."""
+
+import sys
+import typing
+from functools import cache, lru_cache
+from typing import Any
+
+import pytest
+from threadpoolctl import ThreadpoolController
+
+
+def cache_thread_pool_search(patch: pytest.MonkeyPatch) -> None:
+    """Search the process's memory map for BLAS libraries only after an import.
+
+    Every server and device searches several times, and a test process has hundreds of libraries.
+    Thread limits are still read from the libraries, and applied to them.
+    """
+    search = ThreadpoolController.__init__
+
+    @lru_cache(maxsize=1)
+    def attributes(_module_count: int) -> dict[str, Any]:
+        controller = object.__new__(ThreadpoolController)
+        search(controller)
+        return dict(vars(controller))
+
+    def initialize(controller: Any) -> None:
+        vars(controller).update(attributes(len(sys.modules)))
+
+    patch.setattr(ThreadpoolController, "__init__", initialize)
+
+
+def cache_protocol_members(patch: pytest.MonkeyPatch) -> None:
+    """List a protocol's members once, as Python 3.12 does, instead of in every `isinstance`."""
+    if sys.version_info < (3, 12):
+        for name in ("_get_protocol_attrs", "_is_callable_members_only"):
+            patch.setattr(typing, name, cache(getattr(typing, name)))
