@@ -3,6 +3,7 @@
 import argparse
 import logging
 import sys
+from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
@@ -91,6 +92,7 @@ def completion_script(shell: str) -> str:
     return str(shtab.complete(parser, shell))
 
 
+@cache
 def _parser() -> argparse.ArgumentParser:
     parser = OptionParser(
         prog="comlad",

@@ -6,6 +6,7 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from functools import cache
 from importlib.metadata import version
 from itertools import count, islice
 from pathlib import Path
@@ -288,13 +289,18 @@ def write_summary(directory: Path, summary: Summary) -> None:
         file.write(summary.to_text().encode())
 
 
+@cache  # parsing a package's metadata takes milliseconds, and a study has many runs
+def _package_version(name: str) -> str:
+    return version(name)
+
+
 def versions() -> Versions:
     """The versions in this process that can affect numerical results."""
     return Versions(
-        comlad=version("comlad"),
+        comlad=_package_version("comlad"),
         python=python_version(),
-        grpcio=version("grpcio"),
-        protobuf=version("protobuf"),
+        grpcio=_package_version("grpcio"),
+        protobuf=_package_version("protobuf"),
         build=describe_build(),
         numpy=np.__version__,
     )
