@@ -56,7 +56,8 @@ def serve_metrics(
         return [b""]
 
     server.set_app(answer)
-    thread = Thread(target=server.serve_forever, daemon=True)
+    # `shutdown` waits for the next poll, which by default delays the end of a run by up to 0.5 s.
+    thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True)
     thread.start()
     try:
         yield f"{address.rpartition(':')[0]}:{server.server_port}"
