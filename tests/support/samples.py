@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis import strategies as st
 from numpy.random import PCG64, Generator
 from numpy.typing import NDArray
 
@@ -30,6 +31,10 @@ from comlad_server.stages import RoundAggregator
 repeatable = settings(
     derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
 )
+
+# Any text that UTF-8 can encode, which excludes only surrogates. For a plain `st.text()`,
+# Hypothesis finds that out by encoding every character, which takes seconds in a new checkout.
+texts = st.text(st.characters(exclude_categories=["Cs"]))
 
 
 def dense_payload(values: NDArray[Any]) -> Payload:

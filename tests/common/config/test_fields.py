@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.expected_errors import raises
-from support.samples import repeatable
+from support.samples import repeatable, texts
 
 from comlad import config
 from comlad.config import PositiveInt, Validated, read_fields, require, write_fields
@@ -123,7 +123,7 @@ class TestReadFields:
             word=st.sampled_from(["left", "right"]),
             either=st.none() | st.integers() | st.floats(allow_nan=False),
             ids=st.integers() | st.lists(st.integers()).map(tuple),
-            path=st.none() | st.text(),
+            path=st.none() | texts,
         )
     )
     def test_reads_back_what_was_written(self, part: Part) -> None:

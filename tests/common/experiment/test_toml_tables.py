@@ -7,7 +7,7 @@ import tomli_w
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.expected_errors import raises
-from support.samples import repeatable, tables
+from support.samples import repeatable, tables, texts
 
 from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
 from comlad.algorithms.attacks._faults import Zero
@@ -82,7 +82,6 @@ learning_rate = 3e-7
 seeds = st.integers(0, 2**63 - 1)
 positive = st.floats(0, exclude_min=True, allow_infinity=False, allow_nan=False)
 finite = st.floats(allow_infinity=False, allow_nan=False)
-words = st.text(st.characters(codec="utf-8"))
 quantizers = (
     st.builds(Qsgd, st.integers(1, 65_535))
     | st.builds(Natural, st.sampled_from(["float32", "float64"]))
@@ -105,7 +104,7 @@ estimators = (
 )
 experiments = st.builds(
     Experiment,
-    name=words.filter(lambda word: word.strip() != ""),
+    name=texts.filter(lambda word: word.strip() != ""),
     seed=seeds,
     rounds=st.integers(1, 2**32 - 1),
     devices=st.builds(
@@ -124,7 +123,7 @@ experiments = st.builds(
         dimension=st.integers(1, 10**6),
         heterogeneity=positive,
         data_seed=st.none() | seeds,
-        arrays=st.none() | words,
+        arrays=st.none() | texts,
     )
     | st.builds(
         SoftmaxRegression,
@@ -152,7 +151,7 @@ experiments = st.builds(
         st.lists(st.just(NearestNeighborMixing())).map(tuple),
     ),
     attack=st.builds(SignFlip, finite)
-    | st.builds(ExternalAttack, st.lists(words, min_size=1).map(tuple)),
+    | st.builds(ExternalAttack, st.lists(texts, min_size=1).map(tuple)),
     step=st.builds(Sgd, positive, st.floats(0, 1e9), cosine=st.booleans() | st.integers(1, 10**6))
     | st.builds(Adam, positive, milestones=st.lists(st.integers(1, 10**6)).map(tuple)),
     downlink=st.builds(

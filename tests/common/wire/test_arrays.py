@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 from support.expected_errors import raises
-from support.samples import repeatable, small
+from support.samples import repeatable, small, texts
 
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError
@@ -56,7 +56,7 @@ def rejection_of(**fields: Any) -> tuple[str, str]:
 
 
 @settings(repeatable, max_examples=40)
-@given(st.dictionaries(st.text(st.characters(codec="utf-8")), arrays, max_size=4))
+@given(st.dictionaries(texts, arrays, max_size=4))
 def test_decodes_a_dataset_exactly(dataset: dict[str, Any]) -> None:
     encoded = encode_dataset(dataset)
 
