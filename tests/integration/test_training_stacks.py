@@ -4,7 +4,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-import ml_dtypes
 import numpy as np
 import pytest
 import tomli_w
@@ -59,6 +58,8 @@ def run(script: str, preset: str, out: str, *settings: str) -> tuple[str, dict[s
 @pytest.mark.long
 @pytest.mark.parametrize("preset", ["fedavg", "diloco"])
 def test_the_suggested_settings_halve_the_traffic_of_a_bfloat16_model(preset: str) -> None:
+    import ml_dtypes  # it would add a second to the collection in every worker
+
     shapes = {"w": 4000, "norm/var": 2}
     initial = {name: np.ones(shape, ml_dtypes.bfloat16) for name, shape in shapes.items()}
     comlad.save_initial(initial, "initial.safetensors")

@@ -3,7 +3,6 @@
 from pathlib import Path
 from typing import Any
 
-import ml_dtypes
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
@@ -61,6 +60,8 @@ def test_explicit_buffers_replace_the_default_names(tmp_path: Path) -> None:
 
 
 def test_round_trips_a_read_only_bfloat16_array_as_jax_has(tmp_path: Path) -> None:
+    import ml_dtypes  # it would add a second to the collection in every worker
+
     model = {"w": np.array([1.5, -3], ml_dtypes.bfloat16)}
     model["w"].flags.writeable = False
     layout = layout_of(model, tmp_path)
