@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.disk import Disk
 from support.expected_errors import raises
 from support.notices import codes
 from support.samples import exchanging, first_plan
@@ -307,3 +308,50 @@ def test_leaves_a_deleted_directory_to_the_process_that_took_it(tmp_path: Path) 
 
             assert first.has_failed
             assert not second.has_lost_files
+
+
+def test_restores_every_field_of_a_history(tmp_path: Path) -> None:
+    group = PREPARED.device_group()
+    accepted = LastAccepted(4, 2**32 - 1)
+    first = first_plan(PREPARED).assignment_for([0])
+    payloads, _ = device_messages(group, first, {})
+    assignment = replace(first, round=4, last_accepted=(accepted,))
+    before = {0: DeviceState({"old": np.ones(2)}, {})}
+    every_field = [{name: np.full(2, index)} for index, name in enumerate(DeviceState._fields)]
+    after = {0: DeviceState(*every_field)}
+    history = StateHistory()
+    history.recover(0, accepted, before[0].estimator)
+
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        stored = files.stored(before, after)
+        history.add(assignment, [0], group.method.state, before, stored, payloads=payloads)
+        files.save(history)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        restored = files.load()
+
+    # Every field has a value, except for the one that each round clears.
+    assert [name for name, value in vars(history).items() if not value] == ["_recovered"]
+    np.testing.assert_equal(vars(restored), vars(history))
+    np.testing.assert_equal(restored.latest, after)
+
+
+@pytest.mark.parametrize("mapped_bytes", [0, 2**22], ids=["large", "small"])
+def test_a_saved_state_survives_a_power_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mapped_bytes: int
+) -> None:
+    monkeypatch.setattr(state_files, "_MAPPED_BYTES", mapped_bytes)
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        disk = Disk(files.directory, monkeypatch)
+
+    replies(tmp_path, range(1))
+
+    vectors = {path.name for path in files.directory.glob("*.npy")}
+    assert vectors
+    assert disk.renamed_early == []
+    assert disk.durable() == {"history.json", *vectors}
+
+
+@pytest.mark.skipif(os.name != "posix", reason="file modes require POSIX")
+def test_other_users_cannot_read_the_states(tmp_path: Path) -> None:
+    with closing(StateFiles(tmp_path, "a run")) as files:
+        assert files.directory.stat().st_mode & 0o777 == 0o700

@@ -2,6 +2,7 @@
 
 import io
 import json
+from dataclasses import asdict, fields
 from typing import Any
 
 import numpy as np
@@ -14,8 +15,10 @@ from support.summaries import session_summary
 from comlad.algorithms.attacks import StatefulAttack
 from comlad.experiment import fixed_settings, read_experiment
 from comlad.rounds import DeviceState, LastAccepted, ServerState
+from comlad.rounds.stages import ModelUpdate, SentModel
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.records import Participation
+from comlad_server.rounds import HookState
 from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
 
@@ -106,44 +109,80 @@ def test_continues_as_if_it_had_never_stopped(changes: dict[str, Any]) -> None:
     assert run(prepared, resume=True) == run(prepared, resume=False)
 
 
-def test_has_all_parts_of_the_state() -> None:
-    state = ServerState(
-        9,
-        np.arange(6.0),
-        estimator_states={4: {"estimate": np.ones(6)}},
-        last_accepted={0: LastAccepted(3), 4: LastAccepted(9, 2**32 - 1)},
-        aggregate=np.zeros(6),
-        aggregator_state={"rows": np.arange(3)},
-        step_state={"momentum": np.full(6, 2.0)},
+def test_restores_every_field_of_the_servers_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    update = ModelUpdate(
+        base=2**64 - 2,
+        value_count=2,
+        values=b"values",
+        indices=b"indices",
+        mask_key=b"key",
+        round=0,
+        base_implies_key=True,
     )
-    devices = {
-        4: DeviceState({"momentum": np.zeros(6)}, {}, {"momentum": np.ones(6)}),
-        7: DeviceState({}, {"direction": np.ones(2)}),
+    values: dict[str, Any] = {
+        "round": 9,
+        "model": np.arange(6.0),
+        "estimator_states": {4: {"estimate": np.ones(6)}},
+        "last_accepted": {0: LastAccepted(3), 4: LastAccepted(9, 2**32 - 1)},
+        "aggregate": np.full(6, 3.0),
+        "aggregator_state": {"rows": np.arange(3)},
+        "step_state": {"momentum": np.full(6, 2.0)},
+        "sent": SentModel(np.full(6, 4.0), 2**64 - 1, (update,)),
+        "buffers": np.array([5.0, 6.0]),
+        "discarded": 7,
     }
+    # The tests of asynchronous rounds cover the cache.
+    assert values.keys() == {field.name for field in fields(ServerState)} - {"cache"}
+    state = ServerState(**values)
+    method = small("downlink.bits=4").method
+    monkeypatch.setattr(type(method), "initial_buffers", property(lambda _: np.zeros(2)))
 
-    snapshot = through_a_file(Snapshot.from_states(state, {3: 40}, {}, {}, devices))
+    snapshot = through_a_file(Snapshot.from_states(state, {}, {}, {}, {}))
 
-    found = snapshot.server_state(small().method)
-    found_devices = snapshot.device_states()
-    assert (found.round, snapshot.samples()) == (9, {3: 40})
-    assert found.last_accepted == state.last_accepted
-    np.testing.assert_equal(
-        [
-            found.model,
-            found.estimator_states,
-            found.aggregate,
-            found.aggregator_state,
-            found.step_state,
-        ],
-        [
-            state.model,
-            state.estimator_states,
-            state.aggregate,
-            state.aggregator_state,
-            state.step_state,
-        ],
+    np.testing.assert_equal(asdict(snapshot.server_state(method)), asdict(state))
+
+
+def test_restores_the_devices_and_the_hooks() -> None:
+    every_field = [{name: np.full(6, index)} for index, name in enumerate(DeviceState._fields)]
+    devices = {1: DeviceState(*every_field), 10: DeviceState({}, {"direction": np.ones(2)})}
+    # One name is a prefix of the other.
+    hooks = {
+        "audit": HookState({"count": 1}, {"a/b": np.ones(2)}),
+        "audits": HookState({"count": 2}, {"c": np.zeros(3)}),
+    }
+    state = ServerState(9, np.arange(6.0))
+
+    snapshot = through_a_file(
+        Snapshot.from_states(state, {3: 2**40}, hooks, {"absent": [2]}, devices)
     )
-    np.testing.assert_equal(found_devices, devices)
+
+    assert snapshot.samples() == {3: 2**40}
+    assert snapshot.absent() == {2}
+    np.testing.assert_equal(snapshot.device_states(), devices)
+    np.testing.assert_equal(snapshot.hook_states(), hooks)
+
+
+def test_an_audited_run_restores_everything_that_it_has_saved() -> None:
+    prepared = small(
+        "rounds=4",
+        "attack.schedule.first=1",
+        "audit.heterogeneous=[4]",
+        estimator={"kind": "momentum"},
+        aggregator={"before": [{"kind": "arc"}]},
+        audit={"per_round": 3},
+    )
+    simulation = Simulation(prepared)
+
+    for _ in range(3):
+        simulation.record(simulation.run_round())
+        saved = simulation.snapshot()
+        saved_again = Simulation(prepared, snapshot=through_a_file(saved)).snapshot()
+
+        assert json.dumps(saved_again.values, sort_keys=True) == json.dumps(
+            saved.values, sort_keys=True
+        )
+        np.testing.assert_equal(saved_again.arrays, saved.arrays)
+    assert simulation.session.totals.findings
 
 
 def test_has_server_and_device_states_of_the_last_recorded_round() -> None:

@@ -1,23 +1,27 @@
 import json
 import zipfile
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import fields, replace
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from support.disk import Disk
 from support.expected_errors import raises
 from support.samples import fresh_rng, small
 
 from comlad.problems import Data
+from comlad.wire import ByteCount, Direction, Traffic
 from comlad_lab.engines.run import RunSettings, run_inprocess
-from comlad_server.session import Session
+from comlad_server.records import ScriptPeriod
+from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.checkpoint_files import read_checkpoint, write_checkpoint
-from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
+from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, ServerTotals, find_checkpoint
 from comlad_server.storage.result_files import Results
+from comlad_server.storage.run_file import RunInfo
 
 PREPARED = small("rounds=100")
 
@@ -120,6 +124,82 @@ class TestCheckpoints:
         checkpoints = Checkpoints(tmp_path, PREPARED, 3, start)
 
         assert next(filter(checkpoints.due, range(start + 1, 10))) == 6
+
+
+def test_restores_every_field_of_a_checkpoint(tmp_path: Path) -> None:
+    period = ScriptPeriod(from_round=1, rounds=100, device_count=5, config={"rate": 0.5})
+    values: dict[str, Any] = {
+        "snapshot": session_after(2).snapshot(),
+        "rounds_bytes": 1234,
+        "totals": {"seconds": 2.5},
+        "path": tmp_path / "checkpoints/round-0000000002.npz",
+        "run": RunInfo("ab" * 16, (period,)),
+    }
+    assert values.keys() == {field.name for field in fields(Checkpoint)}
+
+    Checkpoints(tmp_path, PREPARED, 1).save(Checkpoint(**values))
+    found = find(tmp_path)
+
+    assert replace(found, snapshot=values["snapshot"]) == Checkpoint(**values)
+    np.testing.assert_equal(found.snapshot.arrays, values["snapshot"].arrays)
+
+
+@pytest.mark.parametrize("is_large", [False, True], ids=["small model", "large model"])
+def test_a_file_reaches_the_disk_after_the_files_that_it_needs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_large: bool
+) -> None:
+    checkpoint = "checkpoints/round-0000000001.npz"
+    needed = {"experiment.toml", "run.json", "rounds.jsonl"}
+    if is_large:
+        monkeypatch.setattr("comlad_server.storage.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
+        needed.add("checkpoints/round-0000000001.npy")
+    prepared = small("rounds=1")
+    disk = Disk(tmp_path, monkeypatch)
+
+    with Results(tmp_path, prepared.experiment) as results:
+        run_inprocess(prepared, results, RunSettings(checkpoint_every=1))
+
+    assert disk.renamed_early == []
+    assert disk.durable_before[checkpoint] == needed
+    assert checkpoint in disk.durable_before["summary.json"]
+    if not is_large:  # a large model is a hard link, which is flushed with the summary's name
+        assert "model.npy" in disk.durable_before["summary.json"]
+    assert disk.durable() >= {"model.npy", "summary.json"}
+
+
+def test_both_older_checkpoints_stay_until_the_new_one_is_complete(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk = Disk(tmp_path, monkeypatch)
+
+    first, second, third = (f"checkpoints/{path.name}" for path in save(tmp_path, 1, 2, 3))
+
+    assert disk.durable_before[third] == {first, second}
+    assert disk.durable() == {second, third}
+
+
+def test_the_servers_totals_add_up_over_restarts() -> None:
+    snapshot = Snapshot(0, {})
+    lost_round = ByteCount(1)
+    lost_round.add_message(Direction.UP, [(0,)], size=50)
+    table: dict[str, Any] = {"seconds": 2.5}
+
+    for _ in range(2):
+        totals = ServerTotals(1)
+        totals.restore(Checkpoint(snapshot, 0, table), summary=None)
+        totals.strangers += 3
+        totals.setup.add_tcp((0,), (100, 200))
+        totals.setup.add_retransmitted((0,), 7)
+        totals.setup.add_link((0,), Traffic(300, 400, 1, 1))
+        totals.unfinished.add_bytes(lost_round.to_json())
+        table = json.loads(json.dumps(totals.to_table()))
+
+    assert (table["seconds"], table["strangers"]) == (2.5, 6)
+    assert table["traffic"]["unfinished"]["bytes"]["up"]["message"] == 100
+    assert table["traffic"]["setup"] == {
+        "up": {"tcp": 2 * (100 + 7), "retransmitted": 14, "link": 600},
+        "down": {"tcp": 400, "link": 800},
+    }
 
 
 def flipped(data: bytes, place: int) -> bytes:

@@ -1,0 +1,156 @@
+"""The consequences of an audit on a server: revoked certificates, and files that outlive it."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.disk import Disk
+from support.samples import small
+from support.withholding import withhold
+
+from comlad.system.tls import PeerIdentity
+from comlad_deploy.keys._authority import make_keys
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.audit import Auditor
+from comlad_server.connections.connections import Connections
+from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.records import Finding, standing_bans, to_json_values
+from comlad_server.security.admission import Call, Peers
+from comlad_server.security.key_files import read_audit_revocations
+from comlad_server.storage.audit_files import DeviceKey, read_findings, read_key
+from comlad_server.storage.checkpoints import ServerTotals
+
+SERIAL = 0xA10
+HONEST = "devices.byzantine=0"
+
+
+class Server:
+    """An audited run in which device 0 attacks. A second server in a directory is a restart."""
+
+    def __init__(self, directory: Path, *assignments: str) -> None:
+        prepared = small(
+            *assignments,
+            devices={"count": 5, "byzantine": [0], "tolerate": 2},
+            estimator={"kind": "momentum"},
+            aggregator={"before": [{"kind": "arc"}]},
+            audit={"per_round": 5},
+        )
+        self._simulation = Simulation(prepared)
+        self._keys = directory / "keys/server"
+        if not self._keys.exists():
+            make_keys(self._keys.parent, 1)
+
+        session = self._simulation.session
+        (self.auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
+        connections = Connections(session.coordinator, ServerTotals(5), lambda _: None)
+        self.enforcement = AuditEnforcement(self.auditor, connections, directory, Peers(self._keys))
+
+    def join(self, *certified: int) -> None:
+        """Let device 0 join with a certificate for these devices."""
+        self.enforcement.joined([0], Call(PeerIdentity.of_devices(certified), SERIAL))
+
+    def run_round(self) -> None:
+        self._simulation.record(self._simulation.run_round())
+        self.enforcement.work_after_close()
+
+    def banned(self) -> set[int]:
+        return {finding.device for finding in standing_bans(self.auditor.findings)}
+
+    def revoked(self) -> set[int]:
+        return set(read_audit_revocations(self._keys))
+
+
+def test_the_seed_does_not_predict_the_audits(tmp_path: Path) -> None:
+    first, second = (Server(tmp_path).auditor.generator(0).bytes(16) for _ in range(2))
+
+    assert first != second
+
+
+@pytest.mark.parametrize(("revoke", "revoked"), [("true", {SERIAL}), ("false", set())])
+def test_bans_all_devices_of_a_certificate(tmp_path: Path, revoke: str, revoked: set[int]) -> None:
+    server = Server(tmp_path, f"audit.revoke={revoke}")
+    server.join(0, 4, 5)  # the run has no device 5
+
+    server.run_round()
+
+    assert server.banned() == {0, 4}
+    assert server.revoked() == revoked
+    assert read_key(tmp_path, read_findings(tmp_path)[0]) == DeviceKey(SERIAL, frozenset({0, 4}))
+
+
+def test_a_second_certificate_cannot_get_further_devices_banned(tmp_path: Path) -> None:
+    server = Server(tmp_path)
+    server.join(0, 3)
+    server.join(0, 4)
+
+    server.run_round()
+
+    assert server.banned() == {0}
+
+
+def test_a_restart_completes_a_ban_from_its_first_finding(tmp_path: Path) -> None:
+    server = Server(tmp_path)
+    server.join(0, 4)
+    server.run_round()
+    (tmp_path / "audits/0-4-key/finding.json").unlink()
+    (tmp_path / f"keys/server/caught/{SERIAL:x}.txt").unlink()
+
+    restarted = Server(tmp_path)
+
+    assert restarted.banned() == {0, 4}
+    assert restarted.revoked() == {SERIAL}
+
+
+def test_a_server_that_suspects_itself_lifts_its_revocations(tmp_path: Path) -> None:
+    server = Server(tmp_path)
+    server.join(0)
+    server.run_round()
+    # The server dies right after it has written this finding.
+    cleared = Finding(0, round=1, kind="cleared", reason="most devices have failed", out=False)
+    (tmp_path / "audits/1-0-cleared").mkdir()
+    (tmp_path / "audits/1-0-cleared/finding.json").write_text(json.dumps(to_json_values(cleared)))
+
+    restarted = Server(tmp_path)
+
+    assert not restarted.banned()
+    assert not restarted.revoked()
+
+
+def test_a_finding_survives_a_power_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = Server(tmp_path)
+    disk = Disk(tmp_path, monkeypatch)
+
+    server.run_round()
+
+    assert disk.renamed_early == []
+    assert disk.durable() == {"audits/0-0/finding.json", "audits/0-0/case.npz"}
+
+
+def test_a_missing_state_is_a_durable_debt_but_not_a_ban(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    withhold(monkeypatch, device=0, when=lambda round: round >= 1)
+    server = Server(tmp_path, HONEST)
+    server.join(0)
+    disk = Disk(tmp_path, monkeypatch)
+
+    server.run_round()
+    server.run_round()
+    restarted = Server(tmp_path, HONEST)
+
+    assert "audits/debts/0.npz" in disk.durable()
+    assert not restarted.banned()
+    assert not restarted.revoked()
+    saved = server.auditor.debts.open[0]
+    restored = restarted.auditor.debts.open[0]
+    assert (restored.round, restored.scale) == (saved.round, saved.scale)
+    assert restored.case.sent == saved.case.sent
+    np.testing.assert_equal(restored.case.assignment.model, saved.case.assignment.model)
+
+    restarted.auditor.debts.open.clear()
+    restarted.enforcement.work_while_waiting()
+
+    assert not disk.flushed_names(tmp_path / "audits/debts")
