@@ -5,12 +5,15 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.disk import Disk
 from support.expected_errors import raises
 
 from comlad.errors import ErrorCode
 from comlad_deploy.keys._authority import list_revoked_keys, make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
 from comlad_lab.cli import main
+from comlad_server.records import Finding
+from comlad_server.security.admission import Peers
 from comlad_server.security.key_files import read_revocation_list
 
 
@@ -155,3 +158,16 @@ def test_needs_a_number_of_devices_or_members_to_revoke(
 
     assert caught.value.code == 2
     assert "--devices" in capsys.readouterr().err
+
+
+def test_revocations_survive_a_power_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    make_keys(tmp_path, 1)
+    disk = Disk(tmp_path, monkeypatch)
+
+    revoke_keys(tmp_path, "watcher")
+    assert disk.durable() == {"crl.pem", "server/crl.pem"}
+
+    Peers(tmp_path).revoke_caught(0xA1, Finding(0, round=1, kind="wrong", reason="it differs"))
+    assert "server/caught/a1.txt" in disk.durable()

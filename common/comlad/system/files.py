@@ -100,6 +100,7 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
         Path(draft).replace(path)
     finally:
         Path(draft).unlink(missing_ok=True)
+    sync_directory(path.parent)
 
 
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:

@@ -23,6 +23,8 @@ import grpc.aio
 from cryptography import x509
 
 from comlad.errors import ConfigError, MessageError, Notice, Status, log_notice
+from comlad.system.files import replacing
+from comlad.system.portability import sync_directory
 from comlad.system.tcp import Address, parse_peer
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad_server.events import Observer
@@ -152,7 +154,9 @@ class Peers:
         file = _caught_file(self._directory, serial_number)
         try:
             file.parent.mkdir(exist_ok=True)
-            file.write_text(f"{finding.sentence}\n", "utf-8")
+            with replacing(file) as draft:
+                draft.write(f"{finding.sentence}\n".encode())
+            sync_directory(self._directory)
         except OSError as error:
             notice = Notice(
                 "revocation-not-saved",
