@@ -1,6 +1,8 @@
 import json
 
-from comlad.wire import ByteCount, Direction, Layer, MessagePart
+import pytest
+
+from comlad.wire import ByteCount, Direction, Layer, MessagePart, Traffic
 
 UP = Direction.UP
 DOWN = Direction.DOWN
@@ -59,6 +61,40 @@ def test_counts_more_bytes_than_32_bits_hold() -> None:
         byte_count.add(UP, MESSAGE, (0,), 2**31)
 
     assert byte_count.totals()["up"]["message"] == 3 * 2**31
+
+
+# A frame has up to 2**14 bytes on the uplink and 2**22 on the downlink. gRPC's prefix takes 5.
+@pytest.mark.parametrize(("direction", "largest"), [(UP, 2**14 - 5), (DOWN, 2**22 - 5)])
+@pytest.mark.parametrize(("excess", "frames"), [(0, 1), (1, 2)])
+def test_counts_the_frames_on_every_stream(
+    direction: Direction, largest: int, excess: int, frames: int
+) -> None:
+    byte_count = ByteCount(3)
+
+    byte_count.add_message(direction, [(0,), (1,), (2,)], largest + excess)
+
+    framing = byte_count.framing()[direction.name.lower()]
+    assert (framing["messages"], framing["frames"]) == (3, 3 * frames)
+
+
+@pytest.mark.parametrize("stream", [(0,), (0, 1)], ids=["one device", "two devices"])
+def test_adds_each_term_to_its_own_layer_and_direction(stream: tuple[int, ...]) -> None:
+    byte_count = ByteCount(2)
+
+    for _ in range(2):
+        byte_count.add_message(UP, [stream], 50, payload=10, parts=[MessagePart(0, 20, 25)])
+        byte_count.add_tcp(stream, (100, 200))
+        byte_count.add_retransmitted(stream, 7)
+        byte_count.add_link(stream, Traffic(300, 400, up_packets=3, down_packets=4))
+
+    assert byte_count.totals() == {
+        "up": {"payload": 2 * (10 + 20), "message": 100, "tcp": 2 * (100 + 7), "link": 600},
+        "down": {"payload": 0, "message": 0, "tcp": 400, "link": 800},
+    }
+    assert byte_count.framing() == {
+        "up": {"messages": 2, "frames": 2, "packets": 6, "retransmitted": 14},
+        "down": {"messages": 0, "frames": 0, "packets": 8},
+    }
 
 
 class TestTcp:

@@ -201,6 +201,13 @@ class TestPacketsThatTheInterfaceMisses:
         # Ten received packets and the lost packet have 1,066 bytes each.
         assert traffic == Traffic(11_726, 0, 11, 0)
 
+    def test_counts_a_retransmission_on_the_downlink(self, counters: Counters) -> None:
+        interface = Traffic(0, 10_066, 0, 1)  # the lost packet never reached the interface
+
+        traffic = Wire(counters).count(interface, sent=11_000, retransmitted=1000, segments_sent=11)
+
+        assert traffic == Traffic(0, 11_000 + 11 * 66, 0, 11)
+
     def test_counts_a_lost_packet_and_the_sack_options(self, counters: Counters) -> None:
         interface = Traffic(10_660 + 120, 0, 10, 0)
 

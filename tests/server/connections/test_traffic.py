@@ -1,0 +1,153 @@
+"""Each term of a connection's byte count, with kernel counters that the test sets."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from unittest.mock import Mock
+
+import pytest
+
+from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter, TcpInfo
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import ByteCount, Direction
+from comlad_server.connections._stream import Stream
+from comlad_server.connections._traffic import TrafficCounter
+from comlad_server.connections.interfaces import LinkCounter
+from comlad_server.records import Totals
+from comlad_server.records.notices import RunNotices
+
+# Its state is "closed", so a connection is released as soon as its stream ends.
+NO_TRAFFIC = TcpInfo(*[0] * len(TcpInfo._fields))
+
+
+async def write(_: bytes) -> None: ...
+
+
+class Link(ExitStack):
+    """The successive connections of one device while a round is open; `close` disconnects it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.setup = ByteCount(1)
+        self.round = ByteCount(1)
+        self.traffic = TrafficCounter(self.setup, lambda _: None, RunNotices(lambda _: None))
+        self.traffic.begin_round(0, self.round)
+
+    def connect(self, *, is_ready: bool = True) -> None:
+        self.close()
+        self.tcp = Mock(TcpCounter, is_remote=False)
+        self.tcp.read.return_value = NO_TRAFFIC
+        self.stream = Stream((0,), write, "ipv4:192.0.2.1:1234")
+        self.enter_context(self.traffic.counting(self.stream))
+        if is_ready:
+            self.traffic.mark_ready(self.stream, [self.stream])
+
+    def set_counters(self, **totals: int) -> None:
+        self.tcp.read.return_value = self.tcp.read()._replace(**totals)
+
+    def count(self) -> None:
+        self.traffic.count([self.stream], [self.stream], self.round)
+
+    def claim(self, **report: int) -> int:
+        """Report retransmissions, and return the round's total of retransmitted bytes."""
+        request = pb.ReportRetransmissionsRequest(**report)
+        self.traffic.count_retransmissions(self.stream.peer, request)
+        return self.round.framing()["up"]["retransmitted"]
+
+
+@pytest.fixture
+def link(monkeypatch: pytest.MonkeyPatch) -> Iterator[Link]:
+    with Link() as link:
+        monkeypatch.setattr(ConnectionIndex, "find", lambda *_: link.tcp)
+        monkeypatch.setattr(CongestionControl, "apply", lambda *_: None)
+        yield link
+
+
+def up_and_down(count: ByteCount, layer: str = "tcp") -> tuple[int, int]:
+    totals = count.totals()
+    return totals["up"][layer], totals["down"][layer]
+
+
+def test_charges_each_byte_once_to_the_setup_or_the_round(link: Link) -> None:
+    link.connect(is_ready=False)
+    link.set_counters(received=10, sent=20)
+    link.traffic.mark_ready(link.stream, [link.stream])
+    link.set_counters(received=110, sent=220, retransmitted=50)  # `sent` includes these 50
+    link.count()
+    link.traffic.end_round()
+    link.set_counters(received=111, sent=222)
+    link.close()
+
+    assert up_and_down(link.round) == (100, 200)
+    assert up_and_down(link.setup) == (11, 22)
+
+
+def test_charges_a_stream_that_never_becomes_ready_to_the_setup(link: Link) -> None:
+    link.connect(is_ready=False)
+    link.set_counters(received=10, sent=20)
+    link.close()
+
+    assert up_and_down(link.setup) == (10, 20)
+
+
+@pytest.mark.parametrize(("position", "messages"), [(149, 0), (150, 1), (249, 1), (250, 2)])
+def test_counts_a_message_once_its_last_byte_has_left(
+    link: Link, position: int, messages: int
+) -> None:
+    link.connect()
+    link.set_counters(sent=37, retransmitted=7, unsent=20)  # the messages start at 37 − 7 + 20 = 50
+    for _ in range(2):
+        link.traffic.count_call_message(link.stream, 0, Direction.DOWN, size=100, payload=80)
+
+    link.set_counters(sent=position + 7)
+    link.count()
+
+    assert up_and_down(link.round, "message") == (0, 100 * messages)
+    assert up_and_down(link.round, "payload") == (0, 80 * messages)
+
+
+def test_a_device_can_claim_at_most_the_bytes_that_have_arrived(link: Link) -> None:
+    link.connect()
+    link.set_counters(received=100)
+
+    # Each report is a total, so a lower or repeated one adds nothing.
+    counted = [link.claim(bytes=total) for total in (30, 10, 30, 99, 101, 10**9)]
+
+    assert counted == [30, 30, 30, 99, 100, 100]
+    assert up_and_down(link.round) == (200, 0)
+
+
+def test_the_link_count_gets_only_the_accepted_claim(link: Link) -> None:
+    link.connect()
+    links = Mock(LinkCounter)
+    link.traffic.links = links
+    link.set_counters(received=100)
+
+    link.claim(bytes=101)
+
+    links.update.assert_called_once_with(link.tcp, 100)
+
+
+# TCP acknowledges the SYN as one byte, so 100 received bytes explain at most 101.
+@pytest.mark.parametrize(("acknowledged", "lost"), [(101, 40), (102, 0)])
+def test_counts_the_bytes_that_a_broken_connection_has_lost(
+    link: Link, acknowledged: int, lost: int
+) -> None:
+    link.connect()
+    link.set_counters(received=100)
+    link.connect()
+
+    assert link.claim(bytes=3, previous_sent=140, previous_acknowledged=acknowledged) == 3 + lost
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_only_a_round_without_a_record_is_unfinished(link: Link, has_record: bool) -> None:
+    link.connect()
+    link.set_counters(received=100)
+    link.traffic.count_call_message(link.stream, 0, Direction.UP, size=60)
+    if has_record:
+        link.traffic.forget_round(0)
+    unfinished = Totals(1)
+
+    link.traffic.close([], unfinished)
+
+    assert unfinished.bytes.get("up", {}).get("tcp", 0) == (0 if has_record else 100)
