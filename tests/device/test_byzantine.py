@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 import tomli_w
 from support.expected_errors import raises
-from support.samples import tables
+from support.samples import small, tables
 
 from comlad.algorithms.attacks._hiding import ALittleIsEnough
 from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip
@@ -15,6 +15,7 @@ from comlad.rng import device_key
 from comlad.rounds import byzantine_devices
 from comlad_device.byzantine import _byzantine_options, _parser
 from comlad_device.client import ClientOptions
+from comlad_server.messages import shared_welcome
 
 PEER = ("--server", "localhost:1", "--device", "3")
 
@@ -143,3 +144,9 @@ def test_knows_which_devices_never_attack(tmp_path: Path) -> None:
     assert secrets is not None
     assert secrets.may_attack([1, 2])
     assert not secrets.may_attack([0, 1])
+
+
+def test_the_server_does_not_send_the_command_of_its_filter() -> None:
+    prepared = small(attack={"kind": "filter", "command": ["echo", "a marker"]})
+
+    assert "a marker" not in str(shared_welcome(prepared))

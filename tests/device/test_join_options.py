@@ -1,11 +1,15 @@
-"""The arguments of `comlad.join` fill in the options that comlad-device was not given."""
+"""The options of comlad-device: their defaults, and the arguments of `comlad.join`."""
 
 from argparse import Namespace
+from inspect import signature
 from typing import Any
 
 import pytest
 
-from comlad_device.cli import _fill_in_options
+import comlad
+from comlad_device import cli
+from comlad_device.cli import _fill_in_options, device_parser
+from comlad_device.client import ClientOptions
 
 
 @pytest.mark.parametrize("seconds", [None, 0, 5])
@@ -17,3 +21,25 @@ def test_passes_on_any_connect_timeout_to_be_validated(seconds: int | None) -> N
     _fill_in_options(options, join_options)
 
     assert options.connect_timeout == seconds
+
+
+def test_error_texts_and_plaintext_require_an_opt_in() -> None:
+    options = device_parser("comlad-device", "").parse_args([])
+    parameters = signature(comlad.join).parameters
+
+    for name in ("share_errors", "insecure"):
+        assert not vars(options)[name]
+        assert not parameters[name].default
+
+
+def test_a_device_sends_metrics_and_loads_code_only_on_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clients: list[ClientOptions] = []
+    monkeypatch.setattr(cli, "run_program", lambda _, options, read: clients.append(read(options)))
+
+    for words in ([], ["--save=models"], ["--report"]):
+        cli.main(["--server=localhost:1", "--device=0", *words])
+
+    assert [client.reports for client in clients] == [False, False, True]
+    assert not any(client.code for client in clients)

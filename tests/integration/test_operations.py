@@ -14,6 +14,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from support.cluster import PATIENCE_S, SMALL, comlad, devices, running, serving
+from support.loopback import loopback_server
 from support.viewing import watch
 
 from comlad_lab.commands.watch import WatchError
@@ -135,11 +136,10 @@ def test_json_logs_have_the_events_of_a_run(observed: Observed) -> None:
     assert device_log[-1]["rounds"] == 10
 
 
-@pytest.mark.long
 def test_only_a_watcher_s_key_allows_to_watch(
     tmp_path: Path, keys: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with serving(SMALL, tmp_path, keys=keys) as server:
+    with loopback_server(SMALL, tmp_path, keys=keys) as server:
         watch(server.address, keys=keys, once=True)
         with pytest.raises(WatchError, match=r"PERMISSION_DENIED: .*device 3"):
             watch(server.address, keys=keys / "device-3", once=True)

@@ -28,8 +28,10 @@ def rounds_with(server: LoopbackServer, excluded: list[int]) -> int:
     return sum(sorted(each.rejected) == excluded and not each.missing for each in participation)
 
 
-@pytest.mark.long
-def test_a_run_goes_on_without_a_revoked_device(tmp_path: Path) -> None:
+def test_a_run_goes_on_without_a_revoked_device(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_server.security.admission._POLL_S", 0.01)
     keys = tmp_path / "keys"
     make_keys(keys, 3)
     shutil.copytree(keys / "device-2", tmp_path / "stolen")

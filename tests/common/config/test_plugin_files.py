@@ -153,6 +153,19 @@ class TestFromAServer:
         with raises("conflict"):
             without_directories(table)
 
+    @pytest.mark.parametrize("file", ["my_attack.py", "downloads/my_attack.py"])
+    def test_searches_neither_the_current_directory_nor_plain_subdirectories(
+        self, write: Write, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file: str
+    ) -> None:
+        (tmp_path / "downloads").mkdir()
+        path = write("raise AssertionError('was run')", "downloads/my_attack.py")
+        digests = {file: sha256(path.read_bytes()).digest()}
+        monkeypatch.chdir(path.parent)
+
+        for directories in ([], [tmp_path]):
+            with raises("missing", "--code"):
+                load_server_references({"kind": f"{file}:Mirror"}, digests, directories)
+
     @pytest.mark.parametrize(("key", "name"), [("kind", "Mirror"), ("loss", "double")])
     def test_finds_a_file_by_its_digest(
         self, write: Write, tmp_path: Path, key: str, name: str

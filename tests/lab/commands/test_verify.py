@@ -1,6 +1,7 @@
 """comlad verify."""
 
 import json
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -237,3 +238,11 @@ def test_recomputes_rounds_with_the_tolerance_of_the_run(
     list(verify(tmp_path, 5))
 
     assert (not tolerant) == is_exact
+
+
+def test_does_not_start_a_filter_that_only_the_runs_files_name(tmp_path: Path) -> None:
+    attack = {"kind": "filter", "command": [sys.executable]}
+    run(tmp_path, "rounds=1", "attack.schedule.first=1", attack=attack)  # ends before the attack
+
+    with raises("conflict", "--rounds"):
+        list(verify(tmp_path, 1))

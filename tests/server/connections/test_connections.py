@@ -1,4 +1,4 @@
-"""The server's estimator state of a device, sent to a process that has lost its own."""
+"""The streams of a run: who may join, send a message, or fetch a lost estimator state."""
 
 from contextlib import nullcontext
 from dataclasses import replace
@@ -11,7 +11,8 @@ from support.reply_samples import reply_to
 from support.samples import small, sparse_payload
 
 from comlad.errors import MessageError, Status
-from comlad.wire import Direction
+from comlad.system.tls import PeerIdentity
+from comlad.wire import DECLINED, Direction, encode_report
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
 from comlad_server.coordinator import events
@@ -65,6 +66,26 @@ def test_denies_the_state_of_a_device_elsewhere(device: int) -> None:
 
     assert (error.key, error.status) == ("device_id", Status.PERMISSION_DENIED)
     assert not opened.cohort.recovered
+
+
+@pytest.mark.parametrize("certified", [[1], [3], [0], [1, 2]], ids=str)
+def test_a_token_needs_a_certificate_for_all_of_its_devices(certified: list[int]) -> None:
+    connections, _, (stream, _) = connect((1, 3), (0,))
+
+    with pytest.raises(MessageError) as caught:
+        connections.stream_for_token(stream.token, PeerIdentity.of_devices(certified))
+
+    assert caught.value.status is Status.PERMISSION_DENIED
+    assert connections.stream_for_token(stream.token, PeerIdentity.of_devices([1, 3])) is stream
+
+
+def test_a_token_ends_with_its_stream() -> None:
+    connections, _, (stream,) = connect((1, 3))
+
+    connections.leave(stream)
+
+    with raises("unknown-name", "token", error=MessageError):
+        connections.stream_for_token(stream.token, None)
 
 
 def test_gives_the_state_for_the_open_plan_only() -> None:
@@ -187,3 +208,75 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
         connections.dispatcher.handle(events.Tick())
 
     assert session.coordinator.awaited == awaited
+
+
+def join_status(
+    connections: Connections, stream: Stream, *, replace: bool = False
+) -> Status | None:
+    try:
+        connections.join(stream, replace=replace)
+    except MessageError as error:
+        return error.status
+    return None
+
+
+def test_a_process_is_refused_once_all_of_its_devices_are_banned() -> None:
+    connections, _, (stream,) = connect((1, 3))
+
+    connections.coordinator.handle(events.Banned(1, "caught", 0))
+    connections.drop_if_banned(1)
+    assert stream.token in connections.streams
+
+    connections.coordinator.handle(events.Banned(3, "caught", 0))
+    connections.drop_if_banned(3)
+    assert not connections.streams
+    assert stream.end_reason is not None
+    assert join_status(connections, Stream((3,), write), replace=True) is Status.PERMISSION_DENIED
+
+
+def test_without_a_certificate_a_process_replaces_only_its_own_streams() -> None:
+    connections, _, _ = connect((2,))
+    connections.join(Stream((0,), write, process_key=b"own"))
+    connections.join(Stream((1,), write, process_key=b"different"))
+
+    def status(devices: tuple[int, ...], key: bytes) -> Status | None:
+        return join_status(connections, Stream(devices, write, process_key=key))
+
+    assert status((0, 1), b"own") is Status.ALREADY_EXISTS
+    assert status((2,), b"") is Status.ALREADY_EXISTS  # two missing keys are not equal
+    assert status((0,), b"own") is None
+
+
+def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("comlad_server.connections.connections._FIRST_BACKOFF_S", 3600.0)
+    connections, _, (stream,) = connect((1, 3))
+
+    connections.cut_off(stream, "too many stray messages")
+
+    assert join_status(connections, Stream((3,), write)) is Status.UNAVAILABLE
+    assert join_status(connections, Stream((2,), write)) is None
+
+
+def test_a_device_without_a_script_cannot_decline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Stream, "send_round", lambda *_: None)
+    connections, _, (stream,) = connect((1,))
+    connections.set_ready(stream)
+
+    with pytest.raises(MessageError, match="only a training script"):
+        connections.receive(stream, DECLINED)
+
+
+def test_a_device_reports_once_and_only_on_rounds_that_have_started() -> None:
+    connections, _, (stream,) = connect((1,))
+    connections.receive_report(stream, encode_report(0, [{"loss": 1.0}]))
+
+    for round in (0, 1):
+        with raises("unexpected", "round", error=MessageError):
+            connections.receive_report(stream, encode_report(round, [{"loss": 2.0}]))
+    newer = Stream((1,), write)
+    connections.join(newer, replace=True)
+    connections.receive_report(newer, encode_report(0, [{"loss": 3.0}]))
+
+    assert connections.claims.take_reports()[1].metrics == {"loss": 1.0}

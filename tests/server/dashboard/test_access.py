@@ -57,6 +57,39 @@ def test_others_need_one(port: int, keys: Path, holder: str | None) -> None:
     assert status_for(port, keys, holder, "/?token=secret") == 303
 
 
+def test_only_the_health_check_is_open_to_others(port: int, keys: Path) -> None:
+    for path in ("/runs", "/runs/0", "/events?run=0", "/health/", "/runs/health", "/?token="):
+        assert status_for(port, keys, None, path) == 403, path
+    assert status_for(port, keys, None, "/health") == 200
+
+
+@pytest.mark.parametrize("guess", ["", "secre", "secrets", "ecret", "SECRET"])
+def test_a_similar_token_is_refused(guess: str) -> None:
+    access = Access("secret", "c")
+
+    assert access.new_cookie(guess, is_encrypted=True) is None
+    assert access.refusal({"Cookie": f"c={guess}", "Host": "localhost"}, is_watcher=False)
+
+
+def test_the_cookie_is_hidden_from_scripts_and_from_plain_http() -> None:
+    cookie = Access("secret", "c").new_cookie("secret", is_encrypted=True)
+
+    assert cookie == "c=secret; Path=/; HttpOnly; SameSite=Lax; Secure"
+
+
+def test_a_watcher_has_exactly_one_valid_uri(keys: Path) -> None:
+    tls = TlsKeys(keys / "server")
+    watcher = ("URI", "urn:comlad:watcher")
+
+    def is_watcher(*names: tuple[str, str]) -> bool:
+        return tls.is_watcher({"serialNumber": "01", "subjectAltName": names})
+
+    assert is_watcher(watcher)
+    assert not is_watcher(watcher, ("URI", "urn:comlad:devices:0"))
+    assert not is_watcher(("DNS", "urn:comlad:watcher"))
+    assert not is_watcher(("URI", "urn:comlad:operator"))
+
+
 def test_revoked_watchers_need_one_at_once(port: int, keys: Path) -> None:
     before = status_for(port, keys, "watcher")
     revoke_keys(keys, "watcher")

@@ -34,6 +34,17 @@ def test_have_what_devices_claim() -> None:
     assert not any("claimed" in name for name, *_ in before)
 
 
+def test_have_the_reason_of_a_failure_but_not_its_text() -> None:
+    tracker = StatusTracker(experiment_of(2))
+    failures = {"1": {"reason": "exception", "text": "patient 17"}}
+    tracker.observe(round_event(0, 2, missing=[1], failures=failures))
+
+    samples = samples_of(tracker)
+
+    assert ("comlad_latest_failure", "1", "exception") in samples
+    assert "patient" not in str(samples)
+
+
 def test_have_the_numbers_of_the_run() -> None:
     tracker = StatusTracker(experiment_of(2))
     tracker.observe({"event": "ready", "devices": [0], "peer": "ipv4:127.0.0.1:1"})

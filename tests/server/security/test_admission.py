@@ -15,6 +15,7 @@ from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys, revoke_keys
 from comlad_deploy.keys._x509 import load_certificate
+from comlad_server.records import Finding
 from comlad_server.security import admission as _peers
 from comlad_server.security.admission import Peers, peer_identity
 
@@ -127,6 +128,43 @@ def test_ends_open_calls_when_their_key_is_revoked(own: Path) -> None:
     follow(peers, test)
 
     assert ended == ["device-0"]
+
+
+def test_an_audits_revocation_lasts_until_its_own_finding_is_lifted(own: Path) -> None:
+    serial_number = load_certificate(own / "device-0/cert.pem").serial_number
+    finding = Finding(0, round=1, kind="wrong", reason="its reply differs")
+    later = Finding(0, round=2, kind="wrong", reason="its reply differs")
+    peers = Peers(own)
+
+    peers.revoke_caught(serial_number, finding)
+    peers.revoke_caught(serial_number, later)
+    peers.restore_caught(serial_number, later)
+
+    for server in (peers, Peers(own)):  # the second one has restarted
+        assert refusal(server, own / "device-0") is not None
+        assert refusal(server, own / "device-1") is None
+
+    peers.restore_caught(serial_number, finding)
+
+    for server in (peers, Peers(own)):
+        assert refusal(server, own / "device-0") is None
+
+
+def test_reports_the_revocation_of_a_device_that_has_left(own: Path) -> None:
+    peers = Peers(own)
+    revoked: list[int] = []
+    peers.on_revoked = lambda device, _: revoked.append(device)
+
+    async def test(_: list[Any]) -> None:
+        for device in (0, 1):
+            with peers.admitted(call_of(own / f"device-{device}"), "device") as call:
+                peers.joined[device] = call
+        revoke_keys(own, "1")
+        await until(lambda: bool(revoked))
+
+    follow(peers, test)
+
+    assert revoked == [1]
 
 
 def test_a_call_that_is_cancelled_otherwise_stays_cancelled(own: Path) -> None:
@@ -283,10 +321,19 @@ def test_a_certificate_without_an_identity_is_rejected(properties: dict[str, byt
     assert caught.value.status is Status.UNAUTHENTICATED
 
 
-def test_the_certificate_of_a_watcher_is_rejected_for_a_device() -> None:
-    watcher = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:watcher")
+@pytest.mark.parametrize(
+    ("name", "role", "denied_role"),
+    [
+        (b"devices:3", "device", "watcher"),
+        (b"watcher", "watcher", "device"),
+        (b"server", "watcher", "device"),
+    ],
+)
+def test_a_certificate_has_exactly_one_role(name: bytes, role: str, denied_role: str) -> None:
+    peer = call(transport_security_type=b"ssl", peer_uri=b"urn:comlad:" + name)
 
     with pytest.raises(MessageError) as caught:
-        peer_identity(watcher, "device")
+        peer_identity(peer, denied_role)
 
     assert caught.value.status is Status.PERMISSION_DENIED
+    assert peer_identity(peer, role) is not None
