@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import subprocess
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -60,57 +61,151 @@ def test_only_this_host_can_open_the_dashboard() -> None:
     assert network == min(server["networks"]) != "default"
 
 
-def test_gives_each_device_a_volume_for_its_state() -> None:
-    services = read_compose(2)["services"]
-
-    states = [
-        (name, volume)
-        for name, service in services.items()
-        for volume in service["volumes"]
-        if volume.startswith("state-")
-    ]
-
-    assert states == [("device-0", "state-0:/state"), ("device-1", "state-1:/state")]
+ATTACKERS = {
+    "unchecked": None,
+    "built-in": AttackerServices([1]),
+    "filter": AttackerServices([1], "mine"),
+    "external": AttackerServices([1], "mine", ["attack", "$HOME"], "/attack"),
+}
+DEVICES = ["device-0", "device-1", "device-2"]
 
 
-def test_mounts_only_a_containers_own_key() -> None:
-    services = read_compose(3)["services"]
-
-    keys = {
-        name: [volume for volume in service["volumes"] if volume.startswith("key-")]
-        for name, service in services.items()
-    }
-
-    for device in range(3):
-        assert keys[f"device-{device}"] == [f"key-{device}:/keys:ro"]
-    assert keys["server"] == ["key-server:/keys:ro", "key-watcher:/watcher:ro"]
-    assert keys["report"] == []
-    assert "key-authority:/keys" in keys["setup"]
+@cache
+def services_of(attackers: str, own_data: bool) -> dict[str, Any]:
+    """The services for three devices, of which device 1 may be an attacker."""
+    return dict(yaml.safe_load(compose_file(3, own_data, ATTACKERS[attackers]))["services"])
 
 
-def test_mounts_only_a_containers_own_data() -> None:
-    services = read_compose(3, own_data=True)["services"]
-
-    data = {
-        name: [volume for volume in service["volumes"] if volume.startswith("data-")]
-        for name, service in services.items()
-    }
-
-    for owner in ("server", "device-0", "device-1", "device-2"):
-        assert data.pop(owner) == [f"data-{owner}:/data/{owner}:ro"]
-    # Containers that see all the data have no network access.
-    assert {name for name, volumes in data.items() if volumes} == {"setup", "report"}
-    assert services["setup"]["network_mode"] == services["report"]["network_mode"] == "none"
+def setting(services: dict[str, Any], key: str) -> dict[str, Any]:
+    """The value of a key in each service that has it."""
+    return {name: service[key] for name, service in services.items() if key in service}
 
 
-def test_mounts_the_files_beside_the_experiment_where_they_are_needed() -> None:
-    services = read_compose(2)["services"]
+@pytest.mark.parametrize("own_data", [False, True], ids=["shared data", "own data"])
+@pytest.mark.parametrize("attackers", ATTACKERS)
+class TestIsolation:
+    def test_a_container_mounts_only_its_own_files(self, attackers: str, own_data: bool) -> None:
+        shared = {EXPERIMENT, "experiment-copy:/copies/experiment:ro", "plan:/plan:ro"}
+        expected = {
+            "setup": {
+                EXPERIMENT,
+                "plan:/plan",
+                "results:/results",
+                "experiment-copy:/copies/experiment",
+                "prometheus-settings:/copies/prometheus",
+                "grafana-settings:/copies/grafana",
+                "key-authority:/keys",
+                "key-server:/keys/server",
+                "key-watcher:/keys/watcher",
+            },
+            "server": {
+                *shared,
+                "results:/results",
+                "key-server:/keys:ro",
+                "key-watcher:/watcher:ro",
+            },
+            "report": {*shared, "results:/results:ro", "${OUT:-./out}:/out"},
+            "prometheus": {"prometheus-settings:/etc/prometheus:ro", "prometheus:/prometheus"},
+            "grafana": {
+                "grafana-settings:/etc/grafana/provisioning:ro",
+                "grafana:/var/lib/grafana",
+            },
+        }
+        for device, name in enumerate(DEVICES):
+            expected[name] = {*shared, f"key-{device}:/keys:ro", f"state-{device}:/state"}
+            expected["setup"].add(f"key-{device}:/keys/{name}")
+        if own_data:
+            for owner in ("server", *DEVICES):
+                data = f"data-{owner}:/data/{owner}"
+                expected["setup"].add(data)
+                expected["report"].add(f"{data}:ro")
+                expected[owner].add(f"{data}:ro")
 
-    mounting = [name for name, service in services.items() if EXPERIMENT in service["volumes"]]
+        mounts = setting(services_of(attackers, own_data), "volumes")
 
-    assert mounting == ["setup", "server", "report", "device-0", "device-1"]
-    for name in mounting[1:]:
-        assert "experiment-copy:/copies/experiment:ro" in services[name]["volumes"]
+        assert {name: set(volumes) for name, volumes in mounts.items()} == expected
+
+    def test_devices_cannot_reach_the_monitoring(self, attackers: str, own_data: bool) -> None:
+        services = services_of(attackers, own_data)
+
+        # The other services are only in the default network.
+        assert setting(services, "networks") == {
+            "server": {
+                "browser": {"aliases": ["dashboard"]},
+                "default": None,
+                "metrics": {"aliases": ["metrics"]},
+            },
+            "prometheus": ["metrics"],
+            "grafana": ["metrics"],
+        }
+        assert services["server"]["environment"]["METRICS"] == "metrics:9464"
+        assert services["server"]["environment"]["DASHBOARD"] == "dashboard:8080"
+        assert setting(services, "ports") == {
+            "server": ["127.0.0.1:${DASHBOARD_PORT:-8080}:8080"],
+            "prometheus": ["127.0.0.1:9090:9090"],
+            "grafana": ["127.0.0.1:3000:3000"],
+        }
+
+    def test_only_offline_containers_have_privileges(self, attackers: str, own_data: bool) -> None:
+        services = services_of(attackers, own_data)
+        users = {"setup": "0:0", "report": "0:0"}
+        if attackers in ("filter", "external"):  # a foreign image may default to root
+            users["device-1"] = "10001:10001"
+
+        assert setting(services, "user") == users
+        assert setting(services, "network_mode") == {"setup": "none", "report": "none"}
+        assert setting(services, "cap_add") == {
+            "setup": ["CHOWN", "DAC_OVERRIDE", "FOWNER"],
+            "report": ["SETUID", "SETGID"],
+        }
+
+    def test_every_container_is_confined(self, attackers: str, own_data: bool) -> None:
+        escapes = {"privileged", "pid", "ipc", "userns_mode", "devices", "volumes_from"}
+
+        for name, service in services_of(attackers, own_data).items():
+            assert re.search(r"\d+m\}?$", service["mem_limit"]), name
+            assert service["read_only"] is True, name
+            assert service["tmpfs"] == ["/tmp"], name
+            assert service["cap_drop"] == ["ALL"], name
+            assert service["security_opt"] == ["no-new-privileges:true"], name
+            assert escapes.isdisjoint(service), name
+
+    def test_an_honest_device_restarts_with_its_state(self, attackers: str, own_data: bool) -> None:
+        services = services_of(attackers, own_data)
+
+        for name in ("device-0", "device-2"):
+            device = services[name]
+            assert device["image"] == services["server"]["image"]
+            assert device["entrypoint"] == ["sh", f"/plan/{name}.sh"]
+            assert device["depends_on"] == {
+                "setup": {"condition": "service_completed_successfully"}
+            }
+            assert device["restart"].startswith("on-failure")
+            assert device["environment"]["XDG_STATE_HOME"] == "/state"
+
+
+def test_the_image_runs_as_the_owner_of_the_keys() -> None:
+    users = re.findall(r"(?m)^USER (.*)", (DEPLOY / "docker/Dockerfile").read_text("utf-8"))
+
+    assert users[-1] == "10001:10001"
+
+
+def test_grafana_has_no_login_with_its_default_password() -> None:
+    variables = services_of("unchecked", False)["grafana"]["environment"]
+
+    assert variables["GF_AUTH_BASIC_ENABLED"] == "false"
+    assert variables["GF_AUTH_DISABLE_LOGIN_FORM"] == "true"
+
+
+def test_an_external_attacker_gets_its_id_and_its_literal_command() -> None:
+    attacker = services_of("external", False)["device-1"]
+
+    assert attacker["environment"]["COMLAD_DEVICE"] == "1"
+    assert attacker["environment"]["COMLAD_SERVER"] == "server:5757"
+    assert attacker["environment"]["COMLAD_KEYS"] == "/keys"
+    assert attacker["entrypoint"] == ["attack", "$$HOME"]  # not a variable of the host
+    assert attacker["working_dir"] == "/attack"
+    assert attacker["depends_on"] == {"listening": {"condition": "service_completed_successfully"}}
 
 
 def test_mounts_no_other_files_whose_permissions_depend_on_the_umask() -> None:
@@ -148,17 +243,6 @@ def test_declares_every_mounted_volume(own_data: bool) -> None:
     }
 
     assert mounted == set(compose["volumes"])
-
-
-def test_limits_memory_and_rights_of_every_container() -> None:
-    for name, service in read_compose(2, own_data=True)["services"].items():
-        assert re.search(r"\d+m\}?$", service["mem_limit"]), name
-        assert service["read_only"] is True, name
-        assert service["cap_drop"] == ["ALL"], name
-        assert service["security_opt"] == ["no-new-privileges:true"], name
-        # Containers that need root to change file ownership have no network access.
-        if service.get("user") == "0:0":
-            assert service["network_mode"] == "none", name
 
 
 @pytest.mark.parametrize(("directory", "default"), [(".", {"COMLAD_SOURCE"}), ("hospitals", set())])

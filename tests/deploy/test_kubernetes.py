@@ -10,6 +10,7 @@ import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
 from importlib.metadata import version
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -49,7 +50,7 @@ def objects_of(deployment: Deployment) -> dict[tuple[str, str], dict[str, Any]]:
 OBJECTS = objects_of(Deployment(EXPERIMENT))
 # These two are not in the schema of Kubernetes.
 MONITOR = OBJECTS.pop(("PodMonitor", "comlad-server"))
-_ = OBJECTS.pop(("Kustomization", ""))
+KUSTOMIZATION = OBJECTS.pop(("Kustomization", ""))
 SERVER = OBJECTS["StatefulSet", "comlad-server"]
 DEVICES = OBJECTS["Job", "comlad-devices"]
 BYZANTINE = OBJECTS["Job", "comlad-byzantine"]
@@ -174,15 +175,6 @@ def test_a_pod_gets_only_the_key_of_its_index(job: dict[str, Any], tmp_path: Pat
         assert (own / "key.pem").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_device_does_not_mount_the_secret_of_its_job() -> None:
-    for job in (DEVICES, BYZANTINE):
-        spec = job["spec"]["template"]["spec"]
-        secrets = {volume["name"] for volume in spec["volumes"] if "secret" in volume}
-        (device,) = spec["containers"]
-        assert secrets
-        assert not secrets & {mount["name"] for mount in device["volumeMounts"]}
-
-
 @pytest.mark.long
 @needs_kubectl
 def test_secrets_have_the_keys_that_pods_mount(tmp_path: Path, written: Path) -> None:
@@ -218,6 +210,87 @@ def test_secrets_have_the_keys_that_pods_mount(tmp_path: Path, written: Path) ->
         assert set(secrets[name]["data"]) == {"ca.pem", *files}
     key = base64.b64decode(secrets["comlad-devices"]["data"]["device-9.key.pem"])
     assert key == b"device-9 key.pem"
+
+
+def mounts_of(pod: dict[str, Any]) -> dict[str, set[str]]:
+    """The mounts of each container as SOURCE:TARGET[:ro]; an emptyDir appears with its name."""
+    sources = {}
+    for volume in pod["spec"]["volumes"]:
+        match volume:
+            case {"secret": {"secretName": name, "defaultMode": 0o440}}:
+                source = f"secret/{name}"
+            case {"configMap": {"name": name}}:
+                source = f"config/{name}"
+            case {"persistentVolumeClaim": {"claimName": name}}:
+                source = f"claim/{name}"
+            case {"emptyDir": {"medium": "Memory"}, "name": name}:
+                source = f"memory/{name}"
+            case {"emptyDir": _, "name": name}:
+                source = name
+            case _:
+                pytest.fail(f"unexpected volume: {volume}")
+        sources[volume["name"]] = source
+
+    def describe(mount: dict[str, Any]) -> str:
+        source = Path(sources[mount["name"]], mount.get("subPath", "")).as_posix()
+        mode = ":ro" if mount.get("readOnly") else ""
+        return f"{source}:{mount['mountPath']}{mode}"
+
+    return {each["name"]: set(map(describe, each["volumeMounts"])) for each in containers(pod)}
+
+
+@pytest.mark.parametrize("own_data", [False, True])
+def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
+    objects = OBJECTS
+    server = {
+        "config/comlad-experiment:/etc/comlad:ro",
+        "secret/comlad-server:/keys/server:ro",
+        "secret/comlad-watcher:/keys/watcher:ro",
+        "claim/comlad-results:/out",
+        "tmp:/tmp",
+    }
+    init = {"memory/key:/keys"}
+    device = {"memory/key:/keys:ro", "state:/state", "tmp:/tmp"}
+    test_set = set()
+    if own_data:
+        problem = 'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}'
+        experiment = sized_experiment(None, 4, 1, [problem, "coding={}"])
+        objects = objects_of(Deployment(experiment, data="{device}.csv"))
+        init |= {"claim/comlad-data:/data:ro", "own:/own"}
+        device.add("own:/own:ro")
+        test_set.add("claim/comlad-data/t.csv:/data/t.csv:ro")
+
+    mounts = {
+        name: mounts_of(thing["spec"]["template"])
+        for (kind, name), thing in objects.items()
+        if kind in ("Job", "StatefulSet")
+    }
+
+    assert mounts == {
+        "comlad-server": {"server": server | test_set},
+        "comlad-devices": {
+            "key": {*init, "secret/comlad-devices:/all:ro"},
+            "device": {*device, "config/comlad-code:/etc/comlad:ro"},
+        },
+        "comlad-byzantine": {
+            "key": {*init, "secret/comlad-byzantine:/all:ro"},
+            "device": {*device, *test_set, "config/comlad-experiment:/etc/comlad:ro"},
+        },
+    }
+
+
+def test_a_secret_has_only_the_keys_of_its_pods(written: Path) -> None:
+    script = 'kubectl() { echo "$@"; }\n' + (written / "secrets.sh").read_text("utf-8")
+    expected = {"comlad-server": ["KEYS/server"], "comlad-watcher": ["KEYS/watcher"]}
+    for name, ids in IDS.items():
+        expected[name] = ["ca.pem=KEYS/ca.pem"]
+        for device, file in product(ids, ("cert.pem", "key.pem")):
+            expected[name].append(f"device-{device}.{file}=KEYS/device-{device}/{file}")
+
+    output = subprocess.check_output(["sh", "-c", script, "secrets.sh", "KEYS"], text=True)
+
+    commands = re.findall(r"create secret generic (\S+) (.*)", output)
+    assert {name: re.findall(r"--from-file=(\S+)", rest) for name, rest in commands} == expected
 
 
 # Ports, images, rights.
@@ -269,19 +342,79 @@ def test_selectors_match_the_right_pods() -> None:
 def test_all_pods_run_one_image_with_minimal_rights() -> None:
     image = f"comlad:{version('comlad')}"
     assert f"--tag {image} " in PAGE
-    for pod in PODS.values():
+    for pod in (*PODS.values(), OBJECTS["Pod", "comlad-upload"]):
+        assert not pod["spec"].keys() & {"hostNetwork", "hostPID", "hostIPC"}
         assert pod["spec"]["automountServiceAccountToken"] is False
         assert pod["spec"]["securityContext"]["runAsNonRoot"] is True
         assert pod["spec"]["securityContext"]["runAsUser"] == 10001
+        assert pod["spec"]["securityContext"]["runAsGroup"] == 10001
+        assert pod["spec"]["securityContext"]["fsGroup"] == 10001
         assert pod["spec"]["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
         for container in containers(pod):
             assert container["image"] == image
-            assert set(container["resources"]["limits"]) == {"cpu", "memory"}
+            if container["name"] != "upload":
+                assert set(container["resources"]["limits"]) == {"cpu", "memory"}
             assert container["securityContext"] == {
                 "allowPrivilegeEscalation": False,
                 "readOnlyRootFilesystem": True,
                 "capabilities": {"drop": ["ALL"]},
             }
+
+
+def test_the_namespace_admits_only_restricted_pods() -> None:
+    labels = OBJECTS["Namespace", "comlad"]["metadata"]["labels"]
+
+    assert labels["pod-security.kubernetes.io/enforce"] == "restricted"
+
+
+def test_the_network_allows_only_training_metrics_and_dns() -> None:
+    def pods(component: str | None = None) -> dict[str, Any]:
+        labels = {"app.kubernetes.io/name": "comlad"}
+        if component:
+            labels["app.kubernetes.io/component"] = component
+        return {"podSelector": {"matchLabels": labels}}
+
+    def namespace(name: str) -> dict[str, Any]:
+        return {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": name}}}
+
+    def port(number: int, protocol: str = "TCP") -> dict[str, Any]:
+        return {"port": number, "protocol": protocol}
+
+    dns = namespace("kube-system") | {"podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}}
+    to_server = [
+        {"from": [pods("device")], "ports": [port(5757)]},
+        {"from": [namespace("monitoring")], "ports": [port(9464)]},
+    ]
+    from_devices = [
+        {"to": [pods("server")], "ports": [port(5757)]},
+        {"to": [dns], "ports": [port(53, "UDP"), port(53)]},
+    ]
+
+    policies = [thing["spec"] for (kind, _), thing in OBJECTS.items() if kind == "NetworkPolicy"]
+
+    assert policies == [
+        pods() | {"policyTypes": ["Ingress", "Egress"]},  # denies everything else
+        pods("server") | {"policyTypes": ["Ingress"], "ingress": to_server},
+        pods("device") | {"policyTypes": ["Egress"], "egress": from_devices},
+    ]
+    assert "network-policy.yaml" in KUSTOMIZATION["resources"]
+    assert OBJECTS["Service", "comlad-server"]["spec"]["type"] == "ClusterIP"
+
+
+def test_every_program_uses_its_keys() -> None:
+    keys = {words_of(pod)[0]: option(pod, "--keys") for pod in PODS.values()}
+
+    assert keys == {
+        "comlad-server": "/keys/server",
+        "comlad-device": "/keys",
+        "comlad-byzantine": "/keys",
+    }
+
+
+def test_a_single_server_resumes_from_its_volume() -> None:
+    assert SERVER["spec"]["replicas"] == 1
+    assert "--resume" in words_of(PODS["comlad-server"])
+    assert option(PODS["comlad-server"], "--out").startswith("/out/")
 
 
 # The programs.

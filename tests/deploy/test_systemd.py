@@ -88,6 +88,62 @@ def test_passes_keys_as_credentials(unit: Path) -> None:
     assert "--keys ${CREDENTIALS_DIRECTORY}" in settings(unit)["ExecStart"][0]
 
 
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+def test_has_every_part_of_the_sandbox(unit: Path) -> None:
+    """The score of systemd-analyze is a sum, which tolerates the loss of a single setting."""
+    switches = [
+        "DynamicUser",
+        "NoNewPrivileges",
+        "ProtectHome",
+        "ProtectClock",
+        "ProtectHostname",
+        "ProtectKernelLogs",
+        "ProtectKernelModules",
+        "ProtectKernelTunables",
+        "ProtectControlGroups",
+        "PrivateTmp",
+        "PrivateDevices",
+        "PrivateUsers",
+        "RestrictNamespaces",
+        "RestrictRealtime",
+        "RestrictSUIDSGID",
+        "LockPersonality",
+        "MemoryDenyWriteExecute",
+        "RemoveIPC",
+    ]
+    expected = {name: ["yes"] for name in switches} | {
+        "User": [],
+        "ReadWritePaths": [],
+        "CapabilityBoundingSet": [""],
+        "AmbientCapabilities": [""],
+        "ProtectSystem": ["strict"],
+        "ProtectProc": ["invisible"],
+        "KeyringMode": ["private"],
+        "SystemCallArchitectures": ["native"],
+        "SystemCallFilter": ["@system-service", "~@privileged @resources"],
+        "UMask": ["0077"],
+    }
+    if unit.stem == "comlad-server":
+        expected["RestrictAddressFamilies"] = ["AF_INET AF_INET6 AF_UNIX AF_NETLINK"]
+        expected["StateDirectoryMode"] = ["0750"]
+    else:
+        expected["RestrictAddressFamilies"] = ["AF_INET AF_INET6 AF_UNIX"]
+        expected["StateDirectory"] = ["comlad-%i"]  # one for each key
+        expected["CacheDirectory"] = ["comlad-%i"]
+
+    found = settings(unit)
+
+    assert {name: found.get(name, []) for name in expected} == expected
+
+
+@pytest.mark.parametrize("unit", UNITS, ids=lambda unit: unit.stem)
+def test_restarts_a_killed_program_but_not_a_failed_one(unit: Path) -> None:
+    (statuses,) = settings(unit)["RestartPreventExitStatus"]
+
+    assert settings(unit)["Restart"] == ["on-failure"]
+    assert {"1", "2"} <= set(statuses.split())
+
+
 def test_a_failed_attack_is_not_restarted() -> None:
     (statuses,) = settings(SYSTEMD / "comlad-byzantine@.service")["RestartPreventExitStatus"]
 

@@ -1,6 +1,7 @@
 """The settings of a Compose cluster, without Docker; test_cluster_demo.py runs the containers."""
 
 import json
+import os
 import re
 import shlex
 import shutil
@@ -21,6 +22,7 @@ from comlad.config import read_toml
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
 from comlad_lab.cli import main
+from comlad_lab.cluster import _setup
 from comlad_lab.cluster._exits import explain_exit
 from comlad_lab.cluster._files import share_experiment
 from comlad_lab.cluster._plan import Plan, read_plan
@@ -45,6 +47,12 @@ rounds = 3
 devices = { count = 3, byzantine = [1] }
 problem = { kind = "linear-regression", dimension = 4 }
 step = { learning_rate = 1e-6 }
+"""
+OWN_DATA = """
+rounds = 3
+devices = { count = 2 }
+problem = { kind = "softmax-regression", data = "devices", test = "/data/server/held-out.csv" }
+step = { learning_rate = 0.1 }
 """
 SIGN_FLIP = SMALL + 'attack = { kind = "sign-flip", factor = -7.0 }\n'
 COMMAND = SMALL + 'attack = { command = ["./attacker", "-v"] }\n'
@@ -489,3 +497,41 @@ class TestEnding:
         replay = replay_if_possible(plan.experiment, volumes.results, data=None)
 
         assert replay == "inconclusive: the filter is not deterministic, because two replays differ"
+
+
+def test_setup_gives_each_container_its_own_id_key_and_data(
+    volumes: Volumes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_comlad(*arguments: str) -> None:
+        if arguments[0] == "keys":
+            main(list(arguments))
+            return
+        for name in ("device-0", "device-1", "held-out"):  # stands in for comlad split
+            Path(arguments[-1].removeprefix("--out="), f"{name}.csv").write_text(name)
+
+    owners: dict[Path, tuple[int, ...]] = {}
+    monkeypatch.setattr(_setup, "run_comlad", run_comlad)
+    monkeypatch.setattr(os, "umask", lambda _: None)
+    monkeypatch.setattr(os, "chown", lambda path, *ids: owners.update({path: ids}))
+    shutil.copytree(ROOT / "deploy/metrics", volumes.root / "usr/share/comlad/metrics")
+    write(volumes, OWN_DATA)
+
+    set_up(volumes, {"DATA": "own"}, "2", "checked")
+
+    data = {path.parent.name: path.read_text() for path in volumes.data.glob("*/*")}
+    assert data == {"device-0": "device-0", "device-1": "device-1", "server": "held-out"}
+    # The files of the CA stay with root.
+    member_files = list(volumes.keys.glob("*/*"))
+    assert owners.keys() == {*member_files, *(file.parent for file in member_files)}
+    assert set(owners.values()) == {(10001, 10001)}
+    assert f"--keys={volumes.keys}" in server_command(volumes, {})
+    for device in (0, 1):
+        words = (volumes.plan / f"device-{device}.sh").read_text().split()
+        assert {f"COMLAD_DEVICE={device}", "COMLAD_KEYS=/keys"} <= set(words)
+        assert f"--data={volumes.data}/device-{{device}}/samples.csv" in device_command(
+            volumes, device
+        )
+
+
+def test_a_restarted_server_resumes_from_its_volume(volumes: Volumes) -> None:
+    assert {"--resume", f"--out={volumes.results}"} <= set(server_command(volumes, {}))
