@@ -13,11 +13,12 @@ from support.parity import run_simulated
 from support.samples import small, with_estimator
 
 from comlad.errors import RoundError
-from comlad.rounds import ArithmeticProbe
+from comlad.rounds import ArithmeticProbe, Devices
 from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.audit import Auditor, Verdict, Verifier
+from comlad_server.audit._confirmation import blames_server, excess_warnings
 from comlad_server.records import Finding, standing_bans
 from comlad_server.setup import PreparedRun
 
@@ -229,3 +230,24 @@ def test_a_cleared_device_can_be_banned_again() -> None:
     second = Finding(1, round=4, kind="wrong", reason="")
 
     assert standing_bans([first, cleared, second]) == [second]
+
+
+@pytest.mark.parametrize(
+    ("failed", "lost", "retired", "is_blamed"),
+    [(3, 5, (), True), (2, 5, (), False), (3, 4, (), False), (3, 4, (7,), True)],
+    ids=["both", "only f", "only half", "more than half of the remaining devices"],
+)
+def test_blames_the_server_beyond_f_and_beyond_half_of_the_devices(
+    failed: int, lost: int, retired: tuple[int, ...], is_blamed: bool
+) -> None:
+    devices = Devices(count=8, tolerate=2, retired=retired)
+
+    assert blames_server(range(failed), range(lost), devices) == is_blamed
+
+
+@pytest.mark.parametrize(("caught", "warns"), [(2, False), (3, True)])
+def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bool) -> None:
+    bans = [Finding(device, round=0, kind="wrong", reason="") for device in range(caught)]
+    bans.append(Finding(7, round=0, kind="key", reason=""))
+
+    assert bool(excess_warnings(bans, Devices(count=8, tolerate=2))) == warns

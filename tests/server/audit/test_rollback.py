@@ -155,7 +155,6 @@ class OneAfterAnother:
         return Marker()(view) if view.round - 13 * view.device in (0, 11) else view.honest
 
 
-@pytest.mark.long
 def test_each_attacker_forces_at_most_one_rollback() -> None:
     attack = f'attack={{kind="{__file__}:OneAfterAnother"}}'
 

@@ -141,6 +141,12 @@ def test_keeps_to_the_waiting_budget() -> None:
     assert Delivery(wait_budget=1.0).seconds(OTHERS, work(4)) == 2 + 1 + 2
 
 
+def test_the_waiting_budget_starts_once_only_f_devices_remain() -> None:
+    seconds = Delivery(wait_budget=1.0).seconds(confirm(2, 0, 1, 2), confirm(10, 3), work(4))
+
+    assert seconds == 10 + 1 + 10  # the budget is one second more than the others have needed
+
+
 def test_awaits_a_disconnected_device_briefly() -> None:
     # A device has 5 s to reconnect.
     assert Delivery().seconds(OTHERS, at(10, events.Left((4,)))) == 15

@@ -93,7 +93,6 @@ class TestF:
         assert replied(Driver(10, tolerate=3, per_round=5), 4, 1).tally().f == 1
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("aggregator", ["mean", "median"])
 def test_the_model_steps_only_if_the_attackers_are_a_minority(aggregator: str) -> None:
     for accepted, rejected in product(range(8), range(4)):
@@ -346,6 +345,30 @@ class TestWeights:
 
         assert f_and_weights(replied(driver, 4)) == (0, [30, 25, 20, 15])
 
+    @pytest.mark.parametrize(("tolerate", "f"), [(2, 10), (0.3, 11)])
+    def test_leave_the_other_attackers_after_a_ban(self, tolerate: float, f: int) -> None:
+        # The banned device had 10 of the 2 × 10, or of the 0.3 × 70, tolerated samples.
+        driver = Driver(7, is_weighted=True, tolerate=tolerate, samples=[10] * 7)
+        driver.handle(events.Claimed(dict.fromkeys(range(7), 10)))
+        driver.handle(events.Banned(6, "failed an audit", 0))
+
+        assert f_and_weights(replied(driver, 6)) == (f, [10] * 6)
+
+    def test_use_the_f_of_a_round(self) -> None:
+        driver = Driver(10, is_weighted=True, tolerate=3, per_round=5)
+        driver.handle(events.Claimed(dict.fromkeys(range(10), 10)))
+
+        assert f_and_weights(replied(driver, 5)) == (20, [10] * 5)  # two of five devices
+
+    @pytest.mark.parametrize(("largest", "is_enough"), [(39, False), (40, True)])
+    def test_of_the_mean_must_keep_only_a_majority_that_they_had(
+        self, largest: int, is_enough: bool
+    ) -> None:
+        # The other four devices have 40 samples, and one of them is absent.
+        driver = replied(weighted((largest, 10, 10, 10, 10), aggregator="mean"), 4)
+
+        assert (shortfall(driver) is None) == is_enough
+
     def test_forget_the_false_count_of_a_revoked_device(self) -> None:
         driver = weighted((20, 20, 20, 20, 1000))
         driver.handle(events.Revoked(4, "revoked"))
@@ -421,3 +444,15 @@ def test_skips_a_declined_round_only_if_waiting_is_futile(
     driver.decline(*declined)
 
     assert policy.may_skip(driver.cohort) == is_skipped
+
+
+@pytest.mark.parametrize(("silent", "is_skipped"), [(1, True), (2, False)])
+def test_a_declined_round_ends_in_a_skip_if_at_most_f_are_silent(
+    silent: int, is_skipped: bool
+) -> None:
+    driver = replied(five(quorum=5), accepted=4 - silent)
+    policy = TallyPolicy(driver.coordinator.devices, small().method.aggregator)
+
+    driver.decline(4)
+
+    assert policy.ends_in_skip(driver.cohort) == is_skipped

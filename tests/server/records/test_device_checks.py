@@ -9,6 +9,7 @@ from support.run_events import round_event
 
 from comlad.rounds import Devices
 from comlad_server.records import DeviceReview, Totals, to_json_values
+from comlad_server.records._device_checks import _median_range
 
 Line = dict[str, Any]
 EVEN = [0.2] * 5
@@ -272,3 +273,10 @@ class TestGroups:
         review = self.review([0.0] + [1.0] * 6 + [9.0] * 3, f=1)
 
         assert [row.device for row in review.rows if row.concern] == [0]
+
+
+@pytest.mark.parametrize(("f", "expected"), [(0, (1, 1)), (1, (0.75, 1.5)), (2, (0.5, 2))])
+def test_f_attackers_can_move_the_median_norm_by_f_half_ranks(
+    f: int, expected: tuple[float, float]
+) -> None:
+    assert _median_range([0.25, 0.5, 1, 2, 4], f) == expected

@@ -17,6 +17,8 @@ from comlad_server.records import (
     describe_versions,
     device_table,
 )
+from comlad_server.records._device_record import IdenticalUpdates
+from comlad_server.records._device_review import _describe_identical
 
 Line = dict[str, Any]
 SAMPLES = {"0": 600, "1": 300, "2": 100}
@@ -268,3 +270,12 @@ class TestTerminalTable:
         lines = device_table(status_of(totals), ["contribution", "failure"], limit=2, width=80)
 
         assert [line[:7].strip() for line in lines[2:]] == ["70", "90", "98 more"]
+
+
+@pytest.mark.parametrize(("size", "may_be_attack"), [(3, True), (4, False)])
+def test_attackers_can_explain_up_to_f_copies_of_an_update(size: int, may_be_attack: bool) -> None:
+    identical = IdenticalUpdates(round=0, groups=[list(range(size))])
+
+    notice = _describe_identical(identical, Devices(count=7, tolerate=2))
+
+    assert ("attackers" in notice.text) == may_be_attack

@@ -204,6 +204,63 @@ def test_attackers_can_neither_cause_nor_hide_a_bad_verdict(
         assert stops(evidence, f=f, count=count) == (expected == "diverged"), lie
 
 
+def reported_in_rounds(*devices: Mapping[int, float]) -> TrainingEvidence:
+    """The evidence from each device's loss by round."""
+    evidence = MOVED
+    for device, losses in enumerate(devices):
+        for round, loss in losses.items():
+            reports = {device: report(round, {"loss": loss})}
+            evidence = evidence.after_reports(reports, trained=[device])
+    return evidence
+
+
+@pytest.mark.parametrize("f", [1, 2, 3])
+@pytest.mark.parametrize("end", ["first", "last"])
+def test_attackers_cannot_hide_a_worse_model_by_the_timing_of_reports(f: int, end: str) -> None:
+    # The attackers report first and last. The f + 1 honest devices each have a different round, so
+    # only 2f + 1 reports include all of them. Any further device must not dilute their majority.
+    devices = [{0: 1.0, ROUNDS: 0.1}] * f
+    for delay, loss in enumerate([100.0] * (f + 1) + [0.1], start=1):
+        if end == "first":
+            devices.append({delay: 1.0, ROUNDS: loss})
+        else:
+            devices.append({0: 1.0, ROUNDS - delay: loss})
+
+    assert kind(evidence=reported_in_rounds(*devices), f=f, count=2 * f + 2) == "worse"
+
+
+@pytest.mark.parametrize(("count", "needed"), [(5, 3), (6, 4), (7, 5), (8, 5)])
+def test_a_divergence_needs_2f_plus_1_devices_or_all_honest_ones(count: int, needed: int) -> None:
+    assert stops(reported([(1, INF)] * needed), f=2, count=count)
+    assert not stops(reported([(1, INF)] * (needed - 1)), f=2, count=count)
+
+
+@pytest.mark.parametrize(("reporters", "has_diverged"), [(2, True), (3, False)])
+def test_a_global_loss_overrides_the_local_one_only_beyond_f_reports(
+    reporters: int, has_diverged: bool
+) -> None:
+    local = reported([(1, INF)] * 9, "local/loss")
+    evidence = reported([(2, 1)] * reporters, earlier=local)
+
+    assert stops(evidence, f=2) == has_diverged
+    assert (kind(evidence=evidence, f=2) == "diverged") == has_diverged
+
+
+def test_the_verdict_trims_exactly_f_values_at_each_end() -> None:
+    evidence = reported([(10 * loss, loss) for loss in (1, 2, 3, 7, 100)])
+
+    verdict = judge(evidence=evidence, f=1, count=5).verdict
+
+    assert "40 -> 4" in verdict.reason  # the mean of 2, 3 and 7
+
+
+@pytest.mark.parametrize(("recent", "expected"), [(2, "unchecked"), (3, "trained")])
+def test_attackers_cannot_make_an_early_score_look_recent(recent: int, expected: str) -> None:
+    devices = [{0: 2.0, ROUNDS: 1.0}] * recent + [{0: 2.0, 1: 1.0}] * (5 - recent)
+
+    assert kind(evidence=reported_in_rounds(*devices), f=2, count=5) == expected
+
+
 @pytest.mark.parametrize("unusual", [(math.nan, math.nan), (2, INF), (2, 1000)])
 @pytest.mark.parametrize("usual", [(2, 1), (None, None)])
 def test_an_attacker_cannot_turn_one_unusual_device_into_a_bad_verdict(

@@ -75,6 +75,33 @@ def test_refuses_impossible_n_and_f(table: dict[str, Any], n: int, f: int) -> No
     assert str(caught.value) == component.shortfall(n, f)
 
 
+# The smallest n as (a, b) for a × f + b, unless it is an honest majority of 2f + 1.
+SMALLEST_N = {
+    "mean": (0, 1),
+    "mean-of-senders": (0, 1),
+    "fltrust": (0, 1),
+    "clipping": (0, 1),
+    "norm-thresholding": (1, 1),
+    "nnm": (1, 1),
+    "krum": (2, 3),
+    "multi-krum": (2, 3),
+    "bucketing": (4, 1),  # 2f + 1 buckets of two vectors, of which the last one may be short
+    "bulyan": (4, 3),
+}
+
+
+@pytest.mark.parametrize("kind", [*AGGREGATORS.builtin, *PREAGGREGATORS.builtin])
+def test_needs_exactly_its_smallest_n(kind: str) -> None:
+    family = AGGREGATORS if kind in AGGREGATORS.builtin else PREAGGREGATORS
+    component = family.read(next(table for table, *_ in IMPOSSIBLE if table["kind"] == kind))
+    factor, offset = SMALLEST_N.get(kind, (2, 1))
+
+    for f in (1, 2, 3):
+        n = factor * f + offset
+        assert component.shortfall(n, f) is None
+        assert component.shortfall(n - 1, f) is not None
+
+
 @pytest.mark.parametrize("table", RULES, ids=name_of)
 class TestEveryAggregator:
     @pytest.mark.parametrize("dimension", [1, 5000])

@@ -1,0 +1,176 @@
+"""Both sides of each threshold in f that decides whether a run starts, warns or trusts reports."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+from support.expected_errors import raises
+from support.samples import tables
+from support.summaries import session_summary
+
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, read_experiment
+from comlad.rounds import Devices, MetricReport
+from comlad_server.session import Session
+from comlad_server.setup import experiment_warnings, prepare
+
+OWN_DATA = {
+    "kind": "softmax-regression",
+    "data": "devices",
+    "shape": [2],
+    "classes": 2,
+    "standardize": False,
+    "weights": "equal",
+}
+
+
+def experiment(*assignments: str, **changes: Any) -> Experiment:
+    """Seven devices with f = 2 and the median."""
+    defaults = {
+        "devices": {"count": 7, "tolerate": 2},
+        "aggregator": {"kind": "median"},
+        "coding": None,
+        "compressor": None,
+        "attack": None,
+    }
+    return read_experiment(tables(*assignments, **defaults | changes))
+
+
+def warnings_of(*assignments: str, **changes: Any) -> set[str]:
+    return {notice.code for notice in experiment_warnings(experiment(*assignments, **changes))}
+
+
+@pytest.mark.parametrize("key", ["tolerate", "byzantine"])
+def test_attackers_must_be_a_minority(key: str) -> None:
+    attack = {"kind": "sign-flip"}
+
+    experiment(devices={"count": 5, key: 2}, attack=attack)
+    with raises("invalid-value", f"devices.{key}"):
+        experiment(devices={"count": 4, key: 2}, attack=attack)
+
+
+def test_a_run_needs_enough_devices_for_its_aggregator() -> None:
+    experiment("aggregator.kind=krum")  # 2f + 3 = 7
+    with pytest.raises(ConfigError, match=r"n > 2f \+ 2"):
+        experiment("aggregator.kind=krum", "devices.count=6")
+
+
+def test_draco_needs_2f_plus_1_subsets_per_device() -> None:
+    experiment(coding={"kind": "draco-cyclic", "load": 5}, aggregator=None)
+    with pytest.raises(ConfigError, match="at most 1"):
+        experiment(coding={"kind": "draco-cyclic", "load": 4}, aggregator=None)
+
+
+def test_a_waiting_budget_needs_a_majority_without_the_slowest_device() -> None:
+    settings = ("devices.wait_budget=1.0", "aggregator.kind=mean")
+
+    experiment(*settings, "devices.count=6")
+    with raises("conflict", "devices.wait_budget"):
+        experiment(*settings, "devices.count=5")
+
+
+# Progress needs 3f + 3 devices with Krum, and 5f + 3 with Bulyan. With 3f or fewer devices, no
+# aggregator guarantees it.
+@pytest.mark.parametrize(
+    ("kind", "count", "warns"),
+    [
+        ("krum", 7, True),
+        ("krum", 8, True),
+        ("krum", 9, False),
+        ("bulyan", 12, True),
+        ("bulyan", 13, False),
+        ("median", 6, False),
+        ("median", 7, False),
+    ],
+)
+def test_warns_if_the_honest_updates_are_too_few(kind: str, count: int, warns: bool) -> None:
+    codes = warnings_of(f"aggregator.kind={kind}", f"devices.count={count}")
+
+    assert codes == ({"silence-stalls-aggregator"} if warns else set())
+
+
+@pytest.mark.parametrize(("drawn", "warns"), [(6, True), (7, False)])
+def test_warns_unless_a_round_draws_more_than_3f(drawn: int, warns: bool) -> None:
+    codes = warnings_of("devices.count=9", f"devices.per_round={drawn}")
+
+    assert ("silence-skips-rounds" in codes) == warns
+
+
+@pytest.mark.parametrize(("drawn", "warns"), [(4, True), (5, False)])
+def test_warns_unless_a_round_draws_more_than_2f(drawn: int, warns: bool) -> None:
+    assert ("too-many-attackers-sampled" in warnings_of(f"devices.per_round={drawn}")) == warns
+
+
+@pytest.mark.parametrize(("count", "warns"), [(6, False), (7, True), (8, False)])
+def test_warns_if_a_retirement_lowers_n_to_3f(count: int, warns: bool) -> None:
+    codes = warnings_of(f"devices.count={count}", "devices.retired=[0]", problem=OWN_DATA)
+
+    assert ("too-few-members" in codes) == warns
+
+
+@pytest.mark.parametrize(("trim", "warns"), [(1, True), (2, False)])
+def test_warns_if_fewer_than_f_values_are_trimmed(trim: int, warns: bool) -> None:
+    assert bool(warnings_of(aggregator={"kind": "trimmed-mean", "trim": trim})) == warns
+
+
+@pytest.mark.parametrize(("f", "warns"), [(0, False), (1, True)])
+def test_the_mean_tolerates_no_attacker(f: int, warns: bool) -> None:
+    assert ("undefended" in warnings_of("aggregator.kind=mean", f"devices.tolerate={f}")) == warns
+
+
+def test_warns_of_a_single_silent_attacker_but_not_of_none() -> None:
+    krum = ("aggregator.kind=krum", "devices.count=5")
+
+    assert warnings_of(*krum, "devices.tolerate=1") == {"silence-stalls-aggregator"}
+    assert not warnings_of(*krum, "devices.tolerate=0")
+
+
+# Five of N devices include both attackers with probability 20 / (N × (N − 1)). That falls below
+# one in 1,000,000 at N = 4,473.
+@pytest.mark.parametrize(("count", "f"), [(4472, 2), (4473, 1)])
+def test_a_round_expects_fewer_attackers_only_if_more_are_rare(count: int, f: int) -> None:
+    assert Devices(count=count, tolerate=2, per_round=5).tolerated_per_round == f
+
+
+# Each of f false counts gets a share of 1/(3f + 1). The other 9 − f devices have 30 samples each,
+# so the limit is 30 × (9 − f) / (2f + 1).
+@pytest.mark.parametrize(("f", "weight"), [(0, 10**6), (1, 80), (2, 42)])
+def test_the_default_cap_keeps_f_devices_below_a_third(f: int, weight: int) -> None:
+    weighted = experiment(
+        "problem.weights=samples", devices={"count": 9, "tolerate": f}, problem=OWN_DATA
+    )
+    claims = dict.fromkeys(range(9), 30) | dict.fromkeys(range(max(f, 1)), 10**6)
+
+    assert weighted.weighting(claims).weights[0] == weight
+
+
+def reports_of(*losses: float) -> Mapping[int, MetricReport]:
+    return {device: MetricReport(0, {"loss": loss}) for device, loss in enumerate(losses)}
+
+
+def close_round(session: Session, reports: Mapping[int, MetricReport]) -> None:
+    opened = session.open_round()
+    opened.reports = dict(reports)
+    session.record(session.close_round(opened))
+
+
+@pytest.mark.parametrize(("reporters", "is_trusted"), [(2, False), (3, True)])
+def test_only_more_than_f_devices_show_that_metrics_exist(reporters: int, is_trusted: bool) -> None:
+    session = Session(prepare(experiment(problem=OWN_DATA)))
+
+    close_round(session, reports_of(*[1.0] * reporters))
+
+    assert session.has_reported_metrics == is_trusted
+
+
+@pytest.mark.parametrize("is_final", [False, True], ids=["in a round", "after the last round"])
+def test_site_metrics_lose_exactly_f_reports_at_each_end(is_final: bool) -> None:
+    session = Session(prepare(experiment("evaluation.minimize=site_loss", problem=OWN_DATA)))
+    reports = reports_of(0, 1, 2, 3, 7, 100, 1000)
+
+    if is_final:
+        session.add_final_reports(reports)
+    else:
+        close_round(session, reports)
+
+    assert session_summary(session)["best"]["value"] == pytest.approx(4)  # the mean of 2, 3 and 7
