@@ -151,3 +151,14 @@ def test_only_a_round_without_a_record_is_unfinished(link: Link, has_record: boo
     link.traffic.close([], unfinished)
 
     assert unfinished.bytes.get("up", {}).get("tcp", 0) == (0 if has_record else 100)
+
+
+def test_a_second_stream_on_a_connection_makes_the_tcp_count_unknown(link: Link) -> None:
+    link.connect()
+    streams = [link.stream, Stream((0,), write, link.stream.peer)]
+
+    with link.traffic.counting(streams[1]):
+        link.traffic.count(streams, streams, link.round)
+
+    assert streams[1].tcp is None
+    assert "tcp" not in link.round.totals()["up"]

@@ -1,15 +1,17 @@
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 from support.expected_errors import raises
+from support.run_events import round_event
 from support.samples import small
 from support.summaries import summary_with
 
 from comlad_server.records import Participation, RoundRecord
-from comlad_server.session import Session
+from comlad_server.session import Session, Snapshot
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
 from comlad_server.storage.result_files import Results
 
@@ -185,3 +187,35 @@ def test_overwriting_deletes_only_the_exported_files(tmp_path: Path) -> None:
 
     assert (tmp_path / "fine-tuned/nested/weights.bin").exists()
     assert (tmp_path / "fine-tuned.orig-1/notes.md").read_text() == "unrelated"
+
+
+@pytest.mark.parametrize(
+    ("resumes", "seed", "is_kept"),
+    [(True, 1, True), (True, 2, False), (False, 1, False)],
+    ids=["restart", "different experiment", "new run"],
+)
+def test_a_ban_survives_a_crash_before_the_first_checkpoint(
+    tmp_path: Path, resumes: bool, seed: int, is_kept: bool
+) -> None:
+    interrupted_run(tmp_path, rounds=0)
+    finding = tmp_path / "audits/0-1/finding.json"
+    finding.parent.mkdir(parents=True)
+    finding.touch()
+
+    Results(tmp_path, replace(EXPERIMENT, seed=seed), resume=resumes, overwrite=not is_kept).close()
+
+    assert finding.exists() == is_kept
+
+
+def test_a_resumed_run_keeps_its_totals_and_the_bytes_of_its_lost_rounds(tmp_path: Path) -> None:
+    with Results(tmp_path, EXPERIMENT) as results:
+        results.add_round(round_event(0, 5, {"payload": 1, "message": 1})["record"])
+        saved = Checkpoint(Snapshot(1, {}), results.rounds_bytes(), {"strangers": 3})
+        results.add_round(round_event(1, 5, {"payload": 10, "message": 20})["record"])
+
+    with raises("mismatch"):  # the same number of rounds, but different ones
+        Results(tmp_path, EXPERIMENT, replace(saved, rounds_bytes=saved.rounds_bytes - 1))
+    with Results(tmp_path, EXPERIMENT, saved) as results:
+        assert results.rounds_bytes() == saved.rounds_bytes
+        assert results.totals.strangers == 3
+        assert results.totals.unfinished.bytes["up"] == {"payload": 5 * 10, "message": 5 * 20}
