@@ -9,6 +9,7 @@ import sys
 from argparse import PARSER, Action, ArgumentParser
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from difflib import get_close_matches
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -195,6 +196,7 @@ def _how_to_set(dotted_key: str, category: str, known: Collection[str]) -> str:
     return f"use {place}"
 
 
+@cache
 def _read_aliases() -> dict[str, list[_Alias]]:
     return read_toml(Path(__file__).with_name("_aliases.toml"))
 
