@@ -52,7 +52,6 @@ def test_suggests_only_keys_that_exist() -> None:
     assert {key for row in ALIASES["key"] for key in row["new"]} <= set(all_keys())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("family", REGISTRIES)
 def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
     registry = REGISTRIES[family]
@@ -67,7 +66,6 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
             assert (row.get("set") or repr(*row["new"])) in str(caught.value)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("wrong", "suggestion", "right"),
     [
@@ -147,7 +145,6 @@ def test_suggests_only_a_similar_name() -> None:
     assert "'apple'" not in str(far)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("command", "suggestion"),
     [

@@ -422,7 +422,6 @@ BAD: dict[str, tuple[dict[str, Any], ErrorCode, str]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("changes", "code", "key"), BAD.values(), ids=BAD)
 def test_has_a_code_and_a_key(changes: dict[str, Any], code: ErrorCode, key: str) -> None:
     with raises(code, key) as caught:

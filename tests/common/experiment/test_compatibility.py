@@ -137,7 +137,6 @@ def check(tables: dict[str, Any], runner: Any) -> None:
     read_experiment(tables).check_compatibility(runner)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("row", FROM_SETTINGS, ids=lambda row: f"{row.a.name} + {row.b.name}")
 def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
     tables = triggering(row)

@@ -41,7 +41,6 @@ CASES: list[tuple[list[int], list[list[int]]]] = [
 @pytest.mark.parametrize(("subsets", "chosen"), CASES)
 @pytest.mark.parametrize("columns", [1, 3, 101, 9001])
 class TestSampledGradients:
-    @pytest.mark.sampled
     def test_equal_the_sum_over_the_samples(
         self, columns: int, subsets: list[int], chosen: list[list[int]]
     ) -> None:
@@ -52,9 +51,8 @@ class TestSampledGradients:
         )
 
         for estimate, subset, batch in zip(estimates, subsets, chosen, strict=True):
-            assert estimate == pytest.approx(
-                gradient_one_by_one(objective, model, subset, batch), abs=1e-9
-            )
+            expected = gradient_one_by_one(objective, model, subset, batch)
+            np.testing.assert_allclose(estimate, expected, rtol=0, atol=1e-9)
 
     def test_bits_do_not_depend_on_other_rows(
         self, columns: int, subsets: list[int], chosen: list[list[int]]

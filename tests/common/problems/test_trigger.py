@@ -19,7 +19,6 @@ from comlad_server.setup import prepare
 TORCH = pytest.param({"kind": "torch", "model": "mlp", "device": "cpu"}, marks=pytest.mark.torch)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "keys", [{"kind": "softmax-regression"}, {"kind": "logistic-regression"}, TORCH], ids=str
 )

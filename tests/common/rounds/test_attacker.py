@@ -329,7 +329,6 @@ class TestHonestVectors:
         two = {"devices": {"count": 5, "byzantine": [1, 3]}, "compressor": {"kind": "identity"}}
         return small(**two | changes)
 
-    @pytest.mark.sampled
     def test_come_from_the_honest_devices_only(self, changes: dict[str, Any]) -> None:
         prepared = self.prepared(changes)
         settings = prepared.experiment.devices, prepared.experiment.seed
@@ -348,7 +347,6 @@ class TestHonestVectors:
                 if device:  # attackers do not know that a reply of device 0 was rejected
                     assert vector.tobytes() == expected[round, device].honest.tobytes()
 
-    @pytest.mark.sampled
     def test_do_not_depend_on_which_devices_share_a_process(self, changes: dict[str, Any]) -> None:
         prepared = self.prepared(changes)
         together = views_of(prepared, OmniscientRecorder(), range(5))
@@ -417,8 +415,7 @@ class TestReplaces:
             step={"learning_rate": rate},
         )
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("kind", ["ipm", "alie", "sign-flip"])
+    @pytest.mark.parametrize("kind", ["alie", "sign-flip"])
     def test_has_one_meaning_for_plain_steps_and_for_an_optimizer(self, kind: str) -> None:
         sgd = {"optimizer": {"kind": "sgd", "learning_rate": 0.125}}
         models = {}

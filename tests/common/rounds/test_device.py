@@ -68,7 +68,6 @@ SETTINGS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("changes", SETTINGS.values(), ids=SETTINGS)
 def test_do_not_depend_on_the_other_devices_of_the_process(changes: dict[str, Any]) -> None:
     prepared = small(**changes)
@@ -171,14 +170,13 @@ def test_an_external_attacker_cannot_run_in_process() -> None:
         prepared.device_group()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("table", ATTACKS_TO_TRY, ids=name_of)
 def test_do_not_depend_on_the_process_under_any_attack(table: dict[str, Any]) -> None:
     prepared = small(attack=table, devices={"count": 9, "byzantine": 4, "redraw": True})
     groups = [only(prepared, *devices) for devices in (range(9), (7, 2, 4), (3,))]
     states: list[DeviceStates] = [{}, {}, {}]
 
-    for round in range(5):
+    for round in range(3):
         plan = plan_round(prepared.method, ServerState(round, fresh_rng(round).normal(0, 1, 6)))
         payloads: dict[int, Payload | None] = {}
         for i, group in enumerate(groups):

@@ -134,7 +134,6 @@ DECODERS: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("good", "decode"), DECODERS.values(), ids=DECODERS)
 def test_rejects_damaged_messages_of_other_types(
     good: bytes, decode: Callable[[bytes], Any]
@@ -142,7 +141,7 @@ def test_rejects_damaged_messages_of_other_types(
     rng = random.Random(0)
     rejected = 0
 
-    for _ in range(1000):
+    for _ in range(400):
         data = good
         for _ in range(rng.randint(1, 4)):
             data = broken(data, good, rng)
@@ -151,4 +150,4 @@ def test_rejects_damaged_messages_of_other_types(
         except (MessageError, DecodeError):
             rejected += 1
 
-    assert rejected > 100
+    assert rejected > 40

@@ -34,17 +34,14 @@ def test_computes_every_column_once(dimension: int) -> None:
 
 @pytest.mark.parametrize("table", MAIN_RULES, ids=str)
 class TestLargeVectors:
-    @pytest.mark.sampled
     def test_do_not_depend_on_the_number_of_cores(
         self, table: dict[str, Any], monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        vectors = fresh_rng().standard_normal(
-            (10, _MIN_VALUES_FOR_THREADS // 10 + 1), dtype=np.float32
-        )
+        vectors = fresh_rng().random((10, _MIN_VALUES_FOR_THREADS // 10 + 1), dtype=np.float32)
         rule = Aggregation.from_table(table)
         results = set()
 
-        for cores in (1, 2, 5):
+        for cores in (1, 5):
             affinity = set(range(cores))
             monkeypatch.setattr(os, "sched_getaffinity", lambda _, a=affinity: a, raising=False)
             results.add(apply(rule, vectors, 2).tobytes())

@@ -25,9 +25,10 @@ def bulyan_by_loops(vectors: NDArray[np.float64], f: int) -> list[float]:
     return result
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "f"), [(3, 0), (7, 1), (11, 2), (16, 3), (30, 6), (31, 7)])
-@pytest.mark.parametrize("dimension", [1, 200])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension"),
+    [(3, 0, 1), (7, 1, 200), (11, 2, 1), (16, 3, 20), (30, 6, 1), (31, 7, 20)],
+)
 def test_agrees_with_loops(n: int, f: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(3, 2, (n, dimension))
 

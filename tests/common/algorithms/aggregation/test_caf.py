@@ -23,10 +23,10 @@ def caf_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.float
     return best
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (9, 4), (30, 7), (100, 20)])
-@pytest.mark.parametrize("dimension", [1, 2, 7, 60])
-@pytest.mark.parametrize("offset", [0, 1e5])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension", "offset"),
+    [(1, 0, 2, 0), (3, 1, 1, 1e5), (9, 4, 2, 0), (9, 4, 60, 1e5), (30, 7, 7, 1e5), (100, 20, 7, 0)],
+)
 def test_agrees_with_covariances(n: int, f: int, dimension: int, offset: float) -> None:
     vectors = offset + fresh_rng(n).normal(0, 1, (n, dimension))
     vectors[:f] *= 3

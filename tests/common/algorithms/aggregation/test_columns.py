@@ -119,7 +119,6 @@ def test_ignores_the_same_numpy_errors_in_threads() -> None:
     assert np.isinf(sums).all()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("distinct", range(1, MAX_DISTINCT_ROWS + 1))
 def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
     rng = fresh_rng(distinct)
@@ -132,7 +131,7 @@ def test_sorts_copies_like_the_matrix_that_has_them(distinct: int) -> None:
 
         found = SortedColumns(np.array, trim, tuple(copies))(block)
 
-        assert found.tolist() == whole[trim : len(whole) - trim].tolist()
+        assert np.array_equal(found, whole[trim : len(whole) - trim])
 
 
 def test_the_median_of_one_vector_is_a_new_array() -> None:

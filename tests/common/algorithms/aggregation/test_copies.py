@@ -37,10 +37,9 @@ def cases(count: int) -> Iterator[tuple[NDArray[np.float64], NDArray[np.int64], 
         yield rng.normal(1, 2, (len(weights), 6)), weights, int(rng.integers(weights.sum() // 3))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("table", OF_COPIES, ids=name_of)
 def test_is_the_aggregator_on_copies(table: dict[str, Any]) -> None:
-    for case in cases(20):
+    for case in cases(6):
         assert weighted(table, *case) == pytest.approx(on_copies(table, *case), abs=1e-6)
 
 

@@ -13,9 +13,9 @@ from comlad.algorithms.aggregation._distances import (
 )
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "dimension"), [(1, 1), (2, 5), (7, 20_000), (100, 6_000)])
-@pytest.mark.parametrize("offset", [0.0, 1e6])
+@pytest.mark.parametrize(
+    ("n", "dimension", "offset"), [(1, 1, 0.0), (2, 5, 1e6), (7, 20_000, 0.0), (100, 6_000, 1e6)]
+)
 def test_inner_products_are_about_one_point(n: int, dimension: int, offset: float) -> None:
     around = fresh_rng(n).normal(0, 1, (n, dimension))
 
@@ -23,7 +23,7 @@ def test_inner_products_are_about_one_point(n: int, dimension: int, offset: floa
 
     apart = gram - gram[:1] - gram[:, :1] + gram[0, 0]  # about the first vector
     from_first = around - around[0]
-    assert apart == pytest.approx(from_first @ from_first.T, rel=1e-9, abs=1e-9 * dimension)
+    np.testing.assert_allclose(apart, from_first @ from_first.T, rtol=1e-9, atol=1e-9 * dimension)
     assert (gram == gram.T).all()
 
 

@@ -51,7 +51,6 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
 
 # Rules that compare each vector with several others.
 COMPARING = {"krum", "multi-krum", "bulyan"}
-COORDINATE_WISE = ["mean", "trimmed-mean", "median", "meamed", "phocas"]
 
 
 def test_has_a_sample_of_every_kind() -> None:
@@ -228,9 +227,10 @@ class TestEveryPreAggregator:
         assert mixed.dtype == np.float32
         assert_allclose(mixed, preaggregator(vectors, context(2)), rtol=0, atol=1e-5)
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("n", [12, 30])
-    @pytest.mark.parametrize("rule", COORDINATE_WISE)
+    @pytest.mark.parametrize(
+        ("rule", "n"),
+        [("mean", 12), ("trimmed-mean", 30), ("median", 12), ("meamed", 12), ("phocas", 12)],
+    )
     def test_gives_the_same_to_an_aggregator_by_blocks(
         self, table: dict[str, Any], rule: str, n: int
     ) -> None:

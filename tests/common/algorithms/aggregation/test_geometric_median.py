@@ -23,10 +23,9 @@ def pull(vectors: NDArray[np.float64], z: NDArray[np.float64]) -> float:
     return float(np.linalg.norm((towards / np.linalg.norm(towards, axis=1)[:, None]).sum(axis=0)))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("n", [1, 2, 5, 30])
-@pytest.mark.parametrize("dimension", [1, 300])
-@pytest.mark.parametrize("steps", [1, 2, 10])
+@pytest.mark.parametrize(
+    ("n", "dimension", "steps"), [(1, 1, 1), (2, 300, 2), (5, 1, 10), (5, 300, 1), (30, 300, 10)]
+)
 def test_agrees_with_loops(n: int, dimension: int, steps: int) -> None:
     vectors = fresh_rng(n).normal(3, 2, (n, dimension))
     zero = np.zeros(dimension)

@@ -52,8 +52,14 @@ def naive_distances(vectors: Array) -> Array:
 # With 101 coordinates, blocks are mirrored across the diagonal; with 6 they are recomputed.
 @pytest.mark.parametrize("dimension", [6, 101])
 class TestNaiveTwins:
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("name", ["normal", "clustered", "huge beside a cluster"])
+    @pytest.mark.parametrize(
+        "name",
+        [
+            pytest.param("normal", marks=pytest.mark.long),
+            pytest.param("clustered", marks=pytest.mark.long),
+            "huge beside a cluster",
+        ],
+    )
     def test_distances(self, dimension: int, name: str) -> None:
         vectors = INPUTS[name](normal(dimension))
 

@@ -49,7 +49,6 @@ def check_against_least_squares(table: dict[str, Any], **inputs: Any) -> None:
         assert influences == pytest.approx(terms / terms.sum(), abs=1e-9)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("rule", RULES, ids=name_of)
 def test_is_known_for_every_chain(rule: dict[str, Any]) -> None:
     chains = [[], *([stage] for stage in PREAGGREGATIONS), [CLIPPING, {"kind": "nnm"}]]
@@ -59,7 +58,6 @@ def test_is_known_for_every_chain(rule: dict[str, Any]) -> None:
             check_against_least_squares(rule | {"before": before})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("table", WEIGHTED, ids=name_of)
 @pytest.mark.parametrize("weights", [np.arange(1, 15), np.full(14, 7)])
 def test_is_known_with_sample_weights(table: dict[str, Any], weights: Any) -> None:

@@ -20,10 +20,18 @@ def ranking_by_loops(vectors: NDArray[np.float64], count: int) -> list[int]:
     return sorted(range(n), key=lambda i: scores[i])
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("kind", ["normal", "whole numbers", "far from zero"])
-@pytest.mark.parametrize(("n", "f"), [(3, 0), (5, 1), (9, 3), (40, 18)])
-@pytest.mark.parametrize("dimension", [1, 300])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension", "kind"),
+    [
+        (3, 0, 1, "normal"),
+        (5, 1, 1, "whole numbers"),
+        (5, 1, 300, "far from zero"),
+        (9, 3, 300, "normal"),
+        (9, 3, 300, "whole numbers"),
+        (40, 18, 1, "whole numbers"),
+        (40, 18, 1, "far from zero"),
+    ],
+)
 def test_agrees_with_loops(n: int, f: int, dimension: int, kind: str) -> None:
     vectors = {
         "normal": fresh_rng(n).normal(3, 2, (n, dimension)),

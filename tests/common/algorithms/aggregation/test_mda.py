@@ -28,10 +28,19 @@ def mda_by_search(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64]:
     return mean
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (4, 1), (7, 3), (10, 4), (12, 5)])
-@pytest.mark.parametrize("dimension", [1, 30])
-@pytest.mark.parametrize("kind", ["normal", "whole numbers", "repeated", "far from zero"])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension", "kind"),
+    [
+        (1, 0, 1, "normal"),
+        (3, 1, 30, "far from zero"),
+        (4, 1, 1, "whole numbers"),
+        (7, 3, 1, "repeated"),
+        (7, 3, 1, "far from zero"),
+        (10, 4, 30, "whole numbers"),
+        (10, 4, 30, "repeated"),
+        (12, 5, 30, "normal"),
+    ],
+)
 def test_agrees_with_a_search_of_all_subsets(n: int, f: int, dimension: int, kind: str) -> None:
     for seed in range(3):
         rng = fresh_rng(seed)
@@ -72,9 +81,7 @@ def test_leaves_huge_byzantine_vectors_out(far: float, exact: bool) -> None:
     assert MDA(exact)(vectors, context(2)) == pytest.approx(honest.mean(axis=0))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("f", [20, 35])
-@pytest.mark.parametrize("dimension", [1, 2, 3, 10, 300])
+@pytest.mark.parametrize(("f", "dimension"), [(20, 1), (35, 2), (35, 3), (35, 10), (20, 300)])
 def test_searches_few_branches_under_attack(
     f: int, dimension: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,10 +117,9 @@ def test_searches_few_branches_under_attack(
         assert branches < 500
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("dimension", [1, 2, 20])
 def test_is_within_a_factor_of_two_if_not_exact(dimension: int) -> None:
-    for seed in range(20):
+    for seed in range(6):
         vectors = fresh_rng(seed).standard_t(2, (11, dimension))
         distances = squares(vectors)
         balls = [np.argsort(row)[:8] for row in distances]

@@ -17,9 +17,10 @@ def mix_by_gathering(vectors: NDArray[np.float64], f: int) -> NDArray[np.float64
     return mixed
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "f"), [(1, 0), (2, 1), (5, 0), (9, 2), (30, 14)])
-@pytest.mark.parametrize("dimension", [1, 7, 300])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension"),
+    [(1, 0, 1), (2, 1, 7), (5, 0, 7), (9, 2, 300), (30, 14, 1), (30, 14, 7)],
+)
 def test_agrees_with_gathering_the_neighbours(n: int, f: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(3, 2, (n, dimension))
 

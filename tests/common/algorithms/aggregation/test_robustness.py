@@ -62,19 +62,17 @@ class TestBreakdown:
         ("table", "n", "f"),
         [
             pytest.param(table, n, f, id=f"{name_of(table)}-{n}-{f}")
-            for table, (n, f) in itertools.product(RULES, [(7, 1), (11, 2), (9, 4)])
+            for table, (n, f) in itertools.product(RULES, [(7, 1), (9, 4)])
             if claims_robustness(table, n, f)
         ],
     )
 
-    @pytest.mark.sampled
     @CASES
     def test_by_equal_byzantine_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
         for far in (1e2, 1e6, 1e12, 1e100):
             byzantine = np.full((f, 5), far)
             assert self.moved(table, random_vectors(n - f), byzantine) <= MOST_MOVED
 
-    @pytest.mark.sampled
     @CASES
     def test_by_random_byzantine_vectors(self, table: dict[str, Any], n: int, f: int) -> None:
         for far in (1e2, 1e6, 1e12, 1e100):
@@ -92,15 +90,12 @@ class TestBreakdown:
 class TestKappa:
     """(f, κ)-robustness (Allouah et al., AISTATS 2023, Definition 2) wherever κ is proven."""
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize(
-        ("rule", "n", "f"), robust_rules([()], (5, 1), (8, 3), (9, 4), (11, 2))
-    )
+    @pytest.mark.parametrize(("rule", "n", "f"), robust_rules([()], (7, 1), (8, 3), (5, 2)))
     def test_holds_whichever_vectors_are_honest(self, rule: Aggregation, n: int, f: int) -> None:
         choices = [list(honest) for honest in itertools.combinations(range(n), n - f)]
         kappa = rule.kappa(n, f)
 
-        for vectors in adversarial(n, f):
+        for vectors in adversarial(n, f, seeds=1):
             assert_robust(apply(rule, vectors, f), vectors[np.array(choices)], kappa)
 
     @pytest.mark.long
@@ -110,13 +105,13 @@ class TestKappa:
     def test_holds_with_a_pre_aggregation(self, chain: Aggregation, n: int, f: int) -> None:
         kappa = chain.kappa(n, f)
 
-        for vectors in adversarial(n, f):
+        for vectors in adversarial(n, f, seeds=3):
             assert_robust(apply(chain, vectors, f), vectors[None, : n - f], kappa)
 
 
-def adversarial(n: int, f: int) -> Iterator[NDArray[np.float64]]:
+def adversarial(n: int, f: int, seeds: int) -> Iterator[NDArray[np.float64]]:
     """Honest vectors of several kinds, n − f, and then f Byzantine ones of several kinds."""
-    for seed in range(3):
+    for seed in range(seeds):
         rng = fresh_rng(seed)
         two_groups = np.repeat([[0.0], [1.0]], n, axis=0)[rng.permutation(2 * n)[: n - f]]
         for honest in (

@@ -24,10 +24,17 @@ def smea_by_covariances(vectors: NDArray[np.float64], f: int) -> NDArray[np.floa
     return mean
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "f"), [(1, 0), (3, 1), (5, 2), (9, 3), (10, 4)])
-@pytest.mark.parametrize("dimension", [1, 20])
-@pytest.mark.parametrize("kind", ["normal", "two groups", "whole numbers", "far from zero"])
+@pytest.mark.parametrize(
+    ("n", "f", "dimension", "kind"),
+    [
+        (1, 0, 1, "normal"),
+        (3, 1, 20, "far from zero"),
+        (5, 2, 1, "whole numbers"),
+        (5, 2, 20, "whole numbers"),
+        (9, 3, 20, "two groups"),
+        (10, 4, 1, "normal"),
+    ],
+)
 def test_agrees_with_covariances(n: int, f: int, dimension: int, kind: str) -> None:
     for seed in range(3):
         rng = fresh_rng(seed)

@@ -74,10 +74,10 @@ class TestEverySparseAggregator:
         scale = np.abs(vectors).max(axis=0)
         assert (np.abs(sparse - dense) <= 1e-12 * scale).all()
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("n", [301])
-    @pytest.mark.parametrize("density", [0.01, 0.3, 1.0])
-    @pytest.mark.parametrize("dtype", [np.float32, np.float64])
+    @pytest.mark.parametrize(
+        ("density", "dtype"), [(0.01, np.float64), (0.3, np.float32), (1.0, np.float64)]
+    )
     def test_agrees_with_the_dense_aggregator_on_many_vectors(
         self, table: dict[str, Any], n: int, density: float, dtype: type[np.floating[Any]]
     ) -> None:
@@ -88,7 +88,7 @@ class TestEverySparseAggregator:
         sparse = aggregate_sparse(table, *without_zeros(vectors), vectors.shape, n // 5)
 
         dense = AGGREGATORS.read(table)(vectors, context(n // 5))
-        assert sparse == pytest.approx(dense, rel=1e-12, abs=1e-13)
+        np.testing.assert_allclose(sparse, dense, rtol=1e-12, atol=1e-13)
 
     def test_accepts_explicit_zeros(self, table: dict[str, Any]) -> None:
         vectors = fresh_rng().integers(-1, 2, (12, 7)).astype(float)

@@ -20,9 +20,10 @@ def trimmed_mean_by_loops(vectors: NDArray[np.float64], trim: int) -> list[float
     return result
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("n", "trim"), [(1, 0), (2, 0), (3, 1), (10, 3), (17, 8), (50, 5)])
-@pytest.mark.parametrize("dimension", [1, 6, 2700])
+@pytest.mark.parametrize(
+    ("n", "trim", "dimension"),
+    [(1, 0, 1), (2, 0, 6), (3, 1, 6), (10, 3, 2700), (17, 8, 6), (50, 5, 1), (50, 5, 2700)],
+)
 def test_agrees_with_three_loops(n: int, trim: int, dimension: int) -> None:
     vectors = fresh_rng(n).normal(0, 1, (n, dimension))
 

@@ -52,17 +52,15 @@ def first_payloads(prepared: PreparedRun) -> list[Any]:
     return device_messages(prepared.device_group(), assignment, {})[0]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("kind", ["model-negation", "class-swap"])
 @pytest.mark.parametrize(
-    "changes",
+    ("kind", "changes"),
     [
-        {},
-        {"compressor": RAND_K},
-        {"compressor": RAND_K | {"scaled": False}},
-        {"compressor": RAND_K | {"index": "seeded"}},
-        {"compressor": [RAND_K, {"kind": "natural"}]},
-        {"local": {"steps": 2, "learning_rate": 0.1}},
+        ("model-negation", {}),
+        ("class-swap", {"compressor": RAND_K}),
+        ("model-negation", {"compressor": RAND_K | {"scaled": False}}),
+        ("class-swap", {"compressor": RAND_K | {"index": "seeded"}}),
+        ("model-negation", {"compressor": [RAND_K, {"kind": "natural"}]}),
+        ("class-swap", {"local": {"steps": 2, "learning_rate": 0.1}}),
     ],
     ids=["dense", "rand-k", "unscaled", "seeded", "chain", "local steps"],
 )
@@ -168,12 +166,13 @@ def test_invalid_schedules_are_refused(key: str, value: Any) -> None:
         Schedule(**{key: value})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", DEFAULT_ATTACKS)
 def test_every_attack_is_honest_outside_its_schedule(kind: str) -> None:
-    changes = {"problem": {"kind": "softmax-regression"}} if kind in BACKDOORS else {}
+    changes: dict[str, Any] = {"rounds": 2}
+    if kind in BACKDOORS:
+        changes["problem"] = {"kind": "softmax-regression"}
     honest = small(attack={"kind": "sign-flip", "factor": 1}, **changes)
-    scheduled = small(attack={"kind": kind, "schedule": {"first": 3}}, **changes)
+    scheduled = small(attack={"kind": kind, "schedule": {"first": 2}}, **changes)
 
     assert final_model(scheduled) == final_model(honest)
 

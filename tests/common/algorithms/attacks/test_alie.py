@@ -66,9 +66,16 @@ def test_the_default_f_is_at_most_half_of_a_round_with_a_byzantine_majority() ->
     assert ALittleIsEnough()(view).tolist() == ALittleIsEnough(f=3)(view).tolist()
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("kind", ["alie", "norm-hiding", "opt-alie", "opt-ipm", "opt-backdoor"])
-@pytest.mark.parametrize(("per_round", "f"), [(3, 1), (4, 1), (5, 2)])
+@pytest.mark.parametrize(
+    ("kind", "per_round", "f"),
+    [
+        ("alie", 3, 1),
+        ("norm-hiding", 4, 1),
+        pytest.param("opt-alie", 5, 2, marks=pytest.mark.long),
+        ("opt-ipm", 3, 1),
+        pytest.param("opt-backdoor", 3, 1, marks=pytest.mark.long),
+    ],
+)
 def test_the_default_f_works_with_few_devices_per_round(
     kind: str, per_round: int, f: int, tmp_path: Path
 ) -> None:

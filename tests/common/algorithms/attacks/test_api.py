@@ -30,7 +30,6 @@ def sent_in_a_run(**changes: Any) -> np.ndarray:
     return np.array([payload.values for payload in payloads_for(prepared, first_plan(prepared))])
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", sorted({*DEFAULT_ATTACKS} - NEED_A_RUN - {"gaussian"}))
 def test_sends_what_it_sends_in_a_run(kind: str) -> None:
     honest = sent_in_a_run(attack={"kind": "sign-flip", "factor": 1.0})

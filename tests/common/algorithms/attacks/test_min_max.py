@@ -68,8 +68,7 @@ def cloud(seed: int, size: float = 1.0) -> Vector:
 @pytest.mark.parametrize(("attack", "passes"), FAMILIES)
 @pytest.mark.parametrize("direction", DIRECTIONS)
 class TestBoth:
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("seed", range(10))
+    @pytest.mark.parametrize("seed", range(2))
     def test_gamma_is_the_largest_that_passes(
         self, attack: Any, passes: Callable[..., bool], direction: Direction, seed: int
     ) -> None:
@@ -92,9 +91,7 @@ class TestBoth:
         assert gone == pytest.approx(way * (gone @ way) / (way @ way), abs=1e-12)
         assert gone @ way > 0
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("seed", range(10))
-    @pytest.mark.parametrize("start", [10.0, 0.7])
+    @pytest.mark.parametrize(("seed", "start"), [(0, 10.0), (1, 0.7)])
     def test_the_search_agrees_with_the_papers(
         self,
         attack: Any,

@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.attack_samples import TRIMMED_MEAN, attack_of, view_of
+from support.long_cases import long_except
 from support.samples import fresh_rng, small
 from support.simulated_rounds import simulate
 
@@ -60,8 +61,7 @@ def loss_decrease(attack: dict[str, Any], changes: dict[str, Any]) -> float:
     return float(np.log(10) - prepared.objective.loss(state.model))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", long_except(METHODS, "com-lad", "ef21"))
 def test_reaches_the_aggregate(method: str) -> None:
     harmless = loss_decrease({"kind": "ipm", "epsilon": -1.0}, METHODS[method])  # the honest mean
 

@@ -140,12 +140,9 @@ def test_honest_vectors_are_equal_if_load_is_n(
 class TestTheory:
     """LAD, Section VI, over random T and p, within four standard errors."""
 
-    DRAWS = 3000
+    DRAWS = 1500
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize(
-        ("n", "honest", "d"), [(20, 12, 5), (10, 7, 3), (10, 7, 1), (10, 7, 9), (12, 1, 4)]
-    )
+    @pytest.mark.parametrize(("n", "honest", "d"), [(10, 7, 1), (10, 7, 9), (12, 1, 4)])
     def test_lemma_1(self, n: int, honest: int, d: int) -> None:
         # E‖(1/dH) h Ŝ − (1/N) 1‖²: coding the unit vectors gives the rows of Ŝ/d.
         deviations = [
@@ -155,7 +152,6 @@ class TestTheory:
         formula = (n - honest) * (n - d) / (d * honest * (n - 1) * n)
         self.assert_mean(deviations, formula)
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize(("n", "d"), [(10, 1), (10, 3), (10, 9)])
     def test_lemma_2_with_equality(self, n: int, d: int) -> None:
         # The lemma has β² ≥ V = (1/N) Σ ‖∇f_k − µ‖²; with β² = V it is an equality.

@@ -111,8 +111,9 @@ class TestSmallCodes:
 
 @pytest.mark.parametrize("code", CODES, ids=lambda code: code.values)
 class TestTwentyByzantineDevicesOfAHundred:
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("adjacent", [False, True], ids=["random", "adjacent"])
+    @pytest.mark.parametrize(
+        "adjacent", [False, pytest.param(True, marks=pytest.mark.long)], ids=["random", "adjacent"]
+    )
     @pytest.mark.parametrize("attack", sorted({*ATTACKS} - NEAR_ROUNDING))
     def test_do_not_change_the_mean(self, code: DracoCyclic, attack: str, adjacent: bool) -> None:
         rng = fresh_rng(1)
@@ -126,7 +127,6 @@ class TestTwentyByzantineDevicesOfAHundred:
         deviating = byzantine if attack != "every third" else byzantine[::3]
         assert decoded.suspects == tuple(sorted(deviating.tolist()))
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("power", range(-16, -8))
     def test_do_not_change_the_mean_with_errors_near_rounding(
         self, code: DracoCyclic, power: int
@@ -144,23 +144,19 @@ class TestTwentyByzantineDevicesOfAHundred:
         if decoded.mean is not None:
             assert relative_error(decoded.mean, trial.mean) < 1e-11
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("seed", range(4))
-    def test_never_cause_a_wrong_mean(self, code: DracoCyclic, seed: int) -> None:
+    def test_never_cause_a_wrong_mean(self, code: DracoCyclic) -> None:
         # draco_trials.py runs more trials, with the framing attack too.
-        rng = fresh_rng(seed)
-        names = sorted(ATTACKS)
-        for number in range(15):
+        rng = fresh_rng(0)
+        for number, name in enumerate(sorted(ATTACKS)):
             trial = Trial.draw(code, rng, dimension=30)
             count = int(rng.integers(1, 20 if number % 3 else 40))
-            attack = ATTACKS[names[(number + seed) % len(names)]]
+            attack = ATTACKS[name]
 
             decoded = code.decode(trial.received(attack, rng.permutation(N)[:count], rng))
 
             if decoded.mean is not None:
                 assert relative_error(decoded.mean, trial.mean) < 1e-10
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("attack", ["sign-flip", "identical", "rank-1", "NaN"])
     def test_in_adjacent_rows_make_decoding_fail(self, code: DracoCyclic, attack: str) -> None:
         # Decoding amplifies rounding errors 5·10^7-fold then, to 10^-8. Rows are drawn at random,
@@ -177,8 +173,10 @@ class TestTwentyByzantineDevicesOfAHundred:
 
 
 class TestFramingAttack:
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("seed", range(6))
+    @pytest.mark.parametrize(
+        "seed",
+        [0, pytest.param(1, marks=pytest.mark.long), pytest.param(2, marks=pytest.mark.long)],
+    )
     def test_hardly_changes_the_mean(self, seed: int) -> None:
         rng = fresh_rng(seed)
         trial = Trial.draw(CODE, rng, dimension=20)

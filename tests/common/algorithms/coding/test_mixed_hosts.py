@@ -47,7 +47,6 @@ def test_suspects_only_byzantine_devices(code: Code, differing: int, byzantine: 
         assert list(decoded.suspects) == byzantine
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("code", "differing", "most"),
     [(REPETITION, 0, 1e-15), (CYCLIC, 0, 1e-14), (REPETITION, N, NOISE), (CYCLIC, N, ROUNDING)],

@@ -56,7 +56,6 @@ class TestEveryCode:
 
         assert np.abs(code.checks @ code_matrix(code)).max() < 1e-15
 
-    @pytest.mark.sampled
     def test_parity_checks_are_orthonormal(self, n: int, load: int) -> None:
         code = reed_solomon_code(n, load)
         frequencies = np.arange(n - load + 1) - (n - load) // 2
@@ -64,7 +63,7 @@ class TestEveryCode:
         carriers = fourier_matrix(n)[:, frequencies]
         products = code.checks @ np.hstack([code.checks.conj().T, carriers])
 
-        assert products == pytest.approx(np.eye(load - 1, n), abs=1e-12)
+        np.testing.assert_allclose(products, np.eye(load - 1, n), rtol=0, atol=1e-12)
 
     def test_weights_have_the_sum_1(self, n: int, load: int) -> None:
         weights = reed_solomon_code(n, load).weights

@@ -57,7 +57,6 @@ def contents(payloads: Sequence[Payload]) -> list[tuple[bytes, bytes, list[float
     ]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("dimension", [100, 1000, 20_000])
 @pytest.mark.parametrize("compressor", [*DATA_INDEPENDENT, *OTHERS], ids=repr)
 def test_batch_equals_single_vectors(compressor: Compressor, dimension: int) -> None:

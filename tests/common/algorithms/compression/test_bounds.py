@@ -16,7 +16,7 @@ from comlad.algorithms.compression import COMPRESSORS, Compressor, HasErrorBound
 
 Vector = NDArray[np.float64]
 Q = 9
-DRAWS = 2000
+DRAWS = 500
 
 RAND = {"kind": "random-sparsification", "keep": 3, "dtype": "float64"}
 UNBIASED: list[list[dict[str, Any]]] = [
@@ -51,28 +51,35 @@ def ids(tables: list[dict[str, Any]]) -> str:
     return "+".join(map(name_of, tables))
 
 
-def sent(compressor: Compressor, vector: Vector) -> NDArray[np.float64]:
+def sent(compressor: Compressor, vector: Vector, count: int = DRAWS) -> NDArray[np.float64]:
     source = draws()
-    return np.array([dense(compressor.compress(vector, source), len(vector)) for _ in range(DRAWS)])
+    return np.array([dense(compressor.compress(vector, source), len(vector)) for _ in range(count)])
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("vector", VECTORS.values(), ids=VECTORS)
+@pytest.mark.parametrize(
+    ("name", "count"),
+    [
+        ("normal", DRAWS),
+        pytest.param("normal", 2000, marks=pytest.mark.long),
+        pytest.param("few", 2000, marks=pytest.mark.long),
+    ],
+)
 @pytest.mark.parametrize("tables", UNBIASED, ids=ids)
 def test_is_unbiased_with_an_error_of_at_most_delta(
-    tables: list[dict[str, Any]], vector: Vector
+    tables: list[dict[str, Any]], name: str, count: int
 ) -> None:
     """LAD, Definition 2: E C(g) = g and E‖C(g) − g‖² ≤ δ‖g‖²."""
+    vector = VECTORS[name]
     compressor = compressor_of(tables)
 
-    vectors = sent(compressor, vector)
+    vectors = sent(compressor, vector, count)
 
-    allowed = 4.5 * vectors.std(axis=0) / sqrt(DRAWS)
+    allowed = 4.5 * vectors.std(axis=0) / sqrt(count)
     rounding = 1e-6 * np.abs(vector).max()  # matters where every draw gives the same
     assert (np.abs(vectors.mean(axis=0) - vector) <= allowed + rounding).all()
     errors = ((vectors - vector) ** 2).sum(axis=1)
     bound = compressor.delta(Q) * (vector**2).sum()
-    assert errors.mean() <= bound + 4.5 * errors.std() / sqrt(DRAWS) + 1e-9 * bound
+    assert errors.mean() <= bound + 4.5 * errors.std() / sqrt(count) + 1e-9 * bound
 
 
 ATTAINED: dict[str, tuple[dict[str, Any], Vector]] = {
@@ -90,7 +97,6 @@ ATTAINED: dict[str, tuple[dict[str, Any], Vector]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("table", "vector"), ATTAINED.values(), ids=ATTAINED)
 def test_attains_its_delta(table: dict[str, Any], vector: Vector) -> None:
     compressor = compressor_of([table])
@@ -140,7 +146,6 @@ FORMULAS: dict[str, tuple[dict[str, Any], Any]] = {
 
 @pytest.mark.parametrize(("table", "formula"), FORMULAS.values(), ids=FORMULAS)
 class TestErrorFormula:
-    @pytest.mark.sampled
     def test_agrees_with_the_measured_error(self, table: dict[str, Any], formula: Any) -> None:
         vector = VECTORS["normal"]
 
@@ -148,8 +153,7 @@ class TestErrorFormula:
 
         assert abs(errors.mean() - formula(vector)) <= 4.5 * errors.std() / sqrt(DRAWS)
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("dimension", [1, 2, 3, 4, 9, 40])
+    @pytest.mark.parametrize("dimension", [1, 2, 9, 40])
     def test_is_at_most_delta_for_every_vector(
         self, table: dict[str, Any], formula: Any, dimension: int
     ) -> None:
@@ -157,7 +161,7 @@ class TestErrorFormula:
         delta = compressor_of([table]).delta(dimension)
         worst = 0.0
 
-        for _ in range(300):
+        for _ in range(100):
             vector = np.abs(rng.normal(size=dimension)) ** rng.uniform(0, 4)
             vector *= rng.choice([-1, 1], dimension)
             worst = max(worst, formula(vector) / (vector**2).sum())

@@ -205,8 +205,7 @@ class TestEveryCompressor:
             assert alpha is None or 0 < alpha <= 1
             assert 0 < compressor.payload_bits(length) <= 8 * compressor.max_bytes(length)
 
-    @pytest.mark.sampled
-    @settings(repeatable, max_examples=15)
+    @settings(repeatable, max_examples=8)
     @given(
         hnp.arrays(
             np.float64,

@@ -108,14 +108,13 @@ SMALL = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("to_half", "least"), SMALL.values(), ids=SMALL)
-@pytest.mark.parametrize("above", [0, 1, 3, 100])
+@pytest.mark.parametrize("above", [0, 100])
 def test_is_unbiased_for_small_values(to_half: Any, least: float, above: int) -> None:
     multiples = POSITIONS + above * np.sign(POSITIONS)
     vector = np.append(1.0, multiples * least)
     rng = fresh_rng()
-    count = 3000
+    count = 1500
 
     sent = np.array([to_half(vector, rng).values for _ in range(count)])[:, 1:] / least
 

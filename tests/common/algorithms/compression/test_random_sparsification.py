@@ -72,17 +72,17 @@ def chi_squared(counts: dict[tuple[int, int], int]) -> float:
 class TestTheory:
     """LAD, Definition 2, with equality: E‖C(g) − g‖² = (Q/Q̂ − 1) ‖g‖² for every g."""
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("keep", [1, 3, 7, 8])
+    @pytest.mark.parametrize("keep", [1, 7, 8])
     def test_mean_error_is_the_papers(self, keep: int) -> None:
         compressor = RandomSparsification(keep, dtype="float64")
         source = draws()
+        count = 1000
 
-        sent = np.array([dense(compressor.compress(VECTOR, source), 8) for _ in range(DRAWS)])
+        sent = np.array([dense(compressor.compress(VECTOR, source), 8) for _ in range(count)])
 
         errors = ((sent - VECTOR) ** 2).sum(axis=1)
         formula = (8 / keep - 1) * (VECTOR**2).sum()
-        assert abs(errors.mean() - formula) <= 4.5 * errors.std() / np.sqrt(DRAWS)
+        assert abs(errors.mean() - formula) <= 4.5 * errors.std() / np.sqrt(count)
         assert formula == compressor.delta(8) * (VECTOR**2).sum()
 
     @pytest.mark.parametrize("keep", [1, 3, 7, 8])

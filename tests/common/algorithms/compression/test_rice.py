@@ -41,7 +41,6 @@ def test_encodes_the_example_of_the_protocol() -> None:
     assert encode_indices(np.array([2, 7, 9]), 10).hex(" ") == "94 01"
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("dimension", "kept"), [(6, 0), (6, 4), (10, 3), (20, 2)])
 def test_accepts_one_encoding_of_each_subset_and_nothing_else(dimension: int, kept: int) -> None:
     subsets = []

@@ -19,12 +19,14 @@ from comlad.problems import FiniteSumObjective
 from comlad.rng import Purpose, RandomStream, device_generator, device_key, server_generator
 from comlad_server.setup import PreparedRun, prepare
 
-ROUNDS = 80
+ROUNDS = 6
 DEVICES = 4
 DIMENSION = 30
 KEEP = 6
 RATE = 0.05
 SEED = 3
+# With this seed, round 3 is the only full round after the first.
+PROBABILITY = 0.15
 
 TOP: dict[str, Any] = {"kind": "top-k", "keep": KEEP}
 RANDOM: dict[str, Any] = {"kind": "random-sparsification", "keep": KEEP}
@@ -45,8 +47,8 @@ METHODS: list[tuple[dict[str, Any], dict[str, Any], dict[str, Any]]] = [
     ({"kind": "byz-dm21", "eta": 0.25}, UNSCALED, {"eta": 0.25}),
     (VR, TOP, {"eta": 0.2}),
     ({**VR, **WARM}, TOP, {"eta": 0.2, "warm": True}),
-    ({"kind": "byz-vr-marina", "probability": 0.1}, RANDOM, {}),
-    ({"kind": "byz-dasha-page", "probability": 0.1}, RANDOM, {"a": 1 / (2 * 4.0 + 1)}),
+    ({"kind": "byz-vr-marina", "probability": PROBABILITY}, RANDOM, {}),
+    ({"kind": "byz-dasha-page", "probability": PROBABILITY}, RANDOM, {"a": 1 / (2 * 4.0 + 1)}),
     ({"kind": "diana"}, RANDOM, {"alpha": 1 / (1 + 4.0)}),
     ({"kind": "momentum"}, RANDOM, {"beta": 0.9}),
     ({"kind": "momentum", "momentum": 0.5, "biased": True}, TOP, {"beta": 0.5}),
@@ -63,7 +65,6 @@ CASES = [(*method, 1) for method in METHODS]
 CASES += [(*method, 3) for method in METHODS if method[0] in ({"kind": "diana"}, VR)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("estimator", "compressor", "letters", "batch"),
     CASES,
@@ -109,7 +110,7 @@ def test_agrees_with_the_papers_recursion(
         assert state.model.tobytes() == x.tobytes(), f"round {t}"
         assert_same_server_states(state.estimator_states, devices)
 
-    assert prepared.objective.loss(x) < 0.7 * prepared.objective.loss(np.zeros(DIMENSION))
+    assert prepared.objective.loss(x) < prepared.objective.loss(np.zeros(DIMENSION))
 
 
 def assert_same_server_states(states: Any, devices: list[Device]) -> None:

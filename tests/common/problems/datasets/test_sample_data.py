@@ -88,7 +88,6 @@ class TestSplitByOwner:
             SampleData(split="owner").load(4, 0)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("similarity", "share"), [(0.0, 0.95), (0.5, 0.55), (1.0, 0.15)])
 def test_split_by_similarity_mixes_a_fraction_of_the_samples(
     similarity: float, share: float

@@ -163,7 +163,6 @@ def test_rejects_invalid_parameters(key: str, value: Any, code: ErrorCode) -> No
         SampleData(**{key: value})
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("problem", "subsets", "code", "key"),
     [

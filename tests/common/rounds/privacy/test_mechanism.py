@@ -55,7 +55,6 @@ def test_the_best_test_reaches_the_bound_and_no_more(kind: str, draws: int) -> N
     assert hit_rate(objectives, model, 30, clips=False) == 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("draws", [150, pytest.param(10_000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("tables", PARTS, ids=str)
 def test_no_estimator_or_compressor_tells_more(tables: dict[str, Any], draws: int) -> None:

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from support.attack_samples import BACKDOORS, DEFAULT_ATTACKS
 from support.expected_errors import raises
+from support.long_cases import long_except
 from support.recursions import RECURSIONS
 from support.samples import dense, draws, exchanging, small, with_estimator
 from support.summaries import session_summary
@@ -66,8 +67,9 @@ def finish(simulation: Simulation) -> dict[str, Any]:
 
 @pytest.mark.parametrize("coordinates", PRESETS)
 class TestEveryPreset:
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("factor", [1, -1], ids=["honest", "sign-flip"])
+    @pytest.mark.parametrize(
+        "factor", [pytest.param(1, marks=pytest.mark.long), -1], ids=["honest", "sign-flip"]
+    )
     def test_sends_the_messages_of_a_plain_loop(self, coordinates: str, factor: int) -> None:
         settings = f"attack.factor={factor}", "sampling.batch_size=99", "local.optimizer.warmup=8"
         prepared = attacked(
@@ -99,7 +101,6 @@ class TestEveryPreset:
             if assignment.round not in (1, 4):
                 kept = change - message, momentum, steps
 
-    @pytest.mark.sampled
     def test_trains_and_resumes_to_the_same_model(self, coordinates: str) -> None:
         prepared = with_preset(coordinates, "devices.per_round=4", "coding.load=2", rounds=6)
         whole = Simulation(prepared)
@@ -111,7 +112,6 @@ class TestEveryPreset:
         assert summary["model_sha256"] == finish(whole)["model_sha256"]
         assert summary["loss"]["final"] < summary["loss"]["initial"]
 
-    @pytest.mark.sampled
     def test_audits_catch_the_byzantine_device_only(self, coordinates: str) -> None:
         prepared = attacked(
             coordinates, "sign-flip", "attack.factor=1.1", "audit.per_round=5", "audit.closing=0"
@@ -150,14 +150,21 @@ def test_a_rate_of_one_averages_the_models() -> None:
 
 @pytest.mark.parametrize("coordinates", ["round-robin", "top-k"])
 class TestAttacks:
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("kind", sorted({*DEFAULT_ATTACKS} - BACKDOORS))
+    @pytest.mark.parametrize(
+        "kind",
+        long_except(
+            sorted({*DEFAULT_ATTACKS} - BACKDOORS),
+            "non-finite",
+            "bit-flip",
+            "quantizer-range",
+            "oppose",
+        ),
+    )
     def test_leave_the_model_finite(self, coordinates: str, kind: str) -> None:
         prepared = attacked(coordinates, kind, "local.steps=1", rounds=2)
 
         assert finish(Simulation(prepared))["loss"]["final"] is not None
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("kind", ["alie", "lone", "label-flip"])
     def test_train_each_device_once_per_round(
         self, coordinates: str, kind: str, monkeypatch: Any
@@ -215,7 +222,6 @@ def optimizer_steps(
     return x - y, (first, second, steps + 2)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "optimizer", [SGD, pytest.param(ADAMW, marks=pytest.mark.torch)], ids=["sgd", "adamw"]
 )

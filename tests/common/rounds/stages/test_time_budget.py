@@ -11,6 +11,7 @@ import pytest
 from msgspec import structs
 from support.expected_errors import raises
 from support.feature_pairs import BASE, FEATURES
+from support.long_cases import long_except
 from support.parity import run_simulated
 from support.reply_samples import reply_to
 from support.samples import exchanging, open_inbox, payloads_for, reject
@@ -84,8 +85,7 @@ def test_refuses_a_budget_that_cannot_apply(steps: int, budget: float, code: Any
         experiment(f"local.steps={steps}", f"local.budget_s={budget}")
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", long_except(CASES, "several-minibatches", "omniscient-and-late"))
 def test_a_budget_that_never_binds_changes_no_record(name: str) -> None:
     settings = *CASES[name], "local.steps=4", SPEEDS
 
@@ -161,9 +161,10 @@ def test_rounds_last_as_long_as_the_budget_or_the_slowest_step(tmp_path: Path) -
     )
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("keeps", ["true", "false"])
-@pytest.mark.parametrize("name", ["plain", "sparseloco"])
+@pytest.mark.parametrize(
+    ("name", "keeps"),
+    [pytest.param("plain", "false", marks=pytest.mark.long), ("sparseloco", "true")],
+)
 def test_audits_catch_only_the_attacker(name: str, keeps: str, tmp_path: Path) -> None:
     audit = f"audit={{per_round=9, closing=0, keep_replies={keeps}}}"
     prepared = experiment(*CASES[name], *BUDGET, SPEEDS, audit, "rounds=3")
