@@ -41,14 +41,15 @@ def samples_seen(tables: dict[str, Any], directory: Path) -> set[int]:
 LEAST_SQUARES = {"kind": "least-squares", "samples": 14, "dimension": 30}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("changes", "subsets"),
     [
-        ({"coding": {"tasks": "fixed"}}, {0}),
-        ({"coding": {"tasks": "fixed"}, "problem": LEAST_SQUARES}, {0}),
+        pytest.param({"coding": {"tasks": "fixed"}}, {0}, marks=pytest.mark.long),
+        pytest.param(
+            {"coding": {"tasks": "fixed"}, "problem": LEAST_SQUARES}, {0}, marks=pytest.mark.long
+        ),
         ({"coding": {"tasks": "fixed", "load": 2}, "problem": LEAST_SQUARES}, {0, 1}),
-        ({"coding": {"load": 2}}, {0, 1, 2, 3}),
+        pytest.param({"coding": {"load": 2}}, {0, 1, 2, 3}, marks=pytest.mark.long),
     ],
     ids=["one sample each", "several samples", "load 2", "redrawn tasks"],
 )

@@ -58,8 +58,15 @@ def claim(monkeypatch: pytest.MonkeyPatch, **changes: Any) -> None:
     monkeypatch.setattr(Welcome, "arithmetic", claimed)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("changes", [{}, ADAM, SIGN, pytest.param(MLP, marks=pytest.mark.torch)])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        pytest.param(ADAM, marks=pytest.mark.long),
+        pytest.param(SIGN, marks=pytest.mark.long),
+        pytest.param(MLP, marks=pytest.mark.torch),
+    ],
+)
 def test_a_host_with_the_servers_arithmetic_must_send_exact_bytes(
     tmp_path: Path, changes: dict[str, Any]
 ) -> None:
@@ -73,9 +80,9 @@ def test_a_host_with_the_servers_arithmetic_must_send_exact_bytes(
     assert list(verify(server.out))[1].startswith("confirmed: device 2")
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("claimed", [{"fingerprint": bytes(32)}, {"build": "numpy 1.26.0"}])
-@pytest.mark.parametrize("changes", [ADAM, SIGN])
+@pytest.mark.parametrize(
+    ("changes", "claimed"), [(ADAM, {"fingerprint": bytes(32)}), (SIGN, {"build": "numpy 1.26.0"})]
+)
 def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, changes: Any, claimed: Any
 ) -> None:

@@ -59,8 +59,15 @@ def caught(summary: dict[str, Any]) -> list[tuple[int, str]]:
     return [(each["device"], each["kind"]) for each in summary["audit"]["caught"] if each["out"]]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("changes", [{}, DM21, {"rounds": 1}, FIXED])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        pytest.param({}, marks=pytest.mark.long),
+        DM21,
+        pytest.param({"rounds": 1}, marks=pytest.mark.long),
+        pytest.param(FIXED, marks=pytest.mark.long),
+    ],
+)
 def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> None:
     prepared = prepare(read_experiment(ATTACKED | changes))
 

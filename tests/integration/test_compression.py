@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from support.clients import new_client
+from support.long_cases import long_except
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import compare_engines, run_simulated
 from support.samples import small
@@ -24,11 +25,9 @@ RUNS: dict[str, tuple[Any, dict[str, Any]]] = {
 }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("compressor", "downlink"), RUNS.values(), ids=RUNS)
-def test_gives_the_same_model_and_bytes(
-    tmp_path: Path, compressor: Any, downlink: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize("name", long_except(RUNS, "masked"))
+def test_gives_the_same_model_and_bytes(tmp_path: Path, name: str) -> None:
+    compressor, downlink = RUNS[name]
     prepared = small(
         "devices.count=6",
         "devices.byzantine=2",

@@ -103,7 +103,7 @@ def test_a_killed_device_continues_from_its_state_directory(
     assert not summary["faults"]["by_device"]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("audits", [False, True])
 @pytest.mark.parametrize("optimizer", QUICK)
 def test_a_device_that_lost_its_state_keeps_training(

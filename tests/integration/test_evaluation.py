@@ -54,8 +54,11 @@ def test_evaluates_a_large_model_in_a_thread(
     assert [thread != server for thread in others] == [large] * 3
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("prepared", [EVERY_THIRD, DIVERGES], ids=["finishes", "diverges"])
+@pytest.mark.parametrize(
+    "prepared",
+    [EVERY_THIRD, pytest.param(DIVERGES, marks=pytest.mark.long)],
+    ids=["finishes", "diverges"],
+)
 def test_has_the_same_results_if_rounds_close_during_an_evaluation(
     prepared: PreparedRun, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

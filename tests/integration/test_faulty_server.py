@@ -119,7 +119,6 @@ def test_keeps_a_revocation_that_has_a_different_cause(tmp_path: Path) -> None:
     assert len(revoked(tmp_path)) == 1
 
 
-@pytest.mark.sampled
 def test_a_miscomputed_fingerprint_refuses_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,7 +61,6 @@ ATTACKS = {
     "fetches": (20, 11),
     "fetches-unread": (8, 11),
 }
-QUICK = {"too-large", "garbage", "many-streams"}
 # The events that the attacks of devices must leave in the log.
 EVENTS: dict[str, dict[str, Any]] = {
     "burst": {"event": "cut_off", "devices": [7]},
@@ -104,10 +103,8 @@ def test_every_attack_is_tested() -> None:
     assert ATTACKS.keys() == KINDS.keys()
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(
-    "kind", [pytest.param(k, marks=() if k in QUICK else pytest.mark.long) for k in ATTACKS]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ATTACKS)
 def test_the_run_continues_in_bounded_memory(target: Attacked, kind: str) -> None:
     least_progress, device = ATTACKS[kind]
     target.rounds()

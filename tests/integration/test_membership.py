@@ -87,14 +87,20 @@ def test_the_schedule_continues_with_the_new_members() -> None:
     assert summary["faults"]["missing"] == 0
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
         {"weights": "samples", "estimator": {"kind": "byz-dm21"}, "compressor": TOP_K},
-        {"devices": {"per_round": 4}, "downlink": {"bits": 8}},
-        {"devices": {"max_staleness": 3}, "network": {"compute_s": 1.0, "compute_jitter": 0.9}},
-        {"devices": {"byzantine": [2]}, "attack": {"kind": "sign-flip"}},
+        pytest.param(
+            {"devices": {"per_round": 4}, "downlink": {"bits": 8}}, marks=pytest.mark.long
+        ),
+        pytest.param(
+            {"devices": {"max_staleness": 3}, "network": {"compute_s": 1.0, "compute_jitter": 0.9}},
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            {"devices": {"byzantine": [2]}, "attack": {"kind": "sign-flip"}}, marks=pytest.mark.long
+        ),
     ],
     ids=["stateful", "sampled", "asynchronous", "attacked"],
 )
@@ -155,7 +161,6 @@ def test_running_devices_keep_their_state_and_a_retired_one_is_told(tmp_path: Pa
     assert summary["model_sha256"] == resume(second)["model_sha256"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("before", "after", "changes", "message"),
     [

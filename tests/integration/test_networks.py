@@ -334,7 +334,7 @@ def interfaces(holder: int) -> list[str]:
     return [entry["ifname"] for entry in json.loads(listing)]
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("end", "number"),
     [

@@ -36,10 +36,13 @@ def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
     return run_simulated(prepare(read_experiment(tables)), directory / "whole")["model_sha256"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("preset", "attack"),
-    [("robust-low-bandwidth", "alie"), ("sparseloco", "lone"), ("diloco", "sign-flip")],
+    [
+        ("robust-low-bandwidth", "alie"),
+        pytest.param("sparseloco", "lone", marks=pytest.mark.long),
+        pytest.param("diloco", "sign-flip", marks=pytest.mark.long),
+    ],
 )
 def test_has_the_bits_of_one_process(preset: str, attack: str, tmp_path: Path) -> None:
     settings = f"preset={preset}", "devices.byzantine=1", f"attack.kind={attack}"

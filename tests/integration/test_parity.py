@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.cluster import DIGITS, PATIENCE_S, SAFE_DEADLINE_S, SMALL, devices, read_rounds
+from support.long_cases import long_values_except
 from support.loopback import loopback_server
 from support.parity import assert_same_run, compare_engines, run_simulated
 
@@ -204,8 +205,12 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("tables", CASES.values(), ids=CASES)
+@pytest.mark.parametrize(
+    "tables",
+    long_values_except(
+        CASES, "some devices with masks of their own", "redrawn Byzantine devices", "byz-vr-dm21"
+    ),
+)
 def test_loopback_gives_the_results_of_the_simulation(
     tables: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -69,7 +69,6 @@ BAD_INPUT = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", BAD_INPUT)
 def test_refuses_an_invalid_experiment_before_anything_starts(
     kind: str, tmp_path: Path, refusal: Refusal
@@ -353,7 +352,6 @@ def test_a_diverged_run_fails_and_keeps_its_results(
     assert 0 < summary["rounds"] < 10_000
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("family", ["problems", "codings", "aggregators", "attacks"])
 def test_lists_components_as_text_and_json(family: str, capsys: pytest.CaptureFixture[str]) -> None:
     deploy(["list", family])

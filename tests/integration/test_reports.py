@@ -156,7 +156,6 @@ def status_of(stranger: Stranger) -> tuple[str, str]:
 REPORTING = {"samples": [10**12], "held_out": [5]}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("rounds", "metrics", "reason"),
     [

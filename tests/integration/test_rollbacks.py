@@ -55,12 +55,14 @@ def assert_is_clean_and_repeatable(out: Path) -> None:
     assert SENTENCE in status_line(run.status())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
         DM21 | {"downlink": {"bits": 8}},
-        {"step": {"kind": "adam", "learning_rate": 0.01}, "downlink": {"delta": True}},
+        pytest.param(
+            {"step": {"kind": "adam", "learning_rate": 0.01}, "downlink": {"delta": True}},
+            marks=pytest.mark.long,
+        ),
         pytest.param({"local": ADAMW}, marks=pytest.mark.torch),
     ],
 )

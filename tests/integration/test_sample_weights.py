@@ -62,13 +62,17 @@ def replayed(experiment: PreparedRun, out: Path, rounds: int) -> str:
     return model
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
-        {},
-        {"compressor": {"kind": "random-sparsification", "keep": 4}},
-        {"estimator": {"kind": "byz-dm21"}, "compressor": {"kind": "top-k", "keep": 20}},
+        pytest.param({}, marks=pytest.mark.long),
+        pytest.param(
+            {"compressor": {"kind": "random-sparsification", "keep": 4}}, marks=pytest.mark.long
+        ),
+        pytest.param(
+            {"estimator": {"kind": "byz-dm21"}, "compressor": {"kind": "top-k", "keep": 20}},
+            marks=pytest.mark.long,
+        ),
         {
             "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
             "local": {"steps": 2},

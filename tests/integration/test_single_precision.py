@@ -62,23 +62,34 @@ def prepared(**tables: Any) -> PreparedRun:
     return prepare(read_experiment(small | tables))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "tables",
     [
         {"coding": {"load": 3}, "attack": {"kind": "alie", "z": 1.5}},
-        {"compressor": {"kind": "random-sparsification", "keep": 0.2, "index": "common"}},
-        {"compressor": {"kind": "qsgd", "levels": 4}, "downlink": {"delta": True}},
-        {
-            "estimator": {"kind": "byz-vr-dm21"},
-            "compressor": {"kind": "top-k", "keep": 0.1},
-            "attack": {"kind": "mimic"},
-        },
-        {
-            "coding": {"kind": "draco-cyclic", "load": 5},
-            "sampling": {},
-            "aggregator": {"kind": "mean"},
-        },
+        pytest.param(
+            {"compressor": {"kind": "random-sparsification", "keep": 0.2, "index": "common"}},
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            {"compressor": {"kind": "qsgd", "levels": 4}, "downlink": {"delta": True}},
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            {
+                "estimator": {"kind": "byz-vr-dm21"},
+                "compressor": {"kind": "top-k", "keep": 0.1},
+                "attack": {"kind": "mimic"},
+            },
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            {
+                "coding": {"kind": "draco-cyclic", "load": 5},
+                "sampling": {},
+                "aggregator": {"kind": "mean"},
+            },
+            marks=pytest.mark.long,
+        ),
     ],
     ids=["alie", "common mask", "qsgd", "byz-vr-dm21", "draco-cyclic"],
 )
@@ -99,7 +110,6 @@ def test_model_and_vectors_take_four_bytes_a_coordinate(tmp_path: Path) -> None:
     assert summary["bytes"]["down"]["payload"] == 6 * 650 * 4
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", sorted(set(DEFAULT_ATTACKS) - {"crash", "dishonest-majority"}))
 def test_attacks_send_float32(kind: str) -> None:
     experiment = prepared(attack={"kind": kind}, sampling={})

@@ -52,13 +52,14 @@ def test_a_column_that_is_constant_at_the_server_is_learnt(
     assert "the same model, bit for bit" in capsys.readouterr().out
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "problem",
     [
         PROBLEM | {"class_weights": "balanced"},
-        PROBLEM | {"kind": "ridge-regression"},
-        {"data": "devices", "columns": ["smoker", "age"], "classes": 2},
+        pytest.param(PROBLEM | {"kind": "ridge-regression"}, marks=pytest.mark.long),
+        pytest.param(
+            {"data": "devices", "columns": ["smoker", "age"], "classes": 2}, marks=pytest.mark.long
+        ),
     ],
 )
 def test_one_process_has_the_same_scales_and_model(tmp_path: Path, problem: dict[str, Any]) -> None:

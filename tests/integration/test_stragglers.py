@@ -15,6 +15,7 @@ from support.breaking_link import breaking_link
 from support.clients import new_client
 from support.cluster import wait_until
 from support.feature_pairs import BASE, FEATURES
+from support.long_cases import long_except
 from support.loopback import LoopbackServer, loopback_server, run_on_loopback
 from support.privacy_trials import private_tables, write_records
 from support.simulated_rounds import simulate
@@ -110,8 +111,7 @@ def test_equals_the_synchronous_run_if_nobody_is_late(tmp_path: Path, name: str)
     assert summary["model_sha256"] == model_sha256(state.model)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", long_except(CASES, "dm21"))
 def test_late_replies_count_and_are_replayed(tmp_path: Path, delays: Delays, name: str) -> None:
     with loopback_server(experiment(*ENDLESS, *CASES[name]), tmp_path) as server:
         delays.slow_down(server, {0: 3, 4: 2})

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.expected_errors import raises
+from support.long_cases import long_except
 from support.loopback import loopback_server, run_on_loopback
 from support.notices import codes, only_notice
 from support.parity import compare_engines
@@ -73,8 +74,7 @@ def with_loss(prepared: PreparedRun, loss: Any) -> PreparedRun:
     return copy
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", long_except(METHODS, "weighted", "mask-with-momentum"))
 def test_validates_the_model_that_the_step_produces(method: str) -> None:
     prepared = prepared_run(*METHODS[method])
     candidates = []
