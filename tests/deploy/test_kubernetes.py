@@ -99,7 +99,6 @@ def written(tmp_path: Path) -> Path:
 # The schema.
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", OBJECTS, ids="-".join)
 @pytest.mark.parametrize("release", ["1.29", kubernetes_validate.latest_version()])
 def test_satisfies_the_schema(name: tuple[str, str], release: str) -> None:

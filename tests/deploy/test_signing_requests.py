@@ -18,6 +18,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.expected_errors import raises
+from support.long_cases import long_except
 
 from comlad.errors import ErrorCode, MessageError
 from comlad.system.tls import (
@@ -113,13 +114,12 @@ def test_issues_a_certificate_for_each_role(holder: str, identity: PeerIdentity)
     assert stat.S_IMODE(Path("site").stat().st_mode) == 0o700
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "algorithm",
     [
         f"{CURVE}P-256",
         f"{CURVE}P-384",
-        "rsa:2048",
+        pytest.param("rsa:2048", marks=pytest.mark.long),
         pytest.param("rsa:4096", marks=pytest.mark.long),
     ],
 )
@@ -132,7 +132,6 @@ def test_grpc_accepts_supported_openssl_keys_on_both_sides(algorithm: str) -> No
     assert can_connect("server", "site")
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "algorithm", [*UNUSABLE, f"{CURVE}P-224", "rsa:1024", "rsa:2048 -pkeyopt rsa_keygen_pubexp:3"]
 )
@@ -143,8 +142,7 @@ def test_refuses_weak_and_unsupported_keys(algorithm: str) -> None:
         sign("site", "0")
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("algorithm", UNUSABLE)
+@pytest.mark.parametrize("algorithm", long_except(UNUSABLE, "ed25519"))
 def test_grpc_cannot_use_the_unsupported_keys(algorithm: str) -> None:
     enroll("server", "server")
     openssl_request("site", algorithm)

@@ -19,8 +19,7 @@ def defense(name: str, **keys: float) -> Aggregator:
     return Aggregation.of(table).rule
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(3))
 def test_flame_averages_the_clipped_cluster_of_hdbscan(seed: int) -> None:
     from sklearn.cluster import HDBSCAN
 

@@ -23,7 +23,6 @@ def written(**tables: Any) -> dict[str, Any]:
     return write_experiment(read_experiment(PRESET | {"problem": {"kind": "quadratic"}} | tables))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "tables",
     [

@@ -85,7 +85,6 @@ def test_accepts_the_experiments_in_the_documentation() -> None:
     assert not [messages for messages in map(errors, blocks) if messages]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "change",
     [
@@ -114,7 +113,6 @@ def test_accepts_any_keys_of_a_custom_class() -> None:
     assert not errors(changed('attack = { kind = "./mine.py:Mirror", strength = 2 }'))
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "mistake",
     [

@@ -14,7 +14,6 @@ SHOWN = ["text", "images", "scratch"]
 LINKED = ["text-ten", "text-long", "text-rates", "images-rates", "scratch-rates"]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", [*SHOWN, *LINKED])
 def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
     study = Changes([]).read(STUDIES / f"{name}.toml")

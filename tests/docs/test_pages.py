@@ -13,7 +13,6 @@ WRITTEN = [
 ]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("page", WRITTEN)
 def test_has_only_options_that_exist(page: str) -> None:
     text = (pages.ROOT / page).read_text("utf-8")

@@ -8,7 +8,6 @@ import pytest
 from comlad_lab.cli import completion_script
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("line", "expected"),
     [

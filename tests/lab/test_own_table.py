@@ -90,10 +90,13 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
     assert f"  warning   {warning}" in capsys.readouterr().out
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "problem",
-    [{}, {"kind": "logistic-regression"}, pytest.param(MLP, marks=pytest.mark.torch)],
+    [
+        {},
+        pytest.param({"kind": "logistic-regression"}, marks=pytest.mark.long),
+        pytest.param(MLP, marks=pytest.mark.torch),
+    ],
 )
 def test_class_weights_find_a_rare_class(
     tmp_path: Path, problem: dict[str, Any], capsys: Capture
@@ -281,9 +284,17 @@ class TestRegression:
 
         assert summary["metrics"]["r2"] > 0.85
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize(
-        ("kind", "every"), [("identity", 1), *((kind, 100) for kind in COMPRESSORS.builtin)]
+        ("kind", "every"),
+        [
+            ("identity", 1),
+            ("top-k", 100),
+            *(
+                pytest.param(kind, 100, marks=pytest.mark.long)
+                for kind in COMPRESSORS.builtin
+                if kind != "top-k"
+            ),
+        ],
     )
     def test_says_that_it_diverged(
         self, tmp_path: Path, kind: str, every: int, capsys: Capture
@@ -309,15 +320,13 @@ class TestRegression:
             assert reader.status().state == "failed"  # as a server says
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("rule", ["trimmed-mean", "median"])
 @pytest.mark.parametrize(
-    ("compressor", "estimator", "is_stuck"),
+    ("rule", "compressor", "estimator", "is_stuck"),
     [
-        ({}, "plain", True),
-        ({}, "momentum", True),
-        ({"index": "common"}, "plain", False),
-        ({"keep": 0.7}, "plain", False),
+        ("trimmed-mean", {}, "plain", True),
+        ("median", {}, "momentum", True),
+        ("trimmed-mean", {"index": "common"}, "plain", False),
+        ("median", {"keep": 0.7}, "plain", False),
     ],
 )
 def test_warns_if_the_aggregator_removes_sparse_vectors(

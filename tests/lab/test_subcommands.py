@@ -33,7 +33,6 @@ def test_shows_help_without_importing_large_packages() -> None:
     }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: command.name)
 def test_options_match_the_parameters_of_the_function(
     command: Command, monkeypatch: pytest.MonkeyPatch

@@ -29,8 +29,9 @@ _FIRST_SEEDS = {
 }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("seed", _SAMPLE)
+@pytest.mark.parametrize(
+    "seed", [*_SAMPLE[:5], *(pytest.param(seed, marks=pytest.mark.long) for seed in _SAMPLE[5:])]
+)
 def test_the_promises_hold(seed: int) -> None:
     result = simulate(seed)
     assert result.violation is None, result.report()

@@ -20,7 +20,6 @@ from comlad_device.connection.reconnect import Connector, NoServerError, ServerR
 from comlad_lab.commands.watch import WatchError
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("of_server", "of_client", "reason"),
     [

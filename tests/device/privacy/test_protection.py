@@ -139,7 +139,6 @@ ADAMW = '{"kind": "adamw", "learning_rate": 0.1}'
 SIMULATED = pb.Privacy(epsilon=2, delta=1e-5, clip=1, simulated=True)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("changes", "code", "key"),
     [
@@ -267,7 +266,6 @@ def test_does_not_tell_whether_a_value_occurs(
     assert "9 of 10 samples" in caplog.text
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("row", ["30,1,4b", "30,1,inf", "30,NA,1", ",,"])
 def test_does_not_tell_whether_a_text_occurs(
     server: Hostile, row: str, monkeypatch: pytest.MonkeyPatch

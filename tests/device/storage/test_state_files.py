@@ -61,7 +61,6 @@ def replies(
     return sent
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("round", [8, 7, 2], ids=["next", "same", "checkpoint"])
 def test_continues_from_mapped_files(round: int, tmp_path: Path, monkeypatch: Any) -> None:
     whole = replies(tmp_path, range(9), "another run")

@@ -133,7 +133,6 @@ class TestStudy:
         assert [*bandwidth_study(files=[file, other]).axes["method"]] == ["tiny", str(other)]
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "facts"),
     [

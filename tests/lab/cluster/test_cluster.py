@@ -246,7 +246,6 @@ class TestExperiments:
         with pytest.raises(ConfigError, match="imports no_such_module, which"):
             print_compose_file(volumes, {})
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("name", EXAMPLES)
     def test_keeps_the_settings_of_every_example(self, volumes: Volumes, name: str) -> None:
         directory = Path(name).parent

@@ -3,6 +3,8 @@
 import bz2
 import json
 import pickle
+import shutil
+from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +54,15 @@ def trained(problem: dict[str, Any], on_devices: bool = False) -> dict[str, Any]
     return summary
 
 
+@pytest.fixture(scope="module")
+def softmax_run(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The files that `trained` leaves for a softmax regression; read only."""
+    directory = tmp_path_factory.mktemp("softmax")
+    with chdir(directory):
+        trained(LINEAR[0])
+    return directory
+
+
 def test_scores_a_compressed_libsvm_test_file_as_the_run_did() -> None:
     Path("train.bz2").write_bytes(bz2.compress(b"+1 1:1 3:1\n-1 2:1\n" * 20))
     Path("test.bz2").write_bytes(bz2.compress(b"+1 1:1\n-1 2:1\n-1 1:1\n+1 1:2\n"))
@@ -86,15 +97,16 @@ def test_covers_every_kind_with_samples() -> None:
     assert kinds - {"vision", "language-model"} == {problem["kind"] for problem in (*LINEAR, MLP)}
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("on_devices", [False, True])
 @pytest.mark.parametrize(
-    "problem",
+    ("problem", "on_devices"),
     [
-        *LINEAR,
-        {"kind": "logistic-regression", "unit_rows": True},
-        pytest.param(MLP, marks=pytest.mark.torch),
-        pytest.param(MLP | {"loss": "mse"}, marks=pytest.mark.torch),
+        (LINEAR[0], True),
+        (LINEAR[1], False),
+        (LINEAR[2], False),
+        (LINEAR[3], True),
+        ({"kind": "logistic-regression", "unit_rows": True}, False),
+        pytest.param(MLP, True, marks=pytest.mark.torch),
+        pytest.param(MLP | {"loss": "mse"}, False, marks=pytest.mark.torch),
     ],
 )
 def test_has_the_metrics_of_the_run(problem: dict[str, Any], on_devices: bool) -> None:
@@ -139,10 +151,11 @@ def test_predicts_images_with_and_without_labels(tmp_path: Path) -> None:
     assert new.metrics == {}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("label", [{}, {"label": ""}, {"label": "to do"}])
-def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture) -> None:
-    trained(LINEAR[0])
+def test_takes_other_columns_in_any_order(
+    label: dict[str, str], capsys: Capture, softmax_run: Path
+) -> None:
+    shutil.copytree(softmax_run, ".", dirs_exist_ok=True)
     table = pd.read_csv("held-out.csv")[["ward", "smoker", "age"]]
     table.assign(name="Kim", **label).to_csv("new.csv")
     capsys.readouterr()
@@ -159,7 +172,6 @@ def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture
     assert ("label 'to do'" in new.err) == ("to do" in label.values())
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -168,8 +180,8 @@ def test_takes_other_columns_in_any_order(label: dict[str, str], capsys: Capture
         ("out new.csv --out ./new.csv", "--out new.csv"),
     ],
 )
-def test_refuses(arguments: str, message: str, capsys: Capture) -> None:
-    trained(LINEAR[0])
+def test_refuses(arguments: str, message: str, capsys: Capture, softmax_run: Path) -> None:
+    shutil.copytree(softmax_run, ".", dirs_exist_ok=True)
     Path("new.csv").write_text("age\n50\n")
 
     with pytest.raises(SystemExit, match="2"):
@@ -178,7 +190,6 @@ def test_refuses(arguments: str, message: str, capsys: Capture) -> None:
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("problem", LINEAR)
 def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
     trained(problem)
@@ -219,7 +230,6 @@ def test_all_ways_of_the_page_predict_the_same() -> None:
         assert names.pop("labels").tolist() == predicted.tolist()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("names", [("10", "9"), ("TRUE", "FALSE"), ("1", "none")])
 def test_labels_compare_with_those_of_pandas(tmp_path: Path, names: tuple[str, str]) -> None:
     table = patients(100)
@@ -235,10 +245,11 @@ def test_labels_compare_with_those_of_pandas(tmp_path: Path, names: tuple[str, s
     assert model.to_sklearn().score(table[["age", "smoker"]], table.label) == 1
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("rows", "factor"), [(40, 1), (1, 365), (40, 3)])
-def test_warns_of_another_unit(rows: int, factor: int, caplog: pytest.LogCaptureFixture) -> None:
-    trained(LINEAR[1])
+def test_warns_of_another_unit(
+    rows: int, factor: int, caplog: pytest.LogCaptureFixture, softmax_run: Path
+) -> None:
+    shutil.copytree(softmax_run, ".", dirs_exist_ok=True)
     table = pd.read_csv("held-out.csv")[:rows]
     caplog.clear()
 

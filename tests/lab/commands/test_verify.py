@@ -33,9 +33,14 @@ def flip(file: Path, bit: int) -> None:
     file.write_bytes(data)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("keeps", ["true", "false"])
-@pytest.mark.parametrize("kind", ["ef21", "byz-vr-marina", "byz-vr-dm21"])
+@pytest.mark.parametrize(
+    ("kind", "keeps"),
+    [
+        ("ef21", "false"),
+        pytest.param("byz-vr-marina", "true", marks=pytest.mark.long),
+        ("byz-vr-dm21", "true"),
+    ],
+)
 def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> None:
     settings = "attack.schedule.first=1", f"audit.keep_replies={keeps}", "compressor.index=seeded"
 
@@ -46,8 +51,15 @@ def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> N
     assert ("1 wrong" in rounds) == (keeps == "true")
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("kind", ["plain", "ef21", "byz-vr-marina", "byz-vr-dm21"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "plain",
+        pytest.param("ef21", marks=pytest.mark.long),
+        pytest.param("byz-vr-marina", marks=pytest.mark.long),
+        "byz-vr-dm21",
+    ],
+)
 def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> None:
     def accuse(_: object, case: Any, scale: float) -> Verdict:
         return Verdict(scale, "wrong" * (case.device == case.assignment.round == 2))
@@ -74,7 +86,6 @@ def test_finds_one_changed_bit_of_the_record(tmp_path: Path, rounds: int) -> Non
         flip(file, bit)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["model.npy", "audits/0-1/case.npz", "audits/replies/1.npz"])
 def test_finds_one_changed_bit_of_another_file(tmp_path: Path, name: str) -> None:
     file = run(tmp_path, "audit.keep_replies=true") / name
@@ -97,7 +108,6 @@ def test_names_a_device_that_audits_missed(
     assert not (tmp_path / "audits/0-1").exists()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "changes", "error"),
     [

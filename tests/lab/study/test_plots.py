@@ -15,13 +15,18 @@ from comlad_lab.study._cells import Cells
 from comlad_lab.study._result_tables import conditions
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("losses", "labels"),
     [
-        ([2.4, 1.1], ["1.2", "1.4", "1.6", "1.8", "2", "2.2", "2.4"]),
+        pytest.param(
+            [2.4, 1.1], ["1.2", "1.4", "1.6", "1.8", "2", "2.2", "2.4"], marks=pytest.mark.long
+        ),
         ([5.0, 0.2], ["0.2", "0.5", "1", "2", "5"]),
-        ([10.0, 1e-6], ["10", "1", "0.1", "0.01", "0.001", "0.0001", "10⁻⁵", "10⁻⁶"]),
+        pytest.param(
+            [10.0, 1e-6],
+            ["10", "1", "0.1", "0.01", "0.001", "0.0001", "10⁻⁵", "10⁻⁶"],
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_a_loss_has_readable_numbers(
@@ -95,14 +100,25 @@ def test_a_narrow_range_of_accuracies_has_several_ticks(tmp_path: Path) -> None:
         assert sum(low <= tick <= high for tick in axes.get_xticks()) >= 2
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "table", "metric"),
     [
-        ("heatmap", "", "Loss after 1 rounds: mean over 2 seeds."),
-        ("points", 'form = "points"', "Loss after 1 rounds: mean ± standard error over 2 seeds."),
+        pytest.param(
+            "heatmap", "", "Loss after 1 rounds: mean over 2 seeds.", marks=pytest.mark.long
+        ),
+        pytest.param(
+            "points",
+            'form = "points"',
+            "Loss after 1 rounds: mean ± standard error over 2 seeds.",
+            marks=pytest.mark.long,
+        ),
         ("curves", "", "Loss during training: mean over 2 seeds."),
-        ("bytes", "", "Bytes per device, in both directions: mean over 2 seeds."),
+        pytest.param(
+            "bytes",
+            "",
+            "Bytes per device, in both directions: mean over 2 seeds.",
+            marks=pytest.mark.long,
+        ),
     ],
 )
 def test_names_its_metric_and_conditions_above_the_panels(

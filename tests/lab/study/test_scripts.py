@@ -92,7 +92,6 @@ def test_loopback_counts_the_bytes_of_a_script(monkeypatch: pytest.MonkeyPatch) 
     assert means["payload bits"] == 64 * (9 + 9 + 1) / 9  # parameters, buffers and the sample count
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("metrics", "options", "values"),
     [

@@ -64,7 +64,6 @@ class TestEveryEstimator:
             ours, theirs = (session_summary(each.session) for each in (whole, other))
             assert all(ours[key] == theirs[key] for key in ("model_sha256", "audit", "faults"))
 
-    @pytest.mark.sampled
     def test_accuses_no_device_that_is_late_or_loses_its_state(self, kind: str) -> None:
         assignments = "audit.per_round=5", "devices.byzantine=0"
         prepared = audited(*assignments, **with_estimator(kind))
@@ -94,7 +93,6 @@ def test_says_what_was_wrong(attack: str, reason: str) -> None:
     assert reason in first.sentence
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "changes",
     [
@@ -249,7 +247,6 @@ class TestTheTable:
             small(**{"audit": {}} | changes)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "table", [{"per_round": 0.1, "alert": 20}, {"per_round": 2, "closing": 3}, {"closing": 50}]
 )

@@ -38,7 +38,6 @@ def test_covers_every_compressor() -> None:
 
 @pytest.mark.parametrize("compressor", ALL, ids=repr)
 class TestEveryCompressor:
-    @pytest.mark.sampled
     @pytest.mark.parametrize("trials", [3, pytest.param(100, marks=pytest.mark.long)])
     def test_passes_any_vector_within_the_tolerance(
         self, compressor: Compressor, trials: int

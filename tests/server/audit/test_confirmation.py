@@ -143,9 +143,10 @@ def test_resumes_to_the_same_model_after_every_audit_has_failed(tmp_path: Path) 
     assert resumed.model_sha256 == run_simulated(prepared, tmp_path / "healthy")["model_sha256"]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("keeps", ["true", "false"])
-@pytest.mark.parametrize("kind", ["plain", "byz-dm21"])
+@pytest.mark.parametrize(
+    ("kind", "keeps"),
+    [pytest.param("plain", "false", marks=pytest.mark.long), ("byz-dm21", "true")],
+)
 def test_lifts_all_bans_once_most_devices_have_failed(
     tmp_path: Path, kind: str, keeps: str
 ) -> None:

@@ -68,9 +68,9 @@ def test_a_late_state_exposes_a_wrong_reply(monkeypatch: pytest.MonkeyPatch) -> 
     assert [each["restored"] for each in summary["audit"]["rollbacks"]] == [2]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("first", [2, ROUNDS - 1])
-@pytest.mark.parametrize("history_mb", [0, 1])
+@pytest.mark.parametrize(
+    ("first", "history_mb"), [pytest.param(2, 0, marks=pytest.mark.long), (ROUNDS - 1, 1)]
+)
 def test_withholding_leaves_no_wrong_update_in_the_model(
     monkeypatch: pytest.MonkeyPatch, first: int, history_mb: int
 ) -> None:

@@ -55,9 +55,17 @@ def finish(simulation: Simulation) -> dict[str, Any]:
     return session_summary(simulation.session)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize(("factor", "lookback"), [(-1000, 2), (1 + 1e-3, 0)])
-@pytest.mark.parametrize("kind", PRIVATE_STATES)
+@pytest.mark.parametrize(
+    ("kind", "factor", "lookback"),
+    [
+        ("momentum", -1000, 2),
+        ("ef14", 1 + 1e-3, 0),
+        ("ef21-sgdm", 1 + 1e-3, 0),
+        ("byz-dm21", -1000, 2),
+        ("byz-vr-dm21", 1 + 1e-3, 0),
+        ("byz-dasha-page", -1000, 2),
+    ],
+)
 def test_catches_a_forged_state(
     monkeypatch: pytest.MonkeyPatch, kind: str, factor: float, lookback: float
 ) -> None:

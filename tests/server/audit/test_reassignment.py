@@ -29,24 +29,29 @@ def coverage(is_silent: Silence, tasks: str = "redrawn") -> NDArray[np.bool_]:
     return covered
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("tasks", ["redrawn", "fixed"])
-@pytest.mark.parametrize("withheld", [[1], [1, 3, 8, 9], [0, 1, 2, 3, 4, 5]])
+@pytest.mark.parametrize(
+    ("withheld", "tasks"),
+    [([1], "fixed"), ([1, 3, 8, 9], "redrawn"), ([0, 1, 2, 3, 4, 5], "fixed")],
+)
 def test_withheld_subsets_go_to_the_devices_that_reply(withheld: list[int], tasks: str) -> None:
     covered = coverage(lambda _, device, subset: device < 4 and subset in withheld, tasks)
 
     assert covered.mean(axis=0).min() >= 0.9  # 0.6 with redrawn tasks, and 0 with fixed ones
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "is_silent",
     [
         lambda round, device, subset: True,
-        lambda round, device, subset: subset != 0,
+        pytest.param(lambda round, device, subset: subset != 0, marks=pytest.mark.long),
         lambda round, device, subset: subset != 0 or round > 150,  # first builds up a surplus
-        lambda round, device, subset: subset == 0 and round % 4 == device,
-        lambda round, device, subset: subset in (round // 5 % 10, 0),
+        pytest.param(
+            lambda round, device, subset: subset == 0 and round % 4 == device,
+            marks=pytest.mark.long,
+        ),
+        pytest.param(
+            lambda round, device, subset: subset in (round // 5 % 10, 0), marks=pytest.mark.long
+        ),
     ],
 )
 def test_no_strategy_of_four_devices_starves_a_subset(is_silent: Silence) -> None:

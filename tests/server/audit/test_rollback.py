@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from scripts.marker_attack import MARKED, Marker, marked
 from support.arrival_samples import Timetable
+from support.long_cases import long_except
 from support.summaries import session_summary
 
 from comlad.algorithms.attacks import View
@@ -69,8 +70,9 @@ def outcome(simulation: Simulation) -> list[Any]:
     return [summary[key] for key in ("model_sha256", "rounds", "audit")]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize(
+    "method", long_except(METHODS, "byz-dm21", "adam", "quantized downlink", "centered clipping")
+)
 def test_removes_a_wrong_update_that_no_audit_saw(method: str) -> None:
     simulation = Simulation(experiment([4, 11], *METHODS[method]))
 

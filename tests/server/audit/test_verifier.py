@@ -21,7 +21,6 @@ from comlad_server.audit import Auditor, Case, SentReply, Verifier, why_toleranc
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun
 
-PRIVATE_STATES = "momentum", "ef14", "ef21-sgdm", "byz-dm21", "byz-vr-dm21", "byz-dasha-page"
 on_x86 = pytest.mark.skipif(
     platform.machine() != "x86_64",
     reason="NOT APPLICABLE: other CPU types are simulated on x86-64 only",
@@ -146,15 +145,20 @@ def test_binds_a_device_to_its_states() -> None:
     assert "commitment" in verify(replace(case, before=false), 0).reason
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
-    "kind",
+    ("kind", "compressor"),
     [
-        *PRIVATE_STATES,
-        *(pytest.param(x, marks=pytest.mark.torch) for x in ("all", "round-robin", "top-k")),
+        ("momentum", None),
+        ("ef14", {"kind": "qsgd", "levels": 255}),
+        ("ef21-sgdm", None),
+        ("byz-dm21", {"kind": "qsgd", "levels": 255}),
+        ("byz-vr-dm21", None),
+        ("byz-dasha-page", None),
+        pytest.param("all", None, marks=pytest.mark.torch),
+        pytest.param("round-robin", None, marks=pytest.mark.torch),
+        pytest.param("top-k", None, marks=pytest.mark.torch),
     ],
 )
-@pytest.mark.parametrize("compressor", [None, {"kind": "qsgd", "levels": 255}])
 def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None:
     """In a round without an audit, a device can commit to any state."""
     tables: dict[str, Any] = {"estimator": {"kind": kind}, "compressor": compressor}

@@ -77,8 +77,9 @@ def assert_same_rounds(schedule: Schedule) -> None:
     assert [record.simulated_seconds for record in served] == pytest.approx(times)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(i, marks=pytest.mark.long) for i in range(4, 30))]
+)
 def test_random_schedules_with_deadlines(seed: int) -> None:
     assert_same_rounds(random_schedule(seed))
 

@@ -114,7 +114,6 @@ def test_the_absence_of_an_awaited_device_does_not_change_the_draw() -> None:
     assert any(2 in draw for draw in draws[0])
 
 
-@pytest.mark.sampled
 @NEEDS_DEVICE_2
 def test_a_first_start_waits_for_the_device(settings: dict[str, Any]) -> None:
     driver = Driver(3, connected=[0, 1], too_few="wait", **settings)

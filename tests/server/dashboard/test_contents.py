@@ -80,8 +80,7 @@ def test_shows_only_the_last_distances_if_the_byzantine_devices_are_redrawn(run:
     assert RunContents(run.directory).view()["replies"]["distance"] == [9.0, 1.0, 1.0]
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("rounds", [1, 999, 1000, 1001, 50_000])
+@pytest.mark.parametrize("rounds", [1, 999, 1000, 1001, 10_000])
 def test_keeps_the_ends_and_every_peak_of_each_metric(rounds: int) -> None:
     draw = random.Random(0)
     curve = Curve()

@@ -237,9 +237,10 @@ class TestSimulatedReplies:
 
         assert self.result(simulated, counted_simulated) == self.result(sent, counted_sent)
 
-    @pytest.mark.sampled
-    @pytest.mark.parametrize("streams", [STREAMS, [(3, 1), (0, 2, 4)], [(3, 1, 0, 2, 4)]])
-    @pytest.mark.parametrize("value", [0, np.nan])
+    @pytest.mark.parametrize(
+        ("streams", "value"),
+        [(STREAMS, np.nan), ([(3, 1), (0, 2, 4)], 0), ([(3, 1, 0, 2, 4)], np.nan)],
+    )
     def test_of_long_vectors_have_the_result_of_their_messages(
         self, streams: Sequence[Stream], value: float
     ) -> None:

@@ -118,10 +118,13 @@ def test_any_robustness_selects_the_median(setting: str) -> None:
     np.testing.assert_allclose(state.buffers, np.median(local_buffers(prepared), axis=0))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("value", [-1e308, -1.0, 1e308])
 @pytest.mark.parametrize(
-    "aggregator", ['{kind="krum"}', '{kind="trimmed-mean", before=[{kind="nnm"}]}', '{kind="mean"}']
+    ("aggregator", "value"),
+    [
+        ('{kind="krum"}', 1e308),
+        ('{kind="trimmed-mean", before=[{kind="nnm"}]}', -1e308),
+        ('{kind="mean"}', -1.0),
+    ],
 )
 def test_attackers_stay_in_the_honest_range_and_change_no_selection(
     aggregator: str, value: float

@@ -39,7 +39,6 @@ def test_krum_withstands_a_missing_device_even_if_the_weights_are_equal(last: in
     assert outcome.skipped is None
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("kind", ["ipm", "mimic", "min-max"])
 def test_an_omniscient_attack_survives_a_round_without_honest_devices(kind: str) -> None:
     devices = {"count": 9, "byzantine": [0, 1, 2, 3], "per_round": 2}

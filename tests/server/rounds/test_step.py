@@ -231,7 +231,6 @@ def test_ignores_a_huge_byzantine_vector() -> None:
     assert np.abs(aggregate).max() <= np.abs(honest).max()
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("before", [None, "nnm", "bucketing", "arc"])
 def test_survives_the_largest_finite_replies_with_every_aggregator(before: str | None) -> None:
     """Pre-aggregators may turn finite vectors into infinite ones."""
@@ -249,7 +248,6 @@ def test_survives_the_largest_finite_replies_with_every_aggregator(before: str |
         assert np.isfinite(close(prepared, payloads).model).all(), kind
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "aggregator", [ROBUST, *({"kind": kind} for kind in ("krum", *NEED_NORMS))], ids=name_of
 )

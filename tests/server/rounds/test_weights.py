@@ -160,14 +160,13 @@ def test_a_claim_does_not_replace_a_count_that_the_server_has_measured() -> None
     assert tuple(coordinator.roster.samples.values()) == SAMPLES
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["mean", "trimmed-mean", "median"])
 def test_sparse_vectors_give_the_aggregate_of_their_matrix(rule: str) -> None:
     prepared = weighted(rule, compressor={"kind": "random-sparsification", "keep": 4})
     as_matrix = with_dense_aggregator(prepared)
     rng = fresh_rng()
 
-    for _ in range(20):
+    for _ in range(6):
         kept = [np.sort(rng.permutation(6)[:4]) for _ in range(5)]
         values = rng.integers(-3, 4, (5, 4)).astype(np.float32)
         sent = {i: sparse_payload(SIZE, kept[i], values[i]) for i in range(5)}

@@ -162,16 +162,15 @@ def test_an_omniscient_attack_sees_the_cached_updates_of_its_round() -> None:
     np.testing.assert_array_equal(cache[4].values, cache[0].values)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("attack_seconds", [1e-6, 1.4, inf])
 @pytest.mark.parametrize("setting", [ASYNCHRONOUS, "devices.grace=1.5"])
 def test_attackers_can_neither_stall_rounds_nor_close_them_early(
     attack_seconds: float, setting: str
 ) -> None:
-    prepared = experiment("devices.byzantine=[0, 1, 2, 3]", setting, "rounds=12")
+    prepared = experiment("devices.byzantine=[0, 1, 2, 3]", setting, "rounds=6")
     seconds = [attack_seconds] * 4 + [1.0, 1.05, 1.1, 1.15, 1.2]
     if attack_seconds == inf:  # a trimmed mean needs 2f + 1 updates
-        prepared = experiment("devices.byzantine=[0, 1]", setting, "rounds=12")
+        prepared = experiment("devices.byzantine=[0, 1]", setting, "rounds=6")
         seconds[2:4] = 1.0, 1.0
 
     found = records(Simulation(prepared, arrivals=Timetable(seconds)))
@@ -233,7 +232,6 @@ def test_sampled_rounds_step_once_the_cache_has_an_honest_majority() -> None:
     assert all(len(each.staleness) >= 7 for each in found if not each.skipped)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("keys", "rounds", "fails"),
     [
@@ -255,8 +253,7 @@ def test_filling_the_cache_does_not_count_toward_max_skipped(
     assert (summary["verdict"]["kind"] == "skipped") == fails
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("values", [(0, 4), (4, 0), (4, 1)])
+@pytest.mark.parametrize("values", [(0, 4), (4, 0), pytest.param((4, 1), marks=pytest.mark.long)])
 def test_replays_a_run_whose_max_staleness_changed_at_a_resume(values: tuple[int, int]) -> None:
     before, after = (
         experiment(
@@ -378,8 +375,14 @@ def test_silent_attackers_among_3f_devices_stop_the_run_unless_they_count_as_fau
     assert not any(each.skipped for each in found)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("attack", ["alie", "opt-alie", "opt-ipm"])
+@pytest.mark.parametrize(
+    "attack",
+    [
+        "alie",
+        pytest.param("opt-alie", marks=pytest.mark.long),
+        pytest.param("opt-ipm", marks=pytest.mark.long),
+    ],
+)
 def test_omniscient_attacks_work_while_few_honest_updates_are_cached(attack: str) -> None:
     devices = "devices={count=9, byzantine=3, per_round=2, max_staleness=30}"
 

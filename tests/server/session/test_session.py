@@ -68,7 +68,6 @@ EXPERIMENTS: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("changes", EXPERIMENTS.values(), ids=EXPERIMENTS)
 def test_gives_the_same_run_in_any_order_and_process(changes: dict[str, Any]) -> None:
     summary, records = run(small(**changes))

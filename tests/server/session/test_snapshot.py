@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from support.attack_samples import ATTACKS_TO_TRY, attack_of
 from support.expected_errors import raises
+from support.long_cases import long_values_except
 from support.samples import name_of, small, tables
 from support.summaries import session_summary
 
@@ -101,8 +102,21 @@ CHANGES: dict[str, dict[str, Any]] = {
 }
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("changes", CHANGES.values(), ids=CHANGES)
+@pytest.mark.parametrize(
+    "changes",
+    long_values_except(
+        CHANGES,
+        "centered-clipping",
+        "mimic()",
+        "straggler(delay=2)",
+        "a few evaluations",
+        "momentum",
+        "adam",
+        "ef14()",
+        "byz-vr-dm21()",
+        "byz-vr-marina(probability=0.3)",
+    ),
+)
 def test_continues_as_if_it_had_never_stopped(changes: dict[str, Any]) -> None:
     prepared = eleven(changes)
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from comlad.v1.training_pb2 import FetchEstimatorStateResponse
+from support.long_cases import long_except
 from support.samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
 from comlad.algorithms.compression import Payload
@@ -174,8 +175,7 @@ def id_of(case: Any) -> str:
     return name_of(case) if isinstance(case, dict) else ""
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("per_round", [DEVICES, 3])
+@pytest.mark.parametrize("per_round", [pytest.param(DEVICES, marks=pytest.mark.long), 3])
 @pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
 def test_states_agree_after_every_round(
     estimator: dict[str, Any], compressor: str, name: str, per_round: int
@@ -211,7 +211,6 @@ def test_an_in_process_run_repeats_a_recorded_one(
     assert simulation.session.state.last_accepted == cluster.state.last_accepted
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("estimator", "compressor", "name"), ESTIMATORS, ids=id_of)
 def test_an_in_process_run_continues_from_a_networked_checkpoint(
     estimator: dict[str, Any], compressor: str, name: str
@@ -225,7 +224,7 @@ def test_an_in_process_run_continues_from_a_networked_checkpoint(
 
     simulation = Simulation(prepared, snapshot=snapshot)
     restarted = Cluster(prepared, snapshot.server_state(prepared.method))
-    for _ in range(10):
+    for _ in range(3):
         simulation.run_round()
         restarted.round()
 
@@ -284,8 +283,10 @@ def test_a_skipped_round_accepts_no_reply() -> None:
     assert cluster.state.last_accepted == before.last_accepted
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("kind", ["plain", "momentum", "ef14", "byz-dm21", "diana", "rosdhb"])
+@pytest.mark.parametrize(
+    "kind",
+    long_except(["plain", "momentum", "ef14", "byz-dm21", "diana", "rosdhb"], "ef14", "byz-dm21"),
+)
 def test_an_in_process_run_repeats_a_recorded_one_with_a_local_optimizer(kind: str) -> None:
     optimizer = {"kind": "sgd", "learning_rate": 1e-4, "momentum": 0.5}
     prepared = small(

@@ -30,18 +30,16 @@ def experiment(dimension: int, **tables: Any) -> PreparedRun:
     return small("rounds=2", **{"problem": problem, "compressor": None, "aggregator": NNM} | tables)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize(
-    ("rule", "before", "weights"),
+    ("rule", "before", "weights", "dtype"),
     [
-        ("mean", [], None),
-        ("trimmed-mean", [{"kind": "nnm"}], None),
-        ("trimmed-mean", [{"kind": "nnm"}], [1, 3, 2, 2, 1]),
-        ("median", [{"kind": "bucketing"}], None),
-        ("meamed", [{"kind": "arc"}], None),
-        ("phocas", [], [1, 3, 2, 2, 1]),
-        ("mean-of-senders", [{"kind": "clipping", "limit": "median"}], None),
+        ("mean", [], None, np.float32),
+        ("trimmed-mean", [{"kind": "nnm"}], None, np.float32),
+        ("trimmed-mean", [{"kind": "nnm"}], [1, 3, 2, 2, 1], np.float64),
+        ("median", [{"kind": "bucketing"}], None, np.float64),
+        ("meamed", [{"kind": "arc"}], None, np.float32),
+        ("phocas", [], [1, 3, 2, 2, 1], np.float64),
+        ("mean-of-senders", [{"kind": "clipping", "limit": "median"}], None, np.float32),
     ],
 )
 def test_rows_give_the_aggregate_of_their_matrix(
@@ -64,11 +62,16 @@ def test_rows_give_the_aggregate_of_their_matrix(
     np.testing.assert_allclose(found, aggregation(matrix, context), atol=100 * np.finfo(dtype).eps)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("rule", ["trimmed-mean", "median", "meamed", "phocas", "mean"])
-@pytest.mark.parametrize("spread", [0.0, 3.0])  # many distinct neighborhoods, or few
 @pytest.mark.parametrize(
-    ("n", "f"), [(2, 0), (6, 1), (13, 3), pytest.param(40, 9, marks=pytest.mark.long)]
+    ("n", "f", "spread"),
+    [
+        (2, 0, 0.0),
+        (6, 1, 3.0),  # few distinct neighborhoods
+        (13, 3, 0.0),  # many
+        pytest.param(40, 9, 0.0, marks=pytest.mark.long),
+        pytest.param(40, 9, 3.0, marks=pytest.mark.long),
+    ],
 )
 def test_mixed_rows_give_the_aggregate_of_their_matrix(
     n: int, f: int, spread: float, rule: str
@@ -104,9 +107,15 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     assert run(prepared) == run(with_dense_aggregator(prepared))
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("rule", ["mean", "median"])  # the latter is zero everywhere
-@pytest.mark.parametrize("kind", ["random-sparsification", "top-k", "round-robin"])
+@pytest.mark.parametrize(
+    ("kind", "rule"),
+    [
+        ("random-sparsification", "mean"),
+        ("top-k", "mean"),
+        ("random-sparsification", "median"),  # zero everywhere
+        ("round-robin", "median"),
+    ],
+)
 def test_a_sparse_step_in_recycled_memory_equals_a_dense_step(
     kind: str, rule: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

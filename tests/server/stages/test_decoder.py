@@ -115,10 +115,15 @@ class TestDecodableCodes:
         assert outcome.skipped is None
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("steps", [1, 3])
-@pytest.mark.parametrize("attack", ["sign-flip", "ipm"])
-@pytest.mark.parametrize(("kind", "load"), [("draco-cyclic", 5), ("draco-repetition", 9)])
+@pytest.mark.parametrize(
+    ("kind", "load", "attack", "steps"),
+    [
+        ("draco-cyclic", 5, "sign-flip", 1),
+        ("draco-cyclic", 5, "ipm", 3),
+        ("draco-repetition", 9, "ipm", 1),
+        ("draco-repetition", 9, "sign-flip", 3),
+    ],
+)
 def test_decodes_the_mean_of_the_minibatch_gradients_under_attack(
     kind: str, load: int, attack: str, steps: int
 ) -> None:

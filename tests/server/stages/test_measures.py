@@ -28,7 +28,6 @@ def first_measures(prepared: PreparedRun) -> Any:
     return simulation.record(simulation.run_round()).replies
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(("dimension", "tolerance"), [(1000, 1e-6), (40_000, 0.05)])
 @pytest.mark.parametrize(
     ("stage", "aggregator", "compressor"),

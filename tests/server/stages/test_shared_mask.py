@@ -84,7 +84,6 @@ MIXED = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 CLIPPED = {"kind": "mean-of-senders", "before": [{"kind": "clipping", "limit": "median"}]}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("momentum", [0, 0.5])
 @pytest.mark.parametrize(
     ("compressor", "rule"),

@@ -127,9 +127,8 @@ def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
     return byte_count.to_json() | {"framing": byte_count.framing()["down"]}
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
-    "seed", [*range(12), *(pytest.param(i, marks=pytest.mark.long) for i in range(12, 40))]
+    "seed", [*range(2), *(pytest.param(i, marks=pytest.mark.long) for i in range(2, 40))]
 )
 def test_has_the_models_and_bytes_of_a_simulation(seed: int) -> None:
     rng = random.Random(seed)

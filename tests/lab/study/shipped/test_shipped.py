@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.long_cases import long_except
 
 import comlad_lab.study.shipped
 from comlad.algorithms.aggregation import PREAGGREGATORS
@@ -63,8 +64,9 @@ def random_results(study: Study) -> StudyResults:
     return StudyResults(study, runs)
 
 
-@pytest.mark.sampled
-@pytest.mark.parametrize("name", STUDIES)
+@pytest.mark.parametrize(
+    "name", long_except(STUDIES, "demo", "bandwidth", "fig4", "fig5", "fig6", "dm21")
+)
 def test_every_variant_is_an_experiment_that_chooses_its_defense(name: str) -> None:
     """A baseline that relied on the default aggregator would not be undefended."""
     study = read_study(STUDIES[name])
