@@ -4,8 +4,7 @@ import gc
 import os
 import signal
 import sys
-import zlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -44,22 +43,8 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark about 80% of the cases of each `sampled` test as long, and run the slow tests first."""
-    cases = defaultdict[str, list[pytest.Item]](list)
-    for item in items:
-        if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
-            cases[item.nodeid.partition("[")[0]].append(item)
-    for test in cases.values():
-        # A hash of the ID decides, so that a new case does not shift the choice of the others.
-        hashes = {item: zlib.crc32(item.name.encode()) for item in test}
-        quick = [item for item in test if hashes[item] % 5 == 0]
-        if not quick:
-            quick = [min(test, key=hashes.__getitem__)]
-        for item in set(test).difference(quick):
-            item.add_marker(pytest.mark.long)
-    # The workers then end at about the same time.
+    """Run the slow tests first, so that the workers end at about the same time."""
     items.sort(key=lambda item: item.get_closest_marker("integration") is None)
 
 
