@@ -58,7 +58,6 @@ def interrupt(file: Path, out: str) -> None:
         comlad.run(file, {"evaluation.every": 1}, out=out, on_round=stop)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("checkpoints", ["kept", "deleted", "corrupt"])
 def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
     out: Path, checkpoints: str
@@ -77,7 +76,6 @@ def test_a_restarted_server_keeps_a_finished_run_and_tells_devices(
     assert contents(out) == before
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("log", [None, b"", b'{"round": 0, "lo\n'])
 def test_a_restarted_server_does_not_need_the_rounds_file(out: Path, log: bytes | None) -> None:
     damage(out / "rounds.jsonl", log)
@@ -174,7 +172,6 @@ class TestDamagedRun:
                 main(["run", str(self.file), "--out=out", f"--engine={self.program}", *flags])
         assert contents(self.out).items() >= before.items()
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("log", [None, b""])
     def test_survives_without_its_rounds(self, log: bytes | None) -> None:
         damage(self.out / "rounds.jsonl", log)
@@ -185,7 +182,6 @@ class TestDamagedRun:
         self.assert_refused("rounds=8", resume=True)
         self.assert_refused("seed=7", resume=True)
 
-    @pytest.mark.sampled
     @pytest.mark.parametrize("summary", [None, b'{"rou'])
     def test_survives_without_its_summary(self, summary: bytes | None) -> None:
         damage(self.out / "summary.json", summary)
@@ -197,7 +193,6 @@ class TestDamagedRun:
         shutil.rmtree(self.out / "checkpoints")
         self.assert_refused(resume=True)
 
-    @pytest.mark.sampled
     def test_survives_an_old_checkpoint_format(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(
             checkpoint_files, "_FORMAT_VERSION", checkpoint_files._FORMAT_VERSION + 1
@@ -205,13 +200,11 @@ class TestDamagedRun:
 
         self.assert_refused("rounds=8", resume=True)
 
-    @pytest.mark.sampled
     def test_survives_the_checkpoint_of_a_nested_run(self) -> None:
         shutil.copytree(self.out / "checkpoints", nested := self.out / "nested/checkpoints")
 
         self.assert_refused("rounds=8", resume=True, resume_from=nested / self.last.name)
 
-    @pytest.mark.sampled
     def test_keeps_an_initial_model_in_its_checkpoints(self) -> None:
         np.save(start := self.last.with_suffix(".npy"), np.load(self.out / "model.npy"))
 
