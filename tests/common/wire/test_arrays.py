@@ -3,7 +3,6 @@ from typing import Any, ClassVar
 
 import numpy as np
 import pytest
-from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -13,6 +12,7 @@ from support.samples import repeatable, small, texts
 from comlad.algorithms.estimators import StateVectors
 from comlad.errors import MessageError
 from comlad.v1 import dataset_pb2 as pb
+from comlad.v1.training_pb2 import FetchDatasetResponse, FetchEstimatorStateResponse, FinalModel
 from comlad.wire import (
     EncodedDataset,
     check_final_offer,

@@ -7,7 +7,6 @@ from functools import cached_property
 from typing import Any
 
 import pytest
-from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from support.long_cases import long_except
 from support.samples import close_with, fresh_rng, initial_state, name_of, small, with_estimator
 
@@ -22,6 +21,7 @@ from comlad.rounds import (
     device_messages,
     draw_participants,
 )
+from comlad.v1.training_pb2 import FetchEstimatorStateResponse
 from comlad.wire import decode_estimator_state, encode_estimator_state
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.records import read_participation
