@@ -171,3 +171,16 @@ def test_revocations_survive_a_power_failure(
 
     Peers(tmp_path).revoke_caught(0xA1, Finding(0, round=1, kind="wrong", reason="it differs"))
     assert "server/caught/a1.txt" in disk.durable()
+
+
+def test_a_certificate_is_on_disk_before_it_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a later revocation could miss the earlier key, which is still valid."""
+    make_keys(tmp_path, 1)
+    (tmp_path / "watcher/key.pem").unlink()
+    disk = Disk(tmp_path, monkeypatch)
+
+    make_keys(tmp_path, 1)
+
+    assert "replaced.pem" in disk.durable_before["watcher/cert.pem"]

@@ -119,8 +119,9 @@ def _remember_replaced(directory: Path, certificate_file: Path) -> None:
     """Append a certificate that is about to be replaced to replaced.pem."""
     with suppress(ConfigError):  # there may be no valid certificate yet
         pem = to_pem(load_certificate(certificate_file))
-        with (directory / "replaced.pem").open("ab") as replaced:
-            replaced.write(pem)
+        replaced = directory / "replaced.pem"
+        earlier = replaced.read_bytes() if replaced.exists() else b""
+        write_key_file(replaced, earlier + pem)
 
 
 def _identities(devices: int, groups: Sequence[str]) -> list[PeerIdentity]:
