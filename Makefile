@@ -31,8 +31,8 @@ ORDINARY := not (torch or docker or timm or examples or flower or nvflare or ins
 # defenses, authorization, recovery and deployment.
 CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
   $(patsubst %,tests/integration/test_%.py,bytes bytes_in_faults compression default_defense \
-    faults filter_attacks five_hosts identity multi_host operations parity plugin quorum resume \
-    revocation)
+    faults filter_attacks five_hosts hostile_peers identity multi_host operations parity plugin \
+    quorum resume revocation)
 # The exceptions, whose long tests need a second environment or a Slurm cluster.
 NOT_CENTRAL := tests/common/rounds/privacy/test_mechanism.py tests/server/audit/test_verifier.py \
   tests/deploy/test_distribution.py tests/deploy/test_installation.py tests/deploy/test_slurm.py

@@ -31,13 +31,17 @@ def test_cpu():
 def test_only_ci_fails_a_test_whose_tool_is_missing(
     value: str, outcomes: list[str], tmp_path: Path
 ) -> None:
-    file = tmp_path / "test_tools.py"
-    file.write_text(TESTS)
+    (tmp_path / "test_tools.py").write_text(TESTS)
+    (tmp_path / "test_module.py").write_text(
+        "import pytest\npytest.importorskip('no_such_package')"
+    )
     options = ["-v", "--disable-plugin-autoload", "-p", "timeout", "-p", "no:cacheprovider"]
     options += [f"--config-file={ROOT / 'pyproject.toml'}", f"--confcutdir={tmp_path}"]
-    command = [sys.executable, "-m", "pytest", *options, str(file)]
+    options.append("--continue-on-collection-errors")
+    command = [sys.executable, "-m", "pytest", *options, str(tmp_path)]
     variables = os.environ | {"COMLAD_TEST_STRICT": value, "PYTEST_ADDOPTS": ""}
 
     done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
     assert re.findall(r"::test_\w+ .*?(ERROR|FAILED|SKIPPED)", done.stdout) == outcomes
+    assert ("ERROR collecting" in done.stdout) == bool(value)
