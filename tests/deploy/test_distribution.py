@@ -33,13 +33,13 @@ def test_the_constraints_pin_an_allowed_version_of_every_dependency_except_pytor
         assert all(each in wanted.specifier for each in versions), f"run make constraints: {wanted}"
 
 
-def test_the_workflow_runs_the_demo_and_the_tests_on_every_supported_python() -> None:
+def test_the_workflows_test_every_supported_python() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-    workflow = (ROOT / ".github/workflows/ci.yml").read_text("utf-8")
+    workflows = "".join(file.read_text("utf-8") for file in ROOT.glob(".github/workflows/*.yml"))
 
     supported = re.findall(r"Python :: (3\.\d+)", "\n".join(project["classifiers"]))
 
-    assert re.findall(r'python: "(.*)", targets: demo test', workflow) == supported
+    assert set(re.findall(r'python: "(.*)", stages: test', workflows)) == set(supported)
 
 
 def test_the_generated_code_accepts_the_oldest_allowed_protobuf() -> None:

@@ -178,9 +178,8 @@ def test_a_certificate_is_on_disk_before_it_is_replaced(
 ) -> None:
     """Otherwise a later revocation could miss the earlier key, which is still valid."""
     make_keys(tmp_path, 1)
-    (tmp_path / "watcher/key.pem").unlink()
     disk = Disk(tmp_path, monkeypatch)
 
-    make_keys(tmp_path, 1)
+    make_keys(tmp_path, 1, renew=True)
 
     assert "replaced.pem" in disk.durable_before["watcher/cert.pem"]

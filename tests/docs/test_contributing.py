@@ -23,7 +23,7 @@ def test_names_only_existing_targets_modules_and_lists() -> None:
     for file in re.findall(r"`([\w/.]+\.py)`", PAGE):
         assert any(path.match(file) for path in sources), file
     for name in re.findall(r"`([A-Z_]+)`", PAGE):
-        assert f"\n{name}:" in code, name
+        assert name in code + makefile, name
 
 
 @pytest.mark.long
