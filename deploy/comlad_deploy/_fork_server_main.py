@@ -7,7 +7,6 @@ killed, the fork server ends the remaining children and exits.
 """
 
 import atexit
-import ctypes
 import gc
 import importlib
 import io
@@ -36,7 +35,6 @@ _PRELOADED = (
     "comlad_device.client",
 )
 _MAX_REQUEST_BYTES = 2**20
-_PR_SET_PDEATHSIG = 1  # from linux/prctl.h
 
 
 @dataclass(frozen=True)
@@ -74,14 +72,15 @@ def main() -> None:
     # Otherwise setproctitle overwrites /proc/PID/environ, where a watchdog looks for its marker.
     os.environ["SPT_NOENV"] = "1"
     _rename("comlad-forks", ["comlad fork server"])
+    _preload([*_PRELOADED, *libraries])
 
-    request = _serve(libraries)
+    request = _serve()
     if request is not None:
         sys.argv[1:] = request.arguments
         runpy.run_module(request.module, run_name="__main__", alter_sys=True)
 
 
-def _serve(libraries: Sequence[str]) -> ForkRequest | None:
+def _serve() -> ForkRequest | None:
     """Fork for each request. Return the request in a child, and None once the owner is gone."""
     with ExitStack() as server_only:  # a child undoes all of this before it runs its module
         # Schedulers signal all processes of a job, and the children then need time to save. If the
@@ -91,7 +90,6 @@ def _serve(libraries: Sequence[str]) -> ForkRequest | None:
         server_only.callback(signal.pthread_sigmask, signal.SIG_SETMASK, previous_mask)
         link = server_only.enter_context(socket.socket(fileno=os.dup(0)))
         child_exits = _watch_child_exits(server_only)
-        _preload([*_PRELOADED, *libraries])
 
         status_pipes: dict[int, int] = {}  # by PID
         while True:
@@ -134,9 +132,6 @@ def _set_up_child(request: ForkRequest) -> None:
     if request.namespace is not None:
         enter_namespace(request.namespace)
     _rename(request.name, [sys.executable, "-P", "-m", request.module, *request.arguments])
-
-    # If both the owner and the fork server are killed, only the kernel can end this process.
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
 
     # Otherwise all devices would draw the same unseeded numbers. Python reseeds `random` itself.
     sys.modules["numpy.random"].seed()

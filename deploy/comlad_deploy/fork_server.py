@@ -17,11 +17,13 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import asdict
 
 from comlad.experiment import Experiment
 from comlad.problems import NeuralNetwork
+from comlad.system.watchdog import closed_in_forks
 from comlad_deploy._fork_server_main import ForkRequest, parse_exit_status, parse_pid
 from comlad_server.side_process import process_environment
 
@@ -40,9 +42,14 @@ class ForkServer:
 
     Children inherit the resource limits that the owner had at that time. The same holds for the
     effects of variables that are read at start-up, such as PYTHONPATH.
+
+    Args:
+        watchdog_variables: Mark all children for a watchdog. A request's variables cannot do that,
+            because /proc shows the environment of the fork server for every fork.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, watchdog_variables: Mapping[str, str] | None = None) -> None:
+        self._watchdog_variables = dict(watchdog_variables or {})
         self._link: socket.socket | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._libraries: tuple[str, ...] = ()
@@ -65,13 +72,14 @@ class ForkServer:
 
         with suppress(OSError):  # requests then fail
             self._link, child_link = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            closed_in_forks().add(self._link)
             with child_link:
                 self._process = subprocess.Popen(
                     [*RUN_MODULE, _MAIN_MODULE, *libraries, _COMMAND_LINE_PADDING],
                     stdin=child_link.fileno(),
                     stdout=subprocess.DEVNULL,
                     stderr=subprocess.DEVNULL,
-                    env=process_environment(),
+                    env=process_environment() | self._watchdog_variables,
                     start_new_session=True,
                 )
 
@@ -120,8 +128,10 @@ class ForkServer:
         """End the fork server and its remaining children, and wait for them."""
         if self._link is not None:
             self._link.close()
+            closed_in_forks().discard(self._link)
             self._link = None
         if self._process is not None:
+            self._process.terminate()  # cuts its imports short; afterwards it blocks the signal
             self._process.wait()
             self._process = None
 
@@ -160,7 +170,7 @@ class ForkedProcess:
         line = await status.read()
         if line:
             self.returncode = parse_exit_status(line)
-        else:  # the fork server was killed, so nobody else would end this process's children
+        else:  # the fork server was killed, so nobody else would end this process
             with suppress(ProcessLookupError):
                 os.killpg(self.pid, signal.SIGKILL)
             self.returncode = -signal.SIGKILL

@@ -107,8 +107,9 @@ async def run_processes(
         watchdog_variables = stack.enter_context(watchdog())
         if fresh_interpreters:
             fork_server = None
-        else:
-            fork_server = fork_server or stack.enter_context(closing(ForkServer()))
+        elif fork_server is None:
+            fork_server = stack.enter_context(closing(ForkServer(watchdog_variables)))
+        if fork_server is not None:
             fork_server.warm_up(libraries_of(experiment))
         cluster = _Cluster(
             directory,

@@ -6,7 +6,7 @@ import signal
 import sys
 from asyncio.subprocess import PIPE
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ from support.cluster import (
     descendants_of,
     has_ended,
     running,
+    summary_in,
     wait_for_exits,
     wait_until,
     write_experiment_file,
@@ -55,7 +56,7 @@ print("reason", file=sys.stderr)
 sys.exit(7)
 """
 OWNER = f"""
-import asyncio
+import asyncio, os, time
 from comlad_deploy import _subprocesses
 from comlad_deploy.fork_server import RUN_MODULE, ForkServer
 
@@ -65,7 +66,11 @@ async def main():
     child = await _subprocesses.start(
         command, stdout=asyncio.subprocess.PIPE, cwd=None, variables={{}}, fork_server=server
     )
-    print(await child.stdout.readline(), flush=True)
+    await child.stdout.readline()
+    if os.fork() == 0:  # like the worker of a multiprocessing pool
+        print(os.getpid(), flush=True)
+        time.sleep(1000)
+        os._exit(0)
     await child.wait()
 
 asyncio.run(main())
@@ -311,15 +316,46 @@ def test_starts_an_interpreter_if_the_fork_server_fails(monkeypatch: pytest.Monk
 
 @pytest.mark.long
 @pytest.mark.usefixtures("program_on_path")
-@pytest.mark.parametrize("kills_fork_server", [False, True])
-def test_no_process_outlives_a_killed_owner(kills_fork_server: bool) -> None:
-    with running([sys.executable, "-c", OWNER], stdout=PIPE) as owner:
+def test_ends_with_a_killed_owner_even_if_the_owner_has_forked() -> None:
+    with running([sys.executable, "-c", OWNER], stdout=PIPE) as owner, ExitStack() as stack:
         assert owner.stdout is not None
-        owner.stdout.readline()
-        fork_server, child = descendants_of(owner)
-        if kills_fork_server:
-            owner.send_signal(signal.SIGSTOP)  # it must not react
-            fork_server.kill()
+        worker = psutil.Process(int(owner.stdout.readline()))
+        stack.callback(worker.kill)
+        fork_server, child = (each for each in descendants_of(owner) if each != worker)
+
         owner.kill()
 
-    wait_for_exits([fork_server, child])
+        wait_for_exits([fork_server, child])
+
+
+@pytest.mark.long
+def test_a_run_stops_if_both_the_command_and_the_fork_server_are_killed(tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, SMALL | {"rounds": 10**6})
+    rounds = tmp_path / "rounds.jsonl"
+    with running(comlad("run", file, "--out", tmp_path)) as command:
+        wait_until(lambda: rounds.exists() and rounds.stat().st_size > 0, "a round")
+        processes = descendants_of(command)
+        (fork_server,) = [each for each in processes if each.name() == "comlad-forks"]
+        owner = psutil.Process(command.pid)
+        owner.suspend()  # it must not react
+        wait_until(lambda: owner.status() == psutil.STATUS_STOPPED, "the suspension")
+
+        fork_server.kill()
+        owner.kill()
+
+    wait_for_exits(processes)
+    assert summary_in(tmp_path)["stopped"] == "stopped by SIGTERM"
+
+
+@pytest.mark.long
+def test_closing_does_not_wait_for_the_imports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "slow.py").write_text("import time\ntime.sleep(60)\nopen('imported', 'w').close()")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+
+    with closing(ForkServer()) as server:
+        server.warm_up(("slow",))
+
+    assert not (tmp_path / "imported").exists()

@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import IO, TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:  # only the watchdog process needs it
     import psutil
@@ -30,6 +30,10 @@ _POLL_S = 0.1
 # A shell waits for the pipe to close and only then starts Python, which needs far more memory.
 # It must survive the warning that a scheduler sends to all processes of a job.
 _WAIT_SCRIPT = 'trap "" USR1 USR2; read -r line; exec "$@"'
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
 
 
 @contextmanager
@@ -51,7 +55,7 @@ def watchdog() -> Iterator[dict[str, str]]:
         # "sh" becomes the script's $0, and the Python command becomes its "$@".
         command = [shell, "-c", _WAIT_SCRIPT, "sh", *command]
 
-    pipes = _pipes_closed_in_forks()
+    pipes = closed_in_forks()
     with subprocess.Popen(
         command,
         stdin=subprocess.PIPE,
@@ -69,12 +73,12 @@ def watchdog() -> Iterator[dict[str, str]]:
 
 
 @cache
-def _pipes_closed_in_forks() -> set[IO[bytes]]:
-    """Return the shared set of pipes to watchdogs, which every forked child closes.
+def closed_in_forks() -> set[_Closable]:
+    """Return the shared set of pipes and sockets that every forked child closes.
 
-    If a child kept a pipe open, the watchdog would not notice the death of the owner.
+    If a child kept them open, a watchdog or a fork server would not notice the end of its owner.
     """
-    pipes: set[IO[bytes]] = set()
+    pipes: set[_Closable] = set()
 
     def close_all() -> None:
         while pipes:
