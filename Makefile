@@ -62,6 +62,7 @@ help:
 	@echo
 	@echo "Run the slower tests"
 	@echo "  make central-test  parity, byte counts, faults and TLS with real processes"
+	@echo "  make long-test     all other tests with many processes or rounds"
 	@echo "  make torch-test    neural networks (installs PyTorch)"
 	@echo "  make compose-test  the cluster demo (needs Docker)"
 	@echo "  make simulate      random faults on a virtual network"
@@ -88,10 +89,10 @@ long-test: $(VENV)/.dev $(VENV)-oldest/.numpy
 	  $(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal $(OTHER_FILES)
 
 torch-test: $(VENV)/.torch
-	$(BIN)/pytest -m "torch and not (long or integration)" -n 2 --dist worksteal
+	$(BIN)/pytest -m "torch and not (long or examples)" -n 2 --dist worksteal
 
-torch-long-test: $(VENV)/.torch
-	$(BIN)/pytest -m "torch and (long or integration)" -n 2 --dist worksteal
+torch-long-test: $(VENV)/.examples
+	$(BIN)/pytest -m "torch and (long or examples)" -n 2 --dist worksteal
 
 # timm needs torchvision, which requires a matching PyTorch build.
 timm-test: $(VENV)-timm/.installed
