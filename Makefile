@@ -27,6 +27,11 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 
 # The markers of the tests that have their own targets.
 ORDINARY := not (torch or docker or timm or examples or flower or nvflare or installers)
+QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)"
+# The slowest folders come first, so that all parts end at about the same time.
+QUICK_FOLDERS := common server integration lab
+# The make of macOS is too old for this option.
+SYNC_OUTPUT := $(addprefix --,$(filter output-sync,$(.FEATURES)))
 # The long tests of these paths run for every change. They cover the round, the byte counts, the
 # defenses, authorization, recovery and deployment.
 CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
@@ -76,9 +81,19 @@ demo: $(VENV)/.lab
 cluster-demo:
 	deploy/compose/demo.sh
 
+# Each part is a separate pytest run. With thousands of short tests, pytest-xdist would spend about a
+# fifth of the time on messages and on collecting all tests in every worker.
 test: $(VENV)/.dev
-	$(BIN)/pytest --quiet -m "not long and $(ORDINARY)" -n 2 --dist worksteal
-	@echo "CONTRIBUTING.md lists the slower tests, which were not run."
+	@echo "Running the quick tests in parallel. Each part prints its result when it ends."
+	@$(MAKE) --no-print-directory --keep-going --jobs 3 $(SYNC_OUTPUT) \
+	  $(addprefix quick-,$(QUICK_FOLDERS) others)
+	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
+
+quick-%:
+	@echo "tests/$*"; $(QUICK_PYTEST) tests/$*
+
+quick-others:
+	@echo "the other folders of tests/"; $(QUICK_PYTEST) $(addprefix --ignore=tests/,$(QUICK_FOLDERS))
 
 central-test: $(VENV)/.dev
 	$(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal \

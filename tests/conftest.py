@@ -13,8 +13,6 @@ import pytest
 from support.library_caches import cache_protocol_members, cache_thread_pool_search
 from threadpoolctl import threadpool_limits
 
-pytest_plugins = ["support.shared_collection"]
-
 # For the processes that tests start, which share few cores.
 os.environ.update(OPENBLAS_NUM_THREADS="1", OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
 # Devices must not write to the home directory, or find the datasets of earlier tests.
