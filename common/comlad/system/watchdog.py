@@ -27,6 +27,8 @@ if TYPE_CHECKING:  # only the watchdog process needs it
 # SIGKILL follows SIGTERM after this time, which lets a server write its checkpoint.
 _GRACE_S = 10.0
 _POLL_S = 0.1
+# A watchdog usually sends its signals within this time after the death of its owner.
+_WATCHDOG_START_S = 2.0
 # A shell waits for the pipe to close and only then starts Python, which needs far more memory.
 # It must survive the warning that a scheduler sends to all processes of a job.
 _WAIT_SCRIPT = 'trap "" USR1 USR2; read -r line; exec "$@"'
@@ -124,6 +126,9 @@ def end_children() -> None:
     import psutil
 
     descendants = psutil.Process().children(recursive=True)
+    # A watchdog may be about to stop them, and a script should not get the signal twice.
+    psutil.wait_procs(descendants, timeout=_WATCHDOG_START_S)
+
     # A server starts before its devices. It must stop first, or it may close rounds without them.
     for process in sorted(psutil.Process().children(), key=lambda process: process.pid):
         with suppress(psutil.Error):
