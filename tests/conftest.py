@@ -38,6 +38,7 @@ def pytest_collection() -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()
+    gc.set_threshold(20_000)  # the default of 700 allocations scans the same objects very often
     gc.enable()
 
 
@@ -81,6 +82,14 @@ def library_caches() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         cache_thread_pool_search(patch)
         cache_protocol_members(patch)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_disk_flushes() -> Iterator[None]:
+    """Do not wait for the disk in this process. `support.disk` tests the order of the flushes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "fsync", os.fstat)  # still fails for a closed file
         yield
 
 

@@ -144,7 +144,10 @@ def test_an_older_checkpoint_replaces_a_finished_run_only_with_overwrite(file: P
     assert len(Path("out/small/rounds.jsonl").read_text().splitlines()) == 3
 
 
-@pytest.mark.parametrize("program", ["inprocess", "processes", "server"])
+# The processes engine only combines the checks of the other two programs.
+@pytest.mark.parametrize(
+    "program", ["inprocess", "server", pytest.param("processes", marks=pytest.mark.long)]
+)
 class TestDamagedRun:
     """A finished run of 4 rounds, with checkpoints after 2 and 4."""
 
