@@ -200,7 +200,8 @@ def tampered(keys: Path) -> bytes:
     """The list with another serial number in place of device 1's."""
     revoke_keys(keys, "0,1")
     _, *lines, _ = (keys / "crl.pem").read_text().splitlines()
-    number = load_certificate(keys / "device-1" / "cert.pem").serial_number.to_bytes(20)
+    serial_number = load_certificate(keys / "device-1" / "cert.pem").serial_number
+    number = serial_number.to_bytes(20).lstrip(b"\0")  # DER omits leading zeros
     data = b64decode("".join(lines))
     assert number in data
     data = data.replace(number, number[:-1] + bytes([number[-1] ^ 1]))
