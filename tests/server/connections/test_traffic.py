@@ -1,14 +1,17 @@
 """Each term of a connection's byte count, with kernel counters that the test sets."""
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
+from support.simulated_clock import simulate
 
 from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ByteCount, Direction
+from comlad_server.connections import _traffic
 from comlad_server.connections._stream import Stream
 from comlad_server.connections._traffic import TrafficCounter
 from comlad_server.connections.interfaces import LinkCounter
@@ -162,3 +165,39 @@ def test_a_second_stream_on_a_connection_makes_the_tcp_count_unknown(link: Link)
 
     assert streams[1].tcp is None
     assert "tcp" not in link.round.totals()["up"]
+
+
+# Devices report every 0.25 s, and the round trip takes 0.2 s. The reports are therefore due
+# 2 × (0.25 + 0.2) = 0.9 s after the end of the run. The limit is 2.5 s.
+@pytest.mark.parametrize(
+    ("is_remote", "is_interrupted", "drains_at", "ended_at", "expected_s"),
+    [
+        pytest.param(False, True, 9, 0, 0, id="local device"),
+        pytest.param(True, False, 0, 0, 0.9, id="reports"),
+        pytest.param(True, False, 1.5, 0, 1.5, id="queued data"),
+        pytest.param(True, False, 9, 0, 2.5, id="stalled link"),
+        pytest.param(True, True, 0, 0, 2.5, id="interrupted"),
+        pytest.param(True, True, 0, -2, 0.5, id="ended earlier"),
+    ],
+)
+def test_waits_briefly_for_the_last_bytes_of_remote_devices(
+    link: Link,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    is_remote: bool,
+    is_interrupted: bool,
+    drains_at: float,
+    ended_at: float,
+    expected_s: float,
+) -> None:
+    link.connect()
+    link.tcp.is_remote = is_remote
+    link.set_counters(rtt_us=200_000, unsent=1)
+
+    async def settle() -> None:
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(_traffic, "time", Mock(monotonic=loop.time))
+        loop.call_at(drains_at, lambda: link.set_counters(unsent=0))
+        await link.traffic.settle(ended_at, is_interrupted=is_interrupted)
+
+    assert simulate(settle()) == pytest.approx(expected_s, abs=0.06)  # it polls every 0.05 s

@@ -1,9 +1,10 @@
 import math
 
 import pytest
+from msgspec import structs
 from support.run_events import CLAIMED, Event, round_event
 
-from comlad_server.records import Totals
+from comlad_server.records import AuditRecord, RollbackRecord, Totals
 
 FAULTY = [
     round_event(0, 3, missing=[0], rejected={"1": "bad"}, stray=[[1, "twice"]], claimed=CLAIMED),
@@ -75,3 +76,22 @@ def test_has_the_layers_that_were_counted_in_all_rounds_with_messages(
 
     assert totals.bytes["up"] == {layer: 3 * count for layer, count in expected.items()}
     assert totals.device_bytes["up"] == {layer: [count] * 3 for layer, count in expected.items()}
+
+
+def test_sums_the_costs_of_audits_over_all_rounds() -> None:
+    totals = Totals(3)
+    audit = AuditRecord(
+        audited=(0, 1), findings=(), state_bytes=48, model_sha256="", replies_sha256=()
+    )
+    for round in range(2):
+        record = round_event(round, 3)["record"]
+        search = RollbackRecord(round, devices=[2], recomputed=5, found=False)
+        participation = structs.replace(record.participation, audit=audit, rollback=search)
+        totals.add(structs.replace(record, participation=participation))
+
+    summary = totals.audit_summary(load=10)
+
+    assert (summary.replies, summary.state_bytes) == (2 * 2, 2 * 48)
+    # Each round has 3 updates, 2 audits and 5 recomputations, which take 10 gradients each.
+    gradients = summary.subset_gradients
+    assert (gradients.devices, gradients.audits, gradients.rollbacks) == (60, 40, 100)

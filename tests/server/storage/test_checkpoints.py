@@ -11,6 +11,7 @@ import pytest
 from support.disk import Disk
 from support.expected_errors import raises
 from support.samples import fresh_rng, small
+from support.summaries import summary_with
 
 from comlad.problems import Data
 from comlad.wire import ByteCount, Direction, Traffic
@@ -403,3 +404,23 @@ def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
     assert np.array_equal(arrays["model"], model)
     assert np.array_equal(arrays["downlink/model"], -model)
+
+
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_the_bytes_of_a_summary_replace_those_of_the_checkpoint(has_checkpoint: bool) -> None:
+    def traffic(size: int) -> dict[str, Any]:
+        lost_round = ByteCount(1)
+        lost_round.add_message(Direction.UP, [(0,)], size=size)
+        setup = {"up": {"tcp": size}, "down": {"tcp": 2 * size}}
+        return {"setup": setup, "unfinished": lost_round.to_json()}
+
+    table = {"seconds": 2.5, "strangers": 3, "traffic": traffic(10)}
+    checkpoint = Checkpoint(Snapshot(0, {}), 0, table) if has_checkpoint else None
+    totals = ServerTotals(1)
+
+    totals.restore(checkpoint, summary_with(**traffic(100)))
+    totals.setup.add_tcp((0,), (1, 2))
+
+    assert totals.setup_bytes() == {"up": {"tcp": 101}, "down": {"tcp": 202}}
+    assert totals.unfinished.bytes["up"]["message"] == 100
+    assert (totals.seconds, totals.strangers) == ((2.5, 3) if has_checkpoint else (0, 0))
