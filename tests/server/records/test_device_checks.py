@@ -280,3 +280,22 @@ def test_f_attackers_can_move_the_median_norm_by_f_half_ranks(
     f: int, expected: tuple[float, float]
 ) -> None:
     assert _median_range([0.25, 0.5, 1, 2, 4], f) == expected
+
+
+# Without the f = 2 smallest norms, the median is 2, so the limit is 4 × 2 = 8. It would be 6 with
+# f = 1, and 10 with f = 3.
+@pytest.mark.parametrize(("norm", "named"), [(7, []), (9, [7, 8])])
+@pytest.mark.parametrize("updates", ["first", "latest"])
+def test_two_norms_must_stand_out_without_any_f_devices(
+    updates: str, norm: float, named: list[int]
+) -> None:
+    usual = measured([1] * 9)
+    unusual = measured([1, 1, 1, 1, 1, 2, 3, norm, norm])
+    lines = [unusual] + [usual] * 6 if updates == "first" else [usual] + [unusual] * 6
+    totals = Totals(9)
+    for number, line in enumerate(lines):
+        totals.add(round_event(number, 9, **line)["record"])
+
+    review = DeviceReview(totals, Devices(count=9, tolerate=2), seed=0)
+
+    assert [row.device for row in review.rows if row.concern] == named

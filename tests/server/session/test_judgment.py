@@ -11,6 +11,7 @@ from comlad.errors import RoundError
 from comlad.rounds import Devices, Evaluation, MetricReport
 from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
 from comlad_server.session._judgment import Judgment, RunFacts, diverged_reported_loss, judge_run
+from comlad_server.session._metric_changes import reported_changes
 from comlad_server.session._training_evidence import TrainingEvidence
 
 ROUNDS = 10
@@ -36,9 +37,13 @@ def kind(**changes: Any) -> str:
     return judge(**changes).verdict.kind
 
 
-def stops(evidence: TrainingEvidence, *, f: int = 0, count: int = 9) -> bool:
+def stops(
+    evidence: TrainingEvidence, *, f: int = 0, count: int = 9, departed: Sequence[int] = ()
+) -> bool:
     devices = Devices(count=count, tolerate=f)
-    name = diverged_reported_loss(evidence, has_server_loss=False, devices=devices, departed=())
+    name = diverged_reported_loss(
+        evidence, has_server_loss=False, devices=devices, departed=departed
+    )
     return name is not None
 
 
@@ -364,3 +369,52 @@ def test_an_overflowing_local_loss_cannot_hide_a_worse_model(position: int) -> N
     devices.insert(position, (1e308, INF))
 
     assert kind(evidence=reported(devices, "local/loss"), f=1, count=4) == "worse"
+
+
+@pytest.mark.parametrize("lie", [(1, 1000), (1, INF)])
+def test_the_reports_of_departed_devices_do_not_count(lie: Ends) -> None:
+    evidence = reported([lie, lie, (2, 1)])
+
+    verdict, warnings = judge(evidence=evidence, count=3, departed=(0, 1))
+
+    assert (verdict.kind, warnings) == ("trained", [])
+    assert not stops(evidence, count=3, departed=(0, 1))
+
+
+def test_departed_devices_are_not_needed_as_witnesses() -> None:
+    # With f = 1, four devices need three witnesses, and three devices need two.
+    evidence = reported([(1, INF)] * 2)
+
+    assert not stops(evidence, f=1, count=4)
+    assert stops(evidence, f=1, count=4, departed=(3,))
+    assert kind(evidence=evidence, f=1, count=4, departed=(3,)) == "diverged"
+
+
+# A loss of 1,000 is better once it has fallen by 0.01%. A clear change is one of 20%.
+@pytest.mark.parametrize(
+    ("finding", "limit", "sign"),
+    [("is_better", 999.9, -1), ("is_clearly_better", 800, -1), ("is_clearly_worse", 1200, 1)],
+)
+def test_each_finding_trims_exactly_f_devices(finding: str, limit: float, sign: int) -> None:
+    # The mean margin is positive only if exactly one value is dropped at each end.
+    margins = [-100, -1, -1, -1, 0.5, 10, 10]
+    evidence = reported([(1000, limit + sign * margin) for margin in margins])
+    losses = evidence.by_metric(departed=())["loss"]
+
+    (change,) = reported_changes({"site_loss": losses}, Evaluation(), f=1)
+
+    assert getattr(change, finding)
+
+
+@pytest.mark.parametrize(("compared", "expected"), [(2, "unchecked"), (3, "trained")])
+def test_a_change_needs_more_than_f_devices_with_two_values(compared: int, expected: str) -> None:
+    devices: list[Ends] = [(2, 1)] * compared
+    devices += [(None, 1)] * (5 - compared)
+
+    assert kind(evidence=reported(devices), f=2, count=5) == expected
+
+
+def test_at_most_2f_values_are_trimmed_to_their_median() -> None:
+    evidence = reported([(10 * loss, loss) for loss in (1, 2, 4, 100)])
+
+    assert "30 -> 3" in judge(evidence=evidence, f=2, count=5).verdict.reason

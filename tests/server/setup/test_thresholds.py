@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+import numpy as np
 import pytest
 from support.expected_errors import raises
 from support.samples import tables
@@ -144,8 +145,8 @@ def test_the_default_cap_keeps_f_devices_below_a_third(f: int, weight: int) -> N
     assert weighted.weighting(claims).weights[0] == weight
 
 
-def reports_of(*losses: float) -> Mapping[int, MetricReport]:
-    return {device: MetricReport(0, {"loss": loss}) for device, loss in enumerate(losses)}
+def reports_of(*losses: float, round: int = 0) -> Mapping[int, MetricReport]:
+    return {device: MetricReport(round, {"loss": loss}) for device, loss in enumerate(losses)}
 
 
 def close_round(session: Session, reports: Mapping[int, MetricReport]) -> None:
@@ -174,3 +175,42 @@ def test_site_metrics_lose_exactly_f_reports_at_each_end(is_final: bool) -> None
         close_round(session, reports)
 
     assert session_summary(session)["best"]["value"] == pytest.approx(4)  # the mean of 2, 3 and 7
+
+
+def test_a_round_trims_its_own_f_but_the_final_reports_trim_that_of_the_run() -> None:
+    # Four drawn devices can outvote only one attacker, so the f of a round is 1.
+    session = Session(prepare(experiment("devices.per_round=4", problem=OWN_DATA)))
+    opened = session.open_round(candidates=range(4))
+    opened.reports = dict(reports_of(0, 1, 3, 100))
+
+    session.record(session.close_round(opened))
+    assert session.totals.all_metrics["site_loss"] == pytest.approx(2)  # the mean of 1 and 3
+
+    session.add_final_reports(reports_of(0, 1, 2, 3, 7, 100, 1000, round=1))
+    assert session.totals.all_metrics["site_loss"] == pytest.approx(4)  # the mean of 2, 3 and 7
+
+
+@pytest.mark.parametrize(("senders", "is_untrained"), [(2, True), (3, False)])
+def test_training_needs_more_than_f_nonzero_senders_in_the_whole_run(
+    senders: int, is_untrained: bool
+) -> None:
+    session = Session(prepare(experiment("aggregator.kind=mean", f"rounds={senders}")))
+
+    for sender in range(senders):  # each round has one new sender
+        opened = session.open_round()
+        for device in range(7):
+            update = np.full_like(session.state.model, device == sender)
+            opened.replies.accept(device, update.tobytes(), b"")
+        session.record(session.close_round(opened))
+
+    assert (session_summary(session)["verdict"]["kind"] == "untrained") == is_untrained
+
+
+# The other devices have 300 samples each. Up to f huge counts may be false, so the cap is meant to
+# lower them. A third count of 500 is capped too, but only to 450, which hardly lifts the others.
+@pytest.mark.parametrize(("third", "warns"), [(300, False), (500, False), (10**6, True)])
+def test_weights_count_as_distorted_only_beyond_f_huge_counts(third: int, warns: bool) -> None:
+    weighted = experiment("problem.weights=samples", "devices.count=9", problem=OWN_DATA)
+    claims = dict(enumerate([10**6, 10**6, third] + [300] * 6))
+
+    assert bool(weighted.weighting(claims).distortion_warnings()) == warns

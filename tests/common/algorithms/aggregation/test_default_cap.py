@@ -75,6 +75,9 @@ def test_other_settings_replace_the_default(settings: dict[str, Any], weight: in
         ([1000, 800, 600, 100, 50], {}, None),
         ([300, 300, 300, 300, 10**6], {}, None),
         ([300, 310, 320, 300, 10**6], {}, None),
+        # Even with f = 0, a cap is meant to lower one huge count.
+        ([300, 300, 300, 300, 10**6], {"tolerate": 0, "cap": 0.3}, None),
+        ([300, 300, 300, 10**6, 10**6], {"tolerate": 0, "cap": 0.3}, (0, 1, 2)),
     ],
 )
 def test_names_the_small_counts_that_distort_the_weights(
