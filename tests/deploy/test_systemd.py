@@ -164,3 +164,21 @@ def test_units_use_existing_options(unit: Path) -> None:
     (command,) = commands_in(settings(unit)["ExecStart"][0])
 
     assert not unknown_options(command)
+
+
+@pytest.mark.parametrize("program", ["comlad-device", "comlad-byzantine"])
+def test_devices_save_into_their_writable_directories(program: str) -> None:
+    found = settings(SYSTEMD / f"{program}@.service")
+    (state,) = found["StateDirectory"]
+    (cache,) = found["CacheDirectory"]
+
+    # systemd creates these directories below %S and %C, and keeps them across restarts.
+    assert f"XDG_STATE_HOME=%S/{state}" in found["Environment"]
+    assert f"COMLAD_CACHE=%C/{cache}" in found["Environment"]
+
+
+def test_the_server_saves_into_its_writable_directory() -> None:
+    found = settings(SYSTEMD / "comlad-server.service")
+    (state,) = found["StateDirectory"]
+
+    assert f" --out /var/lib/{state}/" in found["ExecStart"][0]

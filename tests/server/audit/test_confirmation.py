@@ -3,6 +3,7 @@
 import itertools
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from support.cluster import summary_in
@@ -18,7 +19,7 @@ from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.audit import Auditor, Verdict, Verifier
-from comlad_server.audit._confirmation import blames_server, excess_warnings
+from comlad_server.audit._confirmation import Confirmation, blames_server, excess_warnings
 from comlad_server.records import Finding, standing_bans
 from comlad_server.setup import PreparedRun
 
@@ -252,3 +253,17 @@ def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bo
     bans.append(Finding(7, round=0, kind="key", reason=""))
 
     assert bool(excess_warnings(bans, Devices(count=8, tolerate=2))) == warns
+
+
+@pytest.mark.parametrize("before_resume", [0, 3])
+def test_each_server_process_stops_at_its_own_third_miscomputation(before_resume: int) -> None:
+    prepared = audited()
+    probe = ArithmeticProbe(prepared.experiment.problem, prepared.method.local)
+    confirmation = Confirmation(Mock(Verifier), probe, miscomputations=before_resume)
+
+    for _ in range(2):
+        confirmation.note_miscomputation()
+    with raises("server-fault", error=RoundError):
+        confirmation.note_miscomputation()
+
+    assert confirmation.miscomputations == before_resume + 3
