@@ -278,3 +278,30 @@ def test_rejects_a_fingerprint_that_is_not_a_sha256() -> None:
 
     with raises("wrong-size", "Ready.arithmetic_sha256", MessageError):
         parse_ready(data, 1, needs_samples=False)
+
+
+class TestScales:
+    @staticmethod
+    def parse(mean: float, deviation: float) -> Scales | None:
+        """Parse a Ready whose second column has these statistics."""
+        scales = Scales(np.array([0.0, mean]), np.array([1.0, deviation]))
+        data = encode_ready(ReadyClaims(scales=(scales,)))
+        return parse_ready(data, 1, needs_samples=False, columns=2).scales[0]
+
+    @pytest.mark.parametrize(("mean", "deviation"), [(-1e100, 0), (1e100, 1e100)])
+    def test_may_reach_their_limits(self, mean: float, deviation: float) -> None:
+        assert np.array(self.parse(mean, deviation)).tolist() == [[0, mean], [1, deviation]]
+
+    @pytest.mark.parametrize(
+        ("mean", "deviation"), [(-2e100, 1), (2e100, 1), (0, -1e-300), (0, 2e100)]
+    )
+    def test_are_limited_at_both_ends(self, mean: float, deviation: float) -> None:
+        with raises("invalid-value", "Ready.scales", MessageError):
+            self.parse(mean, deviation)
+
+    @pytest.mark.parametrize("value", [-np.inf, np.inf, np.nan])
+    def test_must_be_finite(self, value: float) -> None:
+        with raises("not-finite", "Ready.scales", MessageError):
+            self.parse(mean=value, deviation=1)
+        with raises("not-finite", "Ready.scales", MessageError):
+            self.parse(mean=0, deviation=value)

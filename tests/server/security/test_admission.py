@@ -3,6 +3,7 @@ import shutil
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, cast
 
@@ -14,10 +15,11 @@ from support.notices import codes
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys, revoke_keys
-from comlad_deploy.keys._x509 import load_certificate
+from comlad_deploy.keys._x509 import issue_revocation_list, load_authority, load_certificate, to_pem
 from comlad_server.records import Finding
 from comlad_server.security import admission as _peers
 from comlad_server.security.admission import Peers, peer_identity
+from comlad_server.security.key_files import RevocationList
 
 DEVICE = PeerIdentity.of_devices([0])
 
@@ -338,3 +340,27 @@ def test_a_certificate_has_exactly_one_role(name: bytes, role: str, denied_role:
 
     assert caught.value.status is Status.PERMISSION_DENIED
     assert peer_identity(peer, role) is not None
+
+
+@pytest.mark.parametrize("keeps_entry", [True, False], ids=["added entry", "replaced entry"])
+def test_a_second_revocation_ends_calls_too(own: Path, keeps_entry: bool) -> None:
+    revoke_keys(own, "0")
+    peers = Peers(own)
+    now = datetime.now(UTC)
+    names = ["device-0", "device-1"] if keeps_entry else ["device-1"]
+    dates = {load_certificate(own / name / "cert.pem").serial_number: now for name in names}
+    newer = issue_revocation_list(load_authority(own), RevocationList(2, dates), now)
+    reasons: list[MessageError] = []
+
+    async def run() -> None:
+        events: list[Any] = []
+        with peers.admitted(call_of(own / "device-1"), "device") as call:
+            call.end = reasons.append
+            (own / "server/crl.pem").write_bytes(to_pem(newer))
+            monitor = asyncio.create_task(peers.monitor(events.append))
+            await until(lambda: bool(events))
+            monitor.cancel()
+
+    asyncio.run(run())
+
+    assert [reason.status for reason in reasons] == [Status.PERMISSION_DENIED]
