@@ -2,6 +2,7 @@
 
 from argparse import Namespace
 from inspect import signature
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -43,3 +44,37 @@ def test_a_device_sends_metrics_and_loads_code_only_on_request(
 
     assert [client.reports for client in clients] == [False, False, True]
     assert not any(client.code for client in clients)
+
+
+@pytest.mark.parametrize("value", ["1", "0", "false", ""])
+def test_only_the_value_1_disables_tls(monkeypatch: pytest.MonkeyPatch, value: str) -> None:
+    monkeypatch.setenv("COMLAD_INSECURE", value)
+    options = device_parser("comlad-device", "").parse_args([])
+
+    _fill_in_options(options, join_options={})
+
+    assert options.insecure == (value == "1")
+
+
+@pytest.mark.parametrize(
+    ("words", "join_options", "keys"),
+    [
+        (["--keys=option"], {"keys": "argument", "insecure": True}, Path("option")),
+        ([], {"keys": "argument"}, Path("argument")),
+        (["--insecure"], {"keys": "argument"}, None),
+    ],
+)
+def test_options_override_the_script_which_overrides_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+    words: list[str],
+    join_options: dict[str, Any],
+    keys: Path | None,
+) -> None:
+    monkeypatch.setenv("COMLAD_KEYS", "variable")
+    monkeypatch.setenv("COMLAD_INSECURE", "1")
+    options = device_parser("comlad-device", "").parse_args(words)
+
+    _fill_in_options(options, join_options)
+
+    assert options.keys == keys
+    assert options.insecure == (keys is None)

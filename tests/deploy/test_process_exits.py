@@ -1,0 +1,76 @@
+"""The exits of device processes that end a local run, tested without starting a process."""
+
+import asyncio
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from support.samples import tables
+
+from comlad.experiment import read_experiment
+from comlad_deploy import processes
+from comlad_deploy.processes import _Cluster, _DeviceCommand
+from comlad_deploy.scripts import ScriptFailures
+from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
+from comlad_server.records import Finding
+
+
+def ends_run(
+    directory: Path,
+    status: int,
+    *,
+    ids: tuple[int, ...] = (0,),
+    has_script: bool = False,
+    has_started: bool = True,
+) -> bool:
+    """Return True if an exit ends a run of five devices, which can spare one script."""
+    experiment = read_experiment(tables())
+    cluster = _Cluster(
+        directory,
+        watch=lambda _: None,
+        network=None,
+        keys=None,
+        failures=ScriptFailures(experiment, strict=False),
+        watchdog_variables={},
+        fork_server=None,
+    )
+    cluster._has_started = has_started
+    script = experiment.devices if has_script else None
+    device = _DeviceCommand(ids, [], program="comlad-byzantine", script=script)
+    process = Mock(returncode=status, wait=AsyncMock(return_value=status))
+    process.stderr.at_eof.return_value = True
+    return asyncio.run(cluster._device_failure(device, process)) is not None
+
+
+@pytest.mark.parametrize(
+    ("status", "has_script", "ends"),
+    [
+        (0, False, False),
+        (1, False, True),
+        (-9, False, True),  # killed by SIGKILL
+        (-9, True, False),
+        (SCRIPT_FAILED, True, False),
+        (ATTACK_FAILED, True, True),
+    ],
+)
+def test_a_run_survives_only_the_failure_of_a_script(
+    tmp_path: Path, status: int, has_script: bool, ends: bool
+) -> None:
+    assert ends_run(tmp_path, status, has_script=has_script) == ends
+
+
+@pytest.mark.parametrize("status", [0, SCRIPT_FAILED])
+def test_any_exit_before_the_first_round_ends_the_run(tmp_path: Path, status: int) -> None:
+    assert ends_run(tmp_path, status, has_script=True, has_started=False)
+
+
+def test_a_process_may_fail_only_if_all_its_devices_are_banned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ban = Finding(0, round=1, kind="wrong", reason="")
+    suspension = Finding(1, round=1, kind="unanswered", reason="", out=False)
+    monkeypatch.setattr(processes, "read_findings", lambda _: [ban, suspension])
+
+    assert not ends_run(tmp_path, status=1, ids=(0,))
+    assert ends_run(tmp_path, status=1, ids=(1,))
+    assert ends_run(tmp_path, status=1, ids=(0, 2))
