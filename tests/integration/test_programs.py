@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from importlib.metadata import distribution
 from pathlib import Path
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -27,6 +28,7 @@ from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
 from comlad_lab.cli import main as deploy
 from comlad_server.cli import main as server
+from comlad_server.event_loop.round_loop import TrainingRun
 
 pytestmark = pytest.mark.integration
 
@@ -38,6 +40,8 @@ ENGINES = ["inprocess", pytest.param("processes", marks=pytest.mark.long)]
 def refusal(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Refusal:
     """Call a program's main function, expect exit status 2, and return its single error line."""
     monkeypatch.setenv("GRPC_VERBOSITY", "NONE")  # main sets it, for the whole process
+    # A server that accepts invalid input would otherwise wait for devices forever.
+    monkeypatch.setattr(TrainingRun, "run", Mock(side_effect=AssertionError("the run has started")))
 
     def line(main: Callable[[list[str]], None], *arguments: object) -> str:
         with pytest.raises(SystemExit) as caught:
