@@ -94,23 +94,21 @@ class ForkServer:
             The process, or None if it cannot be forked. The caller should then start a new
             interpreter, which reports the reason if it fails as well.
         """
-        try:
+        with suppress(OSError), ExitStack() as own_ends:
             with ExitStack() as child_ends:
-                status, status_end = await _pipe(child_ends)
-                errors, errors_end = await _pipe(child_ends)
+                status, status_end = await _pipe(own_ends, child_ends)
+                errors, errors_end = await _pipe(own_ends, child_ends)
                 output = None
                 if stdout == subprocess.PIPE:
-                    output, stdout = await _pipe(child_ends)
+                    output, stdout = await _pipe(own_ends, child_ends)
                 elif stdout == subprocess.DEVNULL:
                     stdout = child_ends.enter_context(open(os.devnull, "wb")).fileno()
                 self.send(request, status=status_end, stdout=stdout, stderr=errors_end)
-        except OSError:
-            return None
 
-        pid = parse_pid(await status.readline())
-        if pid is None:
-            return None
-        return ForkedProcess(pid, status, output, errors)
+            pid = parse_pid(await status.readline())
+            if pid is not None:
+                return ForkedProcess(pid, status, output, errors, pipes=own_ends.pop_all())
+        return None
 
     def send(self, request: ForkRequest, *, status: int, stdout: int, stderr: int) -> None:
         """Send a request with the child's file descriptors, which the caller must still close.
@@ -151,11 +149,13 @@ class ForkedProcess:
         status: asyncio.StreamReader,
         stdout: asyncio.StreamReader | None,
         stderr: asyncio.StreamReader,
+        pipes: ExitStack,
     ) -> None:
         self.pid = pid
         self.stdout = stdout
         self.stderr = stderr
         self.returncode: int | None = None
+        self._pipes = pipes
         self._exit = asyncio.create_task(self._read_exit_status(status))
 
     async def wait(self) -> int:
@@ -165,6 +165,10 @@ class ForkedProcess:
     def terminate(self) -> None:
         if self.returncode is None:
             os.kill(self.pid, signal.SIGTERM)
+
+    def close(self) -> None:
+        """Close the pipes of a process that has exited, even if its children keep them open."""
+        self._pipes.close()
 
     async def _read_exit_status(self, status: asyncio.StreamReader) -> int:
         line = await status.read()
@@ -177,13 +181,15 @@ class ForkedProcess:
         return self.returncode
 
 
-async def _pipe(child_ends: ExitStack) -> tuple[asyncio.StreamReader, int]:
-    """Return a new pipe's reader and its writing end, which `child_ends` closes."""
+async def _pipe(own_ends: ExitStack, child_ends: ExitStack) -> tuple[asyncio.StreamReader, int]:
+    """Return a new pipe's reader and its writing end. Each stack closes its side's end."""
     read_descriptor, write_descriptor = os.pipe()
     child_ends.callback(os.close, write_descriptor)
     reading_end = open(read_descriptor, "rb")  # noqa: SIM115  # closed by the transport
 
     reader = asyncio.StreamReader()
     loop = asyncio.get_running_loop()
-    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), reading_end)
+    protocol = asyncio.StreamReaderProtocol(reader)
+    transport, _ = await loop.connect_read_pipe(lambda: protocol, reading_end)
+    own_ends.callback(transport.close)
     return reader, write_descriptor

@@ -30,7 +30,7 @@ from comlad_deploy import _subprocesses
 from comlad_deploy._subprocesses import Process
 from comlad_deploy.emulation import Emulator, emulate
 from comlad_deploy.emulation.summary import summarize
-from comlad_deploy.fork_server import RUN_MODULE, ForkServer, libraries_of
+from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkServer, libraries_of
 from comlad_deploy.scripts import STDERR, ScriptFailures, script_environment
 from comlad_device import SCRIPT_FAILED, SHARES_GROUP
 from comlad_server.records import RunReader, Summary, parse_summary, read_summary
@@ -374,6 +374,10 @@ class _Cluster:
         except asyncio.CancelledError:
             await _subprocesses.stop(self._processes, first_signal=signal.SIGKILL)
             raise
+        finally:
+            for process in self._processes:
+                if isinstance(process, ForkedProcess):
+                    process.close()
 
     async def _check_server(self) -> None:
         """Wait for the server to exit, and raise ProcessError if it failed."""
