@@ -13,7 +13,7 @@ permissions:
 jobs:
   run:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     env:
       PYTHON: python
       STAGES: ${{ inputs.stages }}
