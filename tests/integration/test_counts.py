@@ -9,7 +9,6 @@ from unittest.mock import patch
 from urllib.request import urlopen
 
 import pytest
-from comlad.v1.training_pb2 import TrainRequest
 from scripts.stranger import Stranger
 from support.cluster import SMALL, Server, read_rounds, serving, summary_in, wait_until
 from support.reply_samples import reply_to
@@ -17,6 +16,7 @@ from support.run_events import scraped
 from support.samples import payloads_for
 
 from comlad.experiment import read_experiment
+from comlad.v1.training_pb2 import TrainRequest
 from comlad_lab.cli import main as comlad
 from comlad_lab.commands.track import track_run
 from comlad_lab.results import load_results

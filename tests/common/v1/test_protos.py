@@ -1,12 +1,13 @@
 from pathlib import Path
 
-import comlad.v1.dataset_pb2
-import comlad.v1.training_pb2
-import comlad.v1.watch_pb2  # noqa: F401
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 from google.protobuf.descriptor_pool import Default, DescriptorPool
 from grpc_tools import protoc  # type: ignore[import-untyped]
+
+import comlad.v1.dataset_pb2
+import comlad.v1.training_pb2
+import comlad.v1.watch_pb2  # noqa: F401
 
 PROTOS = Path(__file__).parents[3] / "proto"
 NAMES = sorted(str(path.relative_to(PROTOS)) for path in PROTOS.rglob("*.proto"))
