@@ -10,7 +10,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from support.library_caches import cache_protocol_members, cache_thread_pool_search
+from support.cached_lookups import cache_protocol_members, cache_thread_pool_search
 from threadpoolctl import threadpool_limits
 
 # For the processes that tests start, which share few cores.
@@ -78,7 +78,7 @@ def one_blas_thread() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def library_caches() -> Iterator[None]:
+def cached_lookups() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         cache_thread_pool_search(patch)
         cache_protocol_members(patch)

@@ -55,7 +55,7 @@ async def start(
             arguments,
             name=name,
             environment=environment,
-            # This link also works if the working directory has been deleted.
+            # This link works even if the working directory has been deleted.
             directory=os.path.join(f"/proc/{os.getpid()}/cwd", cwd or ""),
             namespace=namespace,
         )

@@ -114,7 +114,7 @@ class ForkServer:
         """Send a request with the child's file descriptors, which the caller must still close.
 
         Raises:
-            OSError: There is no fork server, or the request is too large.
+            OSError: The fork server is unavailable, or the request is too large.
         """
         self.warm_up(self._libraries)
         if self._link is None:

@@ -88,7 +88,8 @@ async def run_processes(
         strict: End the run if a training script fails, even if enough devices remain.
         fork_server: A fork server that consecutive runs share (default: one for this run). It
             starts comlad's own programs, but not training scripts or external attacks.
-        fresh_interpreters: Use no fork server. Forks share memory, which distorts its measurement.
+        fresh_interpreters: Start a new interpreter for each process. Memory benchmarks need this,
+            because forks share memory.
 
     Raises:
         ConfigError: The experiment cannot run as processes, or not with these keys.

@@ -3,7 +3,7 @@
     PYTHONPATH=tests python -m tools.recorded_runs    # rewrites tests/recorded/results.json
 
 The recording holds only values that are the same on every CPU: exact byte totals, and two numbers
-that summarize the model within `TOLERANCE`. `same_results.py` compares the last bits as well,
+that summarize the model within `TOLERANCE`. `same_results.py` compares models bit for bit,
 and adds the pairs of features, which are not recorded.
 
 A changed value changes the results of users' experiments. Understand the difference before you

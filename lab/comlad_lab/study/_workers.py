@@ -108,7 +108,7 @@ _MAIN_MODULE_LOCK = Lock()
 def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
     """Run an experiment; a failure is recorded in the result, not raised.
 
-    A networked run forks its processes from `fork_server`, or otherwise starts its own.
+    A networked run forks its processes from `fork_server` (default: one for this run).
     """
     try:
         return _compute_or_raise(job, fork_server)
