@@ -28,8 +28,9 @@ SOURCES := pyproject.toml $(CONSTRAINTS) $(wildcard proto/*.py proto/comlad/v1/*
 # The markers of the tests that have their own targets.
 ORDINARY := not (torch or docker or timm or examples or flower or nvflare or installers)
 QUICK_PYTEST := $(BIN)/pytest --quiet -m "not long and $(ORDINARY)"
-# The slowest folders come first, so that all parts end at about the same time.
-QUICK_FOLDERS := common server integration lab
+# The first two of the three parts of make test. All three should take about the same time.
+QUICK_common := tests/common
+QUICK_lab := tests/integration tests/lab tests/docs
 # The make of macOS is too old for this option.
 SYNC_OUTPUT := $(addprefix --,$(filter output-sync,$(.FEATURES)))
 # The long tests of these paths run for every change. They cover the round, the byte counts, the
@@ -86,14 +87,15 @@ cluster-demo:
 test: $(VENV)/.dev
 	@echo "Running the quick tests in parallel. Each part prints its result when it ends."
 	@$(MAKE) --no-print-directory --keep-going --jobs 3 $(SYNC_OUTPUT) \
-	  $(addprefix quick-,$(QUICK_FOLDERS) others)
+	  quick-common quick-lab quick-others
 	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
 
 quick-%:
-	@echo "tests/$*"; $(QUICK_PYTEST) tests/$*
+	@echo "$(QUICK_$*)"; $(QUICK_PYTEST) $(QUICK_$*)
 
 quick-others:
-	@echo "the other folders of tests/"; $(QUICK_PYTEST) $(addprefix --ignore=tests/,$(QUICK_FOLDERS))
+	@echo "the other folders of tests/"; \
+	  $(QUICK_PYTEST) $(addprefix --ignore=,$(QUICK_common) $(QUICK_lab))
 
 central-test: $(VENV)/.dev
 	$(BIN)/pytest -m "long and $(ORDINARY)" -n $(LONG_WORKERS) --dist worksteal \
