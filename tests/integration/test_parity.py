@@ -67,13 +67,11 @@ SPARSE = {"kind": "random-sparsification", "keep": 0.2}
     [
         LAD,
         # comlad-byzantine has to know in which rounds to attack, and the honest vectors.
-        pytest.param(
-            LAD | {"devices": REDRAWN, "attack": {"kind": "mimic"}, "sampling": {"batch_size": 2}},
-            marks=pytest.mark.long,
-        ),
+        LAD | {"devices": REDRAWN, "attack": {"kind": "mimic"}, "sampling": {"batch_size": 2}},
     ],
     ids=["fixed Byzantine devices", "redrawn omniscient devices"],
 )
+@pytest.mark.long  # the quick case is in deploy/test_fork_server.py
 def test_processes_give_the_results_of_the_simulation(
     tables: dict[str, Any], tmp_path: Path
 ) -> None:

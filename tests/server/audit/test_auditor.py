@@ -138,6 +138,7 @@ def test_audits_each_round_at_the_start_and_after_a_catch() -> None:
     assert rounds == list(range(findings(simulation)[-1].round + 9))
 
 
+@pytest.mark.long
 def test_trains_byz_dm21_with_the_defaults() -> None:
     prepared = audited(
         rounds=100,

@@ -87,6 +87,7 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     assert browser.run("figures[0].tables") == [[[1, 2, 3], [0.75, 0.5, 0.125]]]
 
 
+@pytest.mark.long
 def test_names_devices_whose_rounding_differs(run: RunFiles, browser: Browser) -> None:
     run.add({"mismatched_builds": {"0": "MKL", "1": "<b>ARM", "2": "MKL"}})
 
@@ -153,6 +154,7 @@ def test_shows_the_table_of_devices_and_an_error_as_text(run: RunFiles, browser:
     assert "Version" not in browser.texts("th:not([hidden])")
 
 
+@pytest.mark.long
 def test_shows_a_run_before_its_first_round(tmp_path: Path, browser: Browser) -> None:
     run = RunFiles(tmp_path)
     run.configure(devices={"count": 3, "byzantine": 1, "redraw": True})
@@ -188,6 +190,7 @@ def test_tells_bytes_of_shared_connections(run: RunFiles, browser: Browser) -> N
     assert "1.4 kB received" in browser.texts("#table-note")[0]
 
 
+@pytest.mark.long
 def test_a_backdoor_gets_a_third_plot(run: RunFiles, browser: Browser) -> None:
     run.add({"loss": 0.125, "accuracy": 0.875, "metrics": {"attack_success_rate": 0.995}})
 
@@ -196,6 +199,7 @@ def test_a_backdoor_gets_a_third_plot(run: RunFiles, browser: Browser) -> None:
     assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%", "99.5%"]
 
 
+@pytest.mark.long
 def test_each_plot_can_show_every_metric(run: RunFiles, browser: Browser) -> None:
     run.cut(0)
     run.add({"loss": 2e250, "metrics": {"test_loss": 3.0}})
@@ -231,6 +235,7 @@ def test_shows_the_held_out_loss_and_the_names_of_site_metrics_as_text(
     assert "\t7\t–\t" in browser.texts("tbody tr")[1]
 
 
+@pytest.mark.long
 def test_an_axis_has_numbers_also_if_the_loss_diverges(run: RunFiles, browser: Browser) -> None:
     run.add({"loss": 2e250})
 
@@ -251,6 +256,7 @@ def test_marks_byzantine_devices_on_request(run: RunFiles, browser: Browser) -> 
     assert browser.texts("tbody .mark") == ["", "◆ Byzantine", ""]
 
 
+@pytest.mark.long
 def test_sorts_devices_with_the_keyboard(run: RunFiles, browser: Browser) -> None:
     browser.open(write_dashboard(run.directory).as_uri())
     browser.run("document.querySelector('#byzantine').focus()")
@@ -264,6 +270,7 @@ def test_sorts_devices_with_the_keyboard(run: RunFiles, browser: Browser) -> Non
     assert browser.texts("tbody td:first-child") == ["1", "0", "2"]
 
 
+@pytest.mark.long
 def test_fits_on_a_phone(run: RunFiles, browser: Browser) -> None:
     size = {"width": 360, "height": 800, "deviceScaleFactor": 1, "mobile": True}
     browser.command("Emulation.setDeviceMetricsOverride", **size)
@@ -306,6 +313,7 @@ def test_follows_a_run_that_another_server_resumes(run: RunFiles, browser: Brows
         assert browser.texts("#notice") == [""]
 
 
+@pytest.mark.long
 def test_compares_runs_in_letters_and_colours(run: RunFiles, browser: Browser) -> None:
     other = RunFiles(run.directory.parent / "a b" / "ü & #")
     other.configure(name="other", seed=7)
@@ -342,6 +350,7 @@ def test_turns_to_the_next_run_of_a_study(run: RunFiles, browser: Browser) -> No
         assert before == ["small"]
 
 
+@pytest.mark.long
 def test_shows_the_staleness_of_an_asynchronous_run(tmp_path: Path, browser: Browser) -> None:
     run = RunFiles(tmp_path)
     for keys in STALE_ROUNDS:
@@ -390,6 +399,7 @@ def resizable(browser: Browser) -> Iterator[Browser]:
     browser.command("Emulation.setEmulatedMedia", features=[])
 
 
+@pytest.mark.long
 def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser: Browser) -> None:
     run.configure(coding={"kind": "cyclic", "load": 2}, devices={"count": 3, "byzantine": [0]})
     assignment = {"tasks": [2, 0, 1], "permutation": [1, 2, 0]}
@@ -413,6 +423,7 @@ def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser
     assert drawing_texts(browser, ".marked .id") == ["0 ◆"]
 
 
+@pytest.mark.long
 def test_has_no_drawing_without_coding(run: RunFiles, browser: Browser) -> None:
     browser.open(write_dashboard(run.directory).as_uri())
 

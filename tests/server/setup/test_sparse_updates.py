@@ -157,7 +157,11 @@ def test_warns_about_training_scripts() -> None:
 
 @pytest.mark.parametrize(
     "changes",
-    [{}, {"compressor": RANDOM}, {"compressor": TOP_K, "estimator": {"kind": "ef14"}}],
+    [
+        {"compressor": RANDOM},
+        pytest.param({}, marks=pytest.mark.long),
+        pytest.param({"compressor": TOP_K, "estimator": {"kind": "ef14"}}, marks=pytest.mark.long),
+    ],
 )
 @pytest.mark.parametrize("before", [[], [NNM]])
 def test_training_stalls_exactly_if_it_warns(changes: dict[str, Any], before: list[Any]) -> None:
