@@ -8,9 +8,14 @@ from collections import Counter
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
-from support.cached_lookups import cache_protocol_members, cache_thread_pool_search
+from support.cached_lookups import (
+    cache_entry_points,
+    cache_protocol_members,
+    cache_thread_pool_search,
+)
 from threadpoolctl import threadpool_limits
 
 # For the processes that tests start, which share few cores.
@@ -81,6 +86,7 @@ def one_blas_thread() -> Iterator[None]:
 def cached_lookups() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         cache_thread_pool_search(patch)
+        cache_entry_points(patch)
         cache_protocol_members(patch)
         yield
 
@@ -109,3 +115,9 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("keys")
     make_keys(directory, 10)
     return directory
+
+
+@pytest.fixture
+def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Write the reports of studies without figures, which take longer than small runs."""
+    monkeypatch.setattr("comlad_lab.study._report.Report.figure", Mock())

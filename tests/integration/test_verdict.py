@@ -140,6 +140,7 @@ def test_the_last_model_of_an_early_stop_is_examined_like_any_other() -> None:
     assert (stopped["verdict"], stopped["recall"]) == (planned["verdict"], planned["recall"])
 
 
+@pytest.mark.usefixtures("no_figures")
 def test_a_study_records_bad_verdicts_and_continues(tmp_path: Path) -> None:
     rates = {"frozen": FROZEN, "diverging": DIVERGING, "usual": SMALL}
     axis = {name: {"step": tables["step"]} for name, tables in rates.items()}

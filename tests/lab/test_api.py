@@ -50,11 +50,6 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_runner, "worker_processes", thread)
 
 
-@pytest.fixture
-def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Report, "figures", {})
-
-
 def command(*options: str) -> dict[str, Any]:
     """The summary of `comlad run` with the small experiment."""
     Path("small.toml").write_text(tomli_w.dumps(tables()))

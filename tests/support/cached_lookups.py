@@ -1,5 +1,6 @@
 """Caches for library calls that cost little in one run, but add up over thousands of tests."""
 
+import importlib.metadata
 import sys
 import typing
 from functools import cache, lru_cache
@@ -27,6 +28,20 @@ def cache_thread_pool_search(patch: pytest.MonkeyPatch) -> None:
         vars(controller).update(attributes(len(sys.modules)))
 
     patch.setattr(ThreadpoolController, "__init__", initialize)
+
+
+def cache_entry_points(patch: pytest.MonkeyPatch) -> None:
+    """Read the metadata of all installed packages only after `sys.path` has changed."""
+    read = importlib.metadata.entry_points
+
+    @cache
+    def cached(_path: tuple[str, ...], **selection: str) -> object:
+        return read(**selection)
+
+    def entry_points(**selection: str) -> object:
+        return cached(tuple(sys.path), **selection)
+
+    patch.setattr(importlib.metadata, "entry_points", entry_points)
 
 
 def cache_protocol_members(patch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from comlad_server.setup import PreparedRun, prepare
 Table = dict[str, Any]
 
 DEVICES = 7
-ROUNDS = 8
+ROUNDS = 4  # a recursion reads only the previous round, and only the first round is special
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 BUCKETING = {"kind": "median", "before": [{"kind": "bucketing"}]}
 # The attacks with comlad's default parameters, as functions of the own and the honest vectors.

@@ -160,7 +160,7 @@ SIMULATED = pb.Privacy(epsilon=2, delta=1e-5, clip=1, simulated=True)
         ({"problem": part("quadratic")}, "conflict", "problem.kind"),
         ({"problem": part("softmax-regression")}, "conflict", "privacy.mode"),
         ({"problem": {"standardize": True}}, "conflict", "problem.standardize"),
-        ({"problem": {"classes": None, "test": "iris"}}, "missing", "problem.classes"),
+        ({"problem": {"classes": None, "test": "digits"}}, "missing", "problem.classes"),
     ],
 )
 def test_refuses_a_welcome(server: Hostile, changes: dict[str, Any], code: str, key: str) -> None:

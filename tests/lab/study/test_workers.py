@@ -193,6 +193,7 @@ class TestCache:
 
 @pytest.mark.usefixtures("one_process")
 class TestRunner:
+    @pytest.mark.usefixtures("no_figures")
     def test_computes_no_run_twice(self, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
         path = written(tmp_path, AXES)
         out = tmp_path / "out"

@@ -29,6 +29,7 @@ from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)
+DIGITS = {"kind": "softmax-regression", "data": "digits", "weights": "samples"}
 OWN = {"kind": "softmax-regression", "data": "devices", "shape": [19], "classes": 2}
 WEIGHTS = OWN | {"standardize": False, "weights": "samples"}
 
@@ -127,7 +128,7 @@ def test_each_fix_for_a_fraction_of_unverified_counts_works(fix: dict[str, Any])
 
 
 def test_counts_that_the_server_measures_are_not_capped() -> None:
-    problem = {"kind": "softmax-regression", "data": "iris", "weights": "samples", "sizes": SAMPLES}
+    problem = DIGITS | {"sizes": SAMPLES}
     prepared = weighted("mean", {"tolerate": 1, "cap": None}, problem=problem)
 
     weighting = prepared.experiment.weighting(prepared.samples)
@@ -152,7 +153,7 @@ def test_the_latest_claim_counts_after_a_resume() -> None:
 
 
 def test_a_claim_does_not_replace_a_count_that_the_server_has_measured() -> None:
-    problem = {"kind": "softmax-regression", "data": "iris", "weights": "samples", "sizes": SAMPLES}
+    problem = DIGITS | {"sizes": SAMPLES}
     coordinator = weighted("mean", problem=problem).coordinator()
 
     coordinator.handle(events.Claimed({4: 10**6}))
@@ -180,9 +181,8 @@ def test_sparse_vectors_give_the_aggregate_of_their_matrix(rule: str) -> None:
 
 @pytest.mark.parametrize("estimator", [{}, {"kind": "byz-vr-marina", "probability": 0.01}])
 def test_the_mean_of_a_central_split_is_the_gradient_of_all_samples(estimator: Any) -> None:
-    problem = {"kind": "softmax-regression", "data": "iris", "weights": "samples"}
-    sites = weighted("mean", problem=problem | {"sizes": SAMPLES}, estimator=estimator)
-    pooled = weighted("mean", {"count": 1}, problem=problem | {"sizes": [sum(SAMPLES)]})
+    sites = weighted("mean", problem=DIGITS | {"sizes": SAMPLES}, estimator=estimator)
+    pooled = weighted("mean", {"count": 1}, problem=DIGITS | {"sizes": [sum(SAMPLES)]})
 
     (*_, (together, _)) = simulate(sites)
     (*_, (alone, _)) = simulate(pooled)
