@@ -50,6 +50,7 @@ def test_prints_the_progress_the_dashboard_and_one_report(demo: Path) -> None:
 
 
 def test_trains_with_seven_honest_and_three_byzantine_containers(report: dict[str, Any]) -> None:
+    # deploy/compose/experiment.toml sets the rounds, and its seed selects the three attackers.
     assert report["rounds"] == 300
     assert report["configured_byzantine"] == [0, 4, 6]
     assert [device["device"] for device in report["by_device"]] == list(range(10))

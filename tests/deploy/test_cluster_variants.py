@@ -45,7 +45,7 @@ def test_hospitals_train_on_data_of_their_own(tmp_path: Path) -> None:
 
     report = json.loads((tmp_path / "report.json").read_text())
     alone = json.loads((tmp_path / "comparison" / "results.json").read_text())["runs"]
-    assert report["configured_byzantine"] == [4]
+    assert report["configured_byzantine"] == [4]  # as in deploy/compose/hospitals/experiment.toml
     assert report["transport"] == "mtls"
     assert report["replay"]["equal"]
     assert report["accuracy"] > 0.9

@@ -286,7 +286,7 @@ def test_only_attackers_use_the_image_of_a_filter() -> None:
     assert services["device-1"]["restart"] == "no"
 
 
-@pytest.mark.parametrize("count", [0, 1001])
+@pytest.mark.parametrize("count", [0, 1001])  # the limit is 1,000 devices
 def test_refuses_an_invalid_number_of_devices(count: int) -> None:
     with raises("invalid-value", "--devices"):
         compose_file(count)

@@ -28,6 +28,7 @@ def test_queues_packets_and_drops_those_that_do_not_fit() -> None:
 
     arrivals = [queue.arrival(now, 1000) for now in (100, 100, 100, 101, 110)]
 
+    # Each packet takes 1 s to send and arrives 0.5 s later. The first two fill the queue.
     assert arrivals == [101.5, 102.5, None, 103.5, 111.5]
 
 
@@ -41,6 +42,7 @@ def test_has_outages_only_after_the_clock_has_started() -> None:
 def test_loses_the_configured_share_of_packets() -> None:
     queue = started(Channel(loss=0.1))
 
+    # The count is binomial, with a mean of 1,000 and a standard deviation of 30.
     assert 900 < sum(queue.arrival(100, 100) is None for _ in range(10_000)) < 1100
 
 
@@ -61,11 +63,11 @@ def test_splits_an_exchange_into_its_parts() -> None:
         carry(UP, start, start + 22, start + 26)
 
     assert timer.means() == {
-        "download": 4,
-        "computation": 10,
-        "upload": 3,
-        "latency": 2,
-        "stalls": 7,
+        "download": 4,  # two packets, each 3 s minus the delay of 1 s
+        "computation": 10,  # from the end of the download at 7 s to the first upload at 17 s
+        "upload": 3,  # from 22 s to 26 s, minus the delay
+        "latency": 2,  # 1 s in each direction
+        "stalls": 7,  # 2 s during the download and 5 s before the retransmission
     }
 
 
@@ -84,7 +86,7 @@ def test_describes_the_round_of_the_slowest_device() -> None:
         "download": 6,
         "stalls": 0,
         "server": 1,
-        "other": 3,
+        "other": 3,  # the rest of the round's 10 s
     }
 
 
@@ -93,9 +95,11 @@ def test_does_not_time_messages_as_small_as_pings() -> None:
 
 
 def test_ignores_late_packets_if_the_link_was_the_bottleneck() -> None:
+    # Late packets can have added at most 10 − 8.9 − 1 = 0.1 s, which is below 5% of the round.
     assert not summary_of(late_s=5, download=8.9)["network"]["is_distorted"]
 
 
+# The relay may add up to 5% of the round's 10 s, which is 0.5 s.
 @pytest.mark.parametrize(("late_s", "overruns", "warns"), [(0.4, 0, 0), (0.6, 0, 1), (0, 1, 1)])
 def test_warns_if_the_relay_cannot_keep_up(late_s: float, overruns: int, warns: int) -> None:
     summary = summary_of(late_s, overruns)

@@ -95,7 +95,7 @@ def test_the_server_and_the_devices_run_in_containers(host: Path) -> None:
 
     assert run_script(f"docker wait {' '.join(started)}", host).split() == ["0", "0", "0"]
     summary = summary_in(host / "out")
-    assert (summary["rounds"], summary["transport"]) == (20, "mtls")
+    assert (summary["rounds"], summary["transport"]) == (20, "mtls")  # `host` sets the rounds
     assert list((host / "cache").iterdir())
 
 
@@ -133,5 +133,5 @@ def test_the_wheel_is_installed_and_runs_as_systemd_services(clone: Path, host: 
 
     summary = on_host("cat /var/lib/comlad/run/summary.json")
     assert summary.returncode == 0, on_host("journalctl --unit 'comlad*'").stdout
-    assert json.loads(summary.stdout)["rounds"] == 20
+    assert json.loads(summary.stdout)["rounds"] == 20  # `host` sets the rounds
     assert on_host("ls /var/cache/comlad-honest/*").returncode == 0

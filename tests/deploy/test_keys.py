@@ -229,7 +229,7 @@ def test_accepts_empty_key_directories(tmp_path: Path) -> None:
     [
         (["--devices", "0"], "--devices"),
         (["--devices", "2", "--days", "0"], "--days"),
-        (["--devices", "2", "--days", "1826"], "1825"),
+        (["--devices", "2", "--days", "1826"], "1825"),  # the CA is valid for 5 × 365 days
         (["--devices", "2", "--group", "1-2"], "1-2"),
         (["--devices", "4", "--group", "0-1", "--group", "1-2"], "1-2"),
         (["--devices", "4", "--group", "x"], "--group"),
@@ -263,6 +263,7 @@ def test_prints_which_keys_have_expired(tmp_path: Path, capsys: pytest.CaptureFi
 
     main(["keys", str(tmp_path), "--devices", "1"])
 
+    # The key expired 999 days before NOW.
     assert f"{tmp_path}/server    kept, expired on 2023-06-06" in capsys.readouterr().out
 
 

@@ -119,6 +119,7 @@ def test_kustomize_builds_a_run_without_its_namespace(written: Path) -> None:
 
     left_out = set(OBJECTS) - {(thing["kind"], thing["metadata"]["name"]) for thing in built}
     assert {name for _, name in left_out} == {"comlad", "comlad-data", "comlad-upload"}
+    # The `written` fixture passes --namespace=28.
     assert {thing["metadata"]["namespace"] for thing in built} == {"28"}
     (config,) = (thing for thing in built if "experiment.toml" in thing.get("data", ()))
     (server,) = (thing for thing in built if thing["kind"] == "StatefulSet")
@@ -345,6 +346,7 @@ def test_all_pods_run_one_image_with_minimal_rights() -> None:
         assert not pod["spec"].keys() & {"hostNetwork", "hostPID", "hostIPC"}
         assert pod["spec"]["automountServiceAccountToken"] is False
         assert pod["spec"]["securityContext"]["runAsNonRoot"] is True
+        # The image runs as user and group 10001; see deploy/docker/Dockerfile.
         assert pod["spec"]["securityContext"]["runAsUser"] == 10001
         assert pod["spec"]["securityContext"]["runAsGroup"] == 10001
         assert pod["spec"]["securityContext"]["fsGroup"] == 10001
@@ -457,6 +459,7 @@ def test_page_names_all_files(written: Path) -> None:
 # Other experiments.
 
 
+# The built-in example has a quorum of 8 of 10 devices. The scaled quorum is rounded down.
 @pytest.mark.parametrize(("count", "quorum"), [(4, 3), (10, 8), (100, 80)])
 def test_quorum_follows_the_number_of_devices(count: int, quorum: int) -> None:
     assert sized_experiment(None, count, 1).devices.quorum == quorum
@@ -554,7 +557,7 @@ def test_no_program_mounts_the_data_of_other_devices() -> None:
 @pytest.mark.parametrize(
     ("option", "error"),
     [
-        ("--devices=1001", "1000"),
+        ("--devices=1001", "1000"),  # a Secret holds the keys of 1,000 devices
         ("--byzantine=5", "byzantine"),
         ("--namespace=A b", "--namespace"),
         ("--data={device}.csv", "--data"),

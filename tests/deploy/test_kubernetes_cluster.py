@@ -94,6 +94,7 @@ def test_a_run_is_corrected_outlasts_its_pods_and_is_replaced(directory: Path) -
     first = results(directory)
     log = [json.loads(line) for line in kubectl("logs comlad-server-0").splitlines()]
 
+    # The guide's corrected command sets rounds=400.
     assert (first["rounds"], first["transport"]) == (400, "mtls")
     assert "finished" in [line.get("event") for line in log]
     assert "the same model" in kubectl("exec comlad-server-0 -- comlad report /out/run --replay")
@@ -109,6 +110,7 @@ def test_a_run_is_corrected_outlasts_its_pods_and_is_replaced(directory: Path) -
     run(ANOTHER, directory)
     second = results(directory)
 
+    # This command keeps the 300 rounds of the built-in example.
     assert (second["rounds"], second["experiment"]["attack"]["kind"]) == (300, "alie")
 
 

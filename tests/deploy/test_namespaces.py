@@ -11,7 +11,7 @@ from comlad_deploy import namespaces
 from comlad_deploy.emulation import emulate
 
 
-@pytest.mark.parametrize("devices", [0, 16_385])
+@pytest.mark.parametrize("devices", [0, 16_385])  # the limit is 2¹⁴ = 16,384 links
 def test_refuses_an_invalid_number_of_links(devices: int) -> None:
     with raises("invalid-value"), emulate({}, devices):
         pass

@@ -76,4 +76,5 @@ def test_a_device_continues_after_its_time_limit(tmp_path: Path) -> None:
 
     assert (tmp_path / "job.log").read_text().splitlines().count("saved") == 1
     assert {"Restarts=1", "JobState=COMPLETED"} <= set((tmp_path / "job.txt").read_text().split())
+    # Each round adds the script's round counter, which must survive the restart.
     assert np.load(tmp_path / "out/model.npy").tolist() == [1 + 2 + 3 + 4]

@@ -94,7 +94,7 @@ class TestRun:
     def test_takes_a_class_of_the_caller_in_this_process_only(self) -> None:
         result = comlad.run(tables(), {"aggregator": Constant(2.0), "step.learning_rate": 1})
 
-        assert (result.model == -6).all()
+        assert (result.model == -6).all()  # 3 rounds, each with a step of −2
         assert result.summary["experiment"]["aggregator"]["kind"].endswith("test_api.Constant")
         with raises("conflict", "aggregator"):
             comlad.run(tables(aggregator=Constant(2.0)), engine="processes")
@@ -177,6 +177,7 @@ class TestRun:
     def test_draws_the_evaluated_rounds(self) -> None:
         result = comlad.run(tables("evaluation.every=2"))
 
+        # The last of the 3 rounds is always evaluated.
         assert np.array_equal(result.figure("loss").axes[0].lines[0].get_xdata(), [2, 3])
         with raises("conflict"):
             result.class_histogram()
@@ -352,7 +353,7 @@ class TestStudy:
         label, iid = comlad.study(study, seeds=1).figure("classes").axes
 
         assert iid.get_title("left") == "iid, seed 0"
-        assert len(label.patches) < len(iid.patches) == 5 * 10
+        assert len(label.patches) < len(iid.patches) == 5 * 10  # devices × classes
 
 
 def test_counts_the_classes_of_each_device() -> None:
@@ -429,4 +430,5 @@ def test_notebook_shows_progress_figures_and_tables() -> None:
     assert "<img" in run["text/html"]
     assert "image/png" in classes.keys() & curves.keys()
     assert "| NNM + Krum |" in table["text/markdown"]
+    # The run has 20 rounds, and the study has 3 aggregators × 3 attacks.
     assert all(f'max="{total}"></progress>' in "".join(messages) for total in (20, 9))

@@ -85,7 +85,7 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
     (warning,) = notices_in(run_on(tmp_path, {"data": "wine", "standardize": False}, rounds=3))
 
     assert warning.code == "worse-than-at-start"
-    assert "from 1.1 to " in warning.text
+    assert "from 1.1 to " in warning.text  # the initial loss with 3 classes is ln 3
     assert warning.text.endswith("try a smaller learning rate, or [problem] standardize = true")
     assert f"  warning   {warning}" in capsys.readouterr().out
 
@@ -110,6 +110,7 @@ def test_class_weights_find_a_rare_class(
     plain = run_on(tmp_path, problem, rounds=10, rate=0.1)
     weighted = run_on(tmp_path, problem | {"class_weights": "balanced"}, rate=0.3)
 
+    # Always predicting "No" is correct for 97% of all samples.
     assert plain["accuracy"] > 0.95
     assert "balanced 0.5000\n  recall    No: 1.00, Yes: 0.00\n" in capsys.readouterr().out
     assert all(fact in plain["warnings"][0] for fact in ("0%", "class Yes", "class_weights"))
@@ -142,6 +143,7 @@ def test_asks_whether_many_numbers_are_a_regression(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("data", "rate", "rounds", "expected"),
+    # The initial loss with 2 classes is ln 2 = 0.693.
     [("breast-cancer", 30, 60, "the loss exploded from 0.693"), ("iris", 7, 3, "but rose again")],
 )
 def test_says_that_the_loss_was_unsteady(

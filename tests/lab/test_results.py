@@ -15,6 +15,7 @@ def test_loads_the_rounds_of_several_runs(tmp_path: Path) -> None:
     table = load_results(tmp_path, str(tmp_path))
 
     assert list(table["run"]) == [str(tmp_path)] * 4
+    # The bytes are cumulative, and 3 devices send 120 B each per round.
     assert list(table["up_message_bytes"]) == [360, 720, 360, 720]
     assert list(table["accuracy"].isna()) == [False, True, False, True]
     assert table.drop(columns="run").dtypes.map(lambda dtype: dtype.kind in "if").all()

@@ -57,9 +57,11 @@ def test_estimates_every_preset() -> None:
     fedavg = report["presets"]["fedavg"]
     sparse = report["presets"]["robust-low-bandwidth"]
     assert list(report["presets"]) == list(PRESETS.builtin)
-    assert list(fedavg["bytes"].values()) == pytest.approx([4e9] * 5)
+    assert list(fedavg["bytes"].values()) == pytest.approx([4e9] * 5)  # 4 bytes per parameter
     assert fedavg["server_bytes"]["up"] == pytest.approx(4e10)
+    # 32e9 bits travel each way at LTE's 12 Mbit/s. A 1,500-byte packet has 1,448 data bytes.
     assert fedavg["seconds"]["lte"]["round"] == pytest.approx(64e9 / 12e6 * 1500 / 1448, rel=1e-4)
+    # The preset's default is 0.156 bits per parameter.
     assert sparse["bytes"]["up"] == pytest.approx(0.156e9 / 8, rel=1e-4)
     assert sparse["bytes"]["first"] == pytest.approx(4e9)
     assert list(Path().iterdir()) == []
@@ -139,6 +141,7 @@ def test_reads_a_sharded_model_with_16_bit_weights_and_buffers(option: str) -> N
     report = estimate_json(f"{option} model")
     text = estimate(f"{option} model/model.safetensors.index.json")
 
+    # The parameters are a and b (30,000 + 500). The buffers are running_var and steps (999 + 1).
     assert (report["parameters"], report["buffers"], report["dtype"]) == (30_500, 1000, "float32")
     assert report["presets"]["fedavg"]["bytes"]["up"] == pytest.approx(4 * 31_500, abs=50)
     assert report["presets"]["sparseloco"]["bytes"]["up"] > 4 * 1000

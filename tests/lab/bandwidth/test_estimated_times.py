@@ -29,6 +29,7 @@ def test_a_new_connection_begins_with_slow_start() -> None:
     times = times_of({"profile": "lte", "rtt_ms": 100})
 
     # Windows of 10, 20, 40 and 80 packets each take a round trip, which could carry 100 packets.
+    # Half a round trip adds 0.05 s, and the remaining 850 packets take 0.85 s.
     assert times.download(SIZE, is_new_connection=True) == pytest.approx(0.05 + 0.4 + 0.85)
 
 

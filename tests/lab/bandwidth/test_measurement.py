@@ -38,8 +38,8 @@ def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture
     names = [(run["labels"]["method"], run["seed"]) for run in found["runs"]]
     assert names == [("tiny", 3), ("sparse", 3)]
     dense, sparse = found["runs"]
-    assert dense["bits"] == [64, 64]
-    assert dense["bytes"]["up"]["payload"] == 2 * 3 * 8 * 20
+    assert dense["bits"] == [64, 64]  # float64
+    assert dense["bytes"]["up"]["payload"] == 2 * 3 * 8 * 20  # devices, rounds, bytes, parameters
     assert sparse["bytes"]["up"]["payload"] < dense["bytes"]["up"]["payload"]
     for way in dense["bytes"].values():
         assert way["payload"] < way["message"] <= way.get("tcp", way["message"])
@@ -76,7 +76,7 @@ def test_measures_the_time_on_slow_links(
             assert way["payload"] < way["message"] < way["tcp"] < way["link"]
     transfer = slow["bytes"]["up"]["link"] / 2 * 8 / 2e6  # each of two devices has its own link
     assert slow["seconds"][-1] > 0.8 * transfer
-    assert slow["round_seconds"]["upload"] > 0.8 * transfer / 3
+    assert slow["round_seconds"]["upload"] > 0.8 * transfer / 3  # TINY has 3 rounds
     assert free["round_seconds"]["upload"] < 1e-6
     assert slow["traffic"][-1] == sum(way["link"] for way in slow["bytes"].values())
     assert "](time.png)" in (tmp_path / "out" / "time-to-accuracy.md").read_text("utf-8")
@@ -114,7 +114,7 @@ class TestStudy:
 
         *_, suggested = str(caught.value).split()
         (changes,) = bandwidth_study(links=[suggested]).axes["link"].values()
-        assert changes["network"]["rtt_ms"] == 30
+        assert changes["network"]["rtt_ms"] == 30  # from the example in the error message
 
     def test_compares_at_a_common_target_unless_one_is_given(self, tmp_path: Path) -> None:
         def targets(**options: Any) -> set[Any]:

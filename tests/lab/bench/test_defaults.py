@@ -48,6 +48,7 @@ class TestEveryPreset:
     ) -> None:
         losses = train(Case(preset, problem, steps, is_attacked), settings=("rounds=40",)).losses
 
+        # The losses are relative to the initial loss.
         assert max(losses) < 1.1
         assert losses[-1] < 0.6
 
@@ -111,4 +112,4 @@ def test_prints_a_table(
 
     main()
 
-    assert "| regression, 20 |" in capsys.readouterr().out
+    assert "| regression, 20 |" in capsys.readouterr().out  # MUCH_TRAINING is 20 steps

@@ -37,7 +37,7 @@ def _requirements() -> None:
 def test_counts_the_bytes_on_the_wire(name: str) -> None:
     errors = measure(CONDITIONS[name])
 
-    assert len(errors) == 4
+    assert len(errors) == 4  # the TCP and link layers in both directions
     assert errors == pytest.approx(dict.fromkeys(errors, 0), abs=0.01)
 
 

@@ -69,7 +69,7 @@ def edit(file: Path, old: str, new: str) -> None:
 
 def test_passes_untouched_results(topic: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert check_all(topic) == 0
-    assert capsys.readouterr().out.count("(identical model)") == 4
+    assert capsys.readouterr().out.count("(identical model)") == 4  # 2 step sizes × 2 seeds
 
 
 @pytest.mark.parametrize(("column", "factor"), [("loss", 1.001), ("uplink_bytes", 1.00001)])
@@ -214,8 +214,9 @@ def test_finds_results_of_unknown_origin(topic: Path, capsys: pytest.CaptureFixt
 @pytest.mark.parametrize(
     ("column", "before", "after", "agrees"),
     [
+        # The relative tolerance is 1e-4 for metrics and 1e-12 for counts.
         ("loss", "1.0", "1.00001", True),
-        ("loss", "1e-30", "3e-30", True),
+        ("loss", "1e-30", "3e-30", True),  # values up to 1e-12 count as zero
         ("loss", "1e-8", "2e-8", False),
         ("loss", "1.0", "nan", False),
         ("loss", "1.0", "", False),
@@ -242,6 +243,7 @@ def test_compares_only_simulated_times(clock: str) -> None:
 @pytest.mark.parametrize(
     ("change", "is_excused"),
     [
+        # The noise is 1%, and it excuses a deviation up to ten times as large.
         ({"loss": "1.05"}, True),
         ({"loss": "1.5"}, False),
         ({"loss": "nan"}, False),

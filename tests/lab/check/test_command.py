@@ -174,7 +174,7 @@ def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
     rows = json.loads(outcome.output)["bytes_per_round"]
     counts = {row["settings"]: (row["up"], row["down"]) for row in rows}
     assert counts["robust-low-bandwidth"] == counts["your experiment"] == expected
-    assert counts["fedavg"] == pytest.approx((8000, 8000), rel=0.02)
+    assert counts["fedavg"] == pytest.approx((8000, 8000), rel=0.02)  # about 2,000 float32 values
 
 
 @pytest.mark.long

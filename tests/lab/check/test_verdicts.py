@@ -20,6 +20,7 @@ def verdicts(check: str, **facts: Any) -> list[Verdict]:
 @pytest.mark.parametrize(
     ("restart", "unsaved", "status", "named"),
     [
+        # An effect counts if it exceeds both 1e-5 and three times the noise (the second argument).
         (RestartResult(0, 0), [], "ok", "the same updates"),
         (RestartResult(2e-6, 0), [], "ok", "within 0.0002%"),
         (RestartResult(1e-3, 1e-3), [], "ok", "within 0.1%"),
@@ -48,6 +49,7 @@ def test_tells_forgotten_state_from_randomness(
 @pytest.mark.parametrize(
     ("survivals", "status"),
     [
+        # A share below 0.7 warns. With a standard error of 0.4, these rounds are inconclusive.
         ([Survival(1, 0.04), Survival(0.5, 0.04)], "warning"),
         ([Survival(0.9, 0.04), Survival(0.5, 0.4)], "ok"),
         ([Survival(1, 0.4)], "skipped"),

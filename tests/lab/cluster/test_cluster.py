@@ -127,7 +127,7 @@ class TestVariables:
     @pytest.mark.parametrize(
         ("variables", "count", "attackers"),
         [
-            ({}, 10, 3),
+            ({}, 10, 3),  # the defaults of deploy/compose/experiment.toml
             ({"DEVICES": "20"}, 20, 3),
             ({"DEVICES": "4", "BYZANTINE": "0"}, 4, 1),
             ({"DEVICES": "3", "BYZANTINE": ""}, 3, 0),
@@ -308,7 +308,7 @@ class TestStartScripts:
         server = server_command(volumes, {"TABLE": "5", "METRICS": "a:1", "DASHBOARD": "a:2"})
         devices = [device_command(volumes, device) for device in range(10)]
         attackers = [k for k, command in enumerate(devices) if command[0] == "comlad-byzantine"]
-        assert attackers == [0, 4, 6]
+        assert attackers == [0, 4, 6]  # selected by the seed of deploy/compose/experiment.toml
         assert server[1] == devices[0][1] == f"--experiment={volumes.plan}/experiment.toml"
         assert read_experiment_file(volumes.plan / "experiment.toml") == plan.experiment
         for command in (server, devices[0], devices[1]):
@@ -522,7 +522,7 @@ def test_setup_gives_each_container_its_own_id_key_and_data(
     # The files of the CA stay with root.
     member_files = list(volumes.keys.glob("*/*"))
     assert owners.keys() == {*member_files, *(file.parent for file in member_files)}
-    assert set(owners.values()) == {(10001, 10001)}
+    assert set(owners.values()) == {(10001, 10001)}  # the image's user and group
     assert f"--keys={volumes.keys}" in server_command(volumes, {})
     for device in (0, 1):
         words = (volumes.plan / f"device-{device}.sh").read_text().split()

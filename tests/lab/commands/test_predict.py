@@ -167,7 +167,7 @@ def test_takes_other_columns_in_any_order(
 
     assert new.out == known.out
     assert new.out.startswith("label,p(Yes),p(No)\n")
-    assert known.err.startswith("40 samples\n  accuracy  0.")
+    assert known.err.startswith("40 samples\n  accuracy  0.")  # 20% of the 200 patients
     assert new.err.startswith("40 samples; no metrics")
     assert ("label 'to do'" in new.err) == ("to do" in label.values())
 

@@ -60,6 +60,7 @@ class TestReproducingFigures:
     def test_writes_the_runs_and_their_command(self, out: Path) -> None:
         with (out / "fig6" / "results.csv").open(encoding="utf-8") as file:
             rows = list(csv.DictReader(file))
+        # fig6.toml has 6 methods × 2 trimming levels.
         assert [(row["seed"], row["rounds"]) for row in rows] == [("0", "20")] * 12
         command = "comlad study fig6.toml --set rounds=20 --set evaluation.every=1 --seeds 1"
         assert f"`{command}`: 12 runs;" in (out / "fig6" / "fig6.md").read_text("utf-8")
@@ -155,7 +156,7 @@ def test_the_long_version_has_more_rounds_and_a_tuned_study() -> None:
     changes = study_changes("fig5", rounds=None, seeds=None, full=True)
 
     assert [read_study(study_file(name)).tune is not None for name in added] == [True]
-    assert changes.read(study_file("fig5")).experiment["rounds"] == 5000
+    assert changes.read(study_file("fig5")).experiment["rounds"] == 5000  # reproduce._FULL_ROUNDS
 
 
 @pytest.mark.parametrize(

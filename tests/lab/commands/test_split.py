@@ -62,9 +62,11 @@ def test_files_have_the_given_sizes(split: str, is_skewed: bool, tmp_path: Path)
     parts = [read_samples(str(tmp_path / f"device-{device}.npz")) for device in range(3)]
     assert [len(part.labels) for part in parts] == [100, 900, 2]
     assert len(np.unique(sorted_rows(parts), axis=0)) == 1002
+    # An IID sample of 100 digits has about 10 of each class.
     assert (np.unique(parts[0].labels, return_counts=True)[1].max() > 30) == is_skewed
 
 
+# Iris has 120 training samples (80% of 150), one fewer than 99 + 22.
 @pytest.mark.parametrize("sizes", ["[9]", "[9,0]", "[99,22]"])
 def test_refuses_sizes_that_do_not_fit(sizes: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
@@ -102,7 +104,7 @@ def test_the_files_are_data_of_devices(tmp_path: Path) -> None:
     data = with_device_data(prepared, f"{tmp_path}/device-{{device}}.csv").device_data
 
     sizes = data["sizes"].tolist()
-    assert sum(sizes) + 114 == 569
+    assert sum(sizes) + 114 == 569  # 20% of the dataset's 569 samples are held out
     assert min(sizes) > 0
 
 

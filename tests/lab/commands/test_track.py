@@ -278,7 +278,7 @@ def test_writes_the_runs_of_a_study_with_their_labels(
     assert first == ["metrics", 0, {"loss": 2.0, "traffic/up_message_bytes": 0, "seconds": 0.0}]
     assert second[1] == 5
     assert second[2]["loss"] != second[2]["loss"]  # NaN
-    assert len(calls()) == 12
+    assert len(calls()) == 12  # per run: start, parameters, two rounds, flush and end
 
 
 @pytest.mark.long

@@ -153,6 +153,7 @@ def test_tells_a_false_state_from_a_rounded_one(
     run(tmp_path, *settings, "audit.lookback=1e9", estimator={"kind": "byz-dm21"})
 
     if factor > 0:
+        # All 5 devices send an update in each round.
         assert "15 updates from 3 rounds: all correct" in list(verify(tmp_path, 3))[-1]
     else:
         with pytest.raises(VerificationError, match=r"device 2 in round 1: .* forged"):
@@ -173,6 +174,8 @@ def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
         coding=None,
     )
 
+    # Device 1 is banned after its first update, and the rollback adds 2 rounds to the planned 3.
+    # The 4 honest devices send the other 4 × 5 updates.
     assert "21 updates from 5 rounds: 1 wrong" in list(verify(tmp_path, 5))[-1]
 
 
@@ -195,6 +198,7 @@ def test_finds_a_rollback_that_left_a_wrong_update(tmp_path: Path, keeps: bool) 
         patch.setattr(Rollback, "recompute", lambda *_, **__: [RecomputedReply(11, 11, True)])
         run_simulated(prepare(read_experiment(tables)), tmp_path)
 
+    # Round 11 is audited, and the rollback takes place in the next round.
     with pytest.raises(VerificationError, match="round 12: the rollback differs"):
         list(verify(tmp_path, 1))
 

@@ -26,6 +26,7 @@ def test_describes_a_run_in_one_line() -> None:
         {"event": "checkpoint", "round": 1, "file": "f", "seconds": 0.1},
     )
 
+    # In `round_event`, each of the 3 devices sends 120 B and receives 1,200 B.
     assert status_line(status) == (
         "small: training, round 1 of 100; loss 1; accuracy 0.5; checkpoint at round 1; "
         "up 360 B, down 3.60 kB (message); 2 of 3 devices connected; "
@@ -95,6 +96,7 @@ def test_shows_staleness_only_in_asynchronous_runs() -> None:
     status = status_after(3, *(round_event(t, 3, **keys) for t, keys in enumerate(STALE_ROUNDS)))
     synchronous = status_after(3, round_event(0, 3))
 
+    # In STALE_ROUNDS, device 1 counts in 2 of 3 rounds, with a staleness of 1 and then 2.
     assert status_line(status).endswith(
         "stale: device 1 by 2 (counted 67%); no cached update: device 2 (counted 0%)"
     )

@@ -45,6 +45,7 @@ def test_the_second_axis_is_across(tmp_path: Path) -> None:
     cells = cells_of(tmp_path, "", [1, 2, 3, 4])
 
     assert (cells.rows, cells.across, cells.columns) == (["rule"], "load", ["d = 1", "d = 2"])
+    # Seeds 0 and 1 add an average of 0.05 to each loss.
     assert means(cells) == [[pytest.approx(1.05), pytest.approx(2.05)], [3.05, 4.05]]
 
 
@@ -79,6 +80,7 @@ def test_has_a_column_for_each_value(tmp_path: Path) -> None:
 
     assert (cells.rows, cells.across) == (["rule", "load"], None)
     first = cells.table["mean", "d = 1"]
+    # `fall` is 1.05 − 9, and the only round sends 100 bytes.
     assert [cell.mean for cell in first.values()] == [1.05, -7.95, 100]
 
 
@@ -169,7 +171,7 @@ class TestComparison:
 
     @pytest.mark.parametrize("at", ["rounds", "bytes", "seconds"])
     def test_is_where_all_runs_have_arrived(self, at: str, tmp_path: Path) -> None:
-        assert self.shown(tmp_path, f'at = "{at}"') == [3, 4]
+        assert self.shown(tmp_path, f'at = "{at}"') == [3, 4]  # both losses after round 2
 
     def test_has_the_bytes_and_seconds_until_there(self, tmp_path: Path) -> None:
         value = 'value = ["uplink_bytes", "seconds"]'
@@ -179,8 +181,10 @@ class TestComparison:
         assert means(cells) == [[200, 1], [200, 1]]
 
     def test_is_by_the_mean_of_the_last_rounds(self, tmp_path: Path) -> None:
+        # The last half contains rounds 2 and 3 of LONG, but only round 2 of SHORT.
         assert self.shown(tmp_path, "last = 0.5") == [2, 4]
 
+    # Both runs reach the target in round 2. Each round takes 100 bytes and 0.5 s.
     @pytest.mark.parametrize(
         ("at", "cost"), [("bytes", [200, 200]), ("rounds", [2, 2]), ("seconds", [1, 1])]
     )
@@ -190,7 +194,7 @@ class TestComparison:
     def test_a_target_that_is_not_reached_has_no_cost(self, tmp_path: Path) -> None:
         first, second = self.shown(tmp_path, "target = 2.0")
 
-        assert (first, math.isnan(second)) == (300, True)
+        assert (first, math.isnan(second)) == (300, True)  # 3 rounds of 100 bytes
 
 
 class TestCommonTarget:

@@ -33,6 +33,7 @@ def test_holds_only_if_all_its_comparisons_do() -> None:
 @pytest.mark.parametrize(
     ("values", "text"),
     [
+        # The standard error of two values is half their difference. 0.625 and 0.125 round to even.
         ([0.5, 0.75], "a / b: 0.62 ± 0.12 (2 of 2 seeds)"),
         ([0.5, 1.5], "a / b: 1.00 ± 0.50 (1 of 2 seeds)"),
         ([0.5], "a / b: 0.5 (1 of 1 seeds)"),
@@ -57,6 +58,7 @@ def test_explains_only_comparisons_that_fail() -> None:
     assert Claim("text", one, other, other).reasons == ["but this"]
 
 
+# A verdict is clear if the mean is more than two standard errors from the limit of 1.
 @pytest.mark.parametrize(
     ("values", "holds", "is_clear"),
     [
@@ -116,6 +118,7 @@ def test_judges_the_claims_of_a_file_after_fewer_rounds_too(tmp_path: Path) -> N
     (found,) = judge(results_of(tmp_path, result(loss=[9, 5, 3, 2])))
 
     assert (found.text, found.holds) == ("The mean is better", True)
+    # The mean's loss is 5, 3 and finally 2, while the median's loss stays at 4.
     assert found.earlier == {1: False, 2: True}
     table = claims_table([found]).to_markdown()
     assert "| claim | holds | measured | after 1 | after 2 |" in table

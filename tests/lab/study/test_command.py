@@ -24,6 +24,7 @@ def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixt
     main(["study", str(written(tmp_path, AXES)), "--out", str(out), *words])
 
     found = json.loads(capsys.readouterr().out)
+    # AXES has 2 rules × 2 loads.
     assert [(run["rounds"], run["seed"]) for run in found["runs"]] == [([2], 0)] * 4
     assert "`comlad study rules.toml --set rounds=2 --seeds 1`:" in (out / "rules.md").read_text()
 

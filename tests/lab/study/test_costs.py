@@ -41,6 +41,8 @@ def test_compares_both_directions_with_float32(tmp_path: Path) -> None:
 
     table = study_table(cells_of(results_with(tmp_path, value)), lambda text: f"*{text}")
 
+    # 100 float32 values take 400 B, so "small" saves 400 / 10 on uploads and 800 / 40 overall.
+    # The setup is the sum of both directions.
     assert table.rows == [
         ["dense", "400 B", "400 B", "1", "1.0×", "70.5 kB"],
         ["small", "*10 B", "*30 B", "*40", "*20.0×", "70.0 kB"],
@@ -70,6 +72,7 @@ def test_the_figure_labels_the_saving_and_the_setup(tmp_path: Path, has_setup: b
 
     labels = [text.get_text() for text in per_round.texts]
     assert labels == ["800 B: 100% of float32", "40 B: 5% of float32"]
+    # "small" has 400 + 800 TCP bytes, divided among 10 devices.
     assert whole_run.texts[1].get_text() == ("120 B + 70.0 kB" if has_setup else "120 B")
 
 
@@ -79,7 +82,7 @@ def test_the_figure_divides_a_whole_run_among_all_sampled_devices(tmp_path: Path
 
     _, whole_run = draw_traffic(made_up(study, lambda *_: sampled)).axes
 
-    assert whole_run.texts[0].get_text() == "30 B + 70.0 kB"
+    assert whole_run.texts[0].get_text() == "30 B + 70.0 kB"  # 1,200 TCP bytes / 40 devices
 
 
 @pytest.mark.parametrize("table", ['value = "seconds"', 'target = 1.0\nat = "seconds"'])

@@ -47,6 +47,7 @@ def test_have_equal_digits(
 @pytest.mark.parametrize(
     ("table", "text", "described"),
     [
+        # 0.5 and 0.7 have a standard deviation of √0.02, and a standard error of √(0.02 / 2).
         ("", "0.600 ± 0.100", "standard error"),
         ('error = "standard deviation"', "0.600 ± 0.141", "standard deviation"),
         ("percent = true", "60.0 ± 10.0", "Accuracy in %"),
@@ -70,11 +71,12 @@ def test_of_bytes_have_one_unit_and_name_the_baseline(tmp_path: Path) -> None:
 def test_savings_are_relative_to_float32(tmp_path: Path) -> None:
     cells = cells_of(tmp_path, 'value = "saving"\ndigits = 1', "loss", [1], [1])
 
-    assert column(cells) == ["0.5", "4.0"]
+    assert column(cells) == ["0.5", "4.0"]  # 32 / 64 and 32 / 8 bits
     assert cells.table["γ = 1",]["saving"].is_best
 
 
 def test_are_ascii_in_latex(tmp_path: Path) -> None:
     latex = to_latex(cells_of(tmp_path, "", "loss", [1, 2, 3, 4, 6], [5, 4, 3, 2, 1]))
 
+    # The first row has a sample variance of 3.7, so its standard error is √(3.7 / 5).
     assert r"$\gamma$ = 0 & 3.20 $\pm$ 0.86 $^\dagger$ \\" in latex

@@ -75,7 +75,7 @@ def test_divides_the_sum_of_the_scaled_updates_by_the_size_of_the_buffer() -> No
     first = prepared.initial_model()
     second = first - 0.5 * gradient(first, 0)
     third = second - 0.5 * (gradient(first, 1) / np.sqrt(2) + gradient(second, 0)) / 2
-    assert result.seconds == [0, 2, 3]
+    assert result.seconds == [0, 2, 3]  # updates arrive at 1, 2, 2.5 and 3 s
     assert result.final["loss"] == pytest.approx(prepared.evaluate(third)["loss"], rel=1e-6)
     assert result.model_sha256 != model_sha256(second)
 
@@ -137,6 +137,8 @@ def test_a_study_reports_simulated_seconds_and_warns(
     rows = [line.split(",") for line in (tmp_path / "results.csv").read_text().splitlines()]
     seconds = rows[0].index("seconds")
     clock = rows[0].index("clock")
+    # Three synchronous rounds take 3 × 2.5 s. FedBuff needs 3K updates, which arrive at
+    # 1, 2, 2.5, 3, 4 and 5 s.
     assert [float(row[seconds]) for row in rows[1:]] == [7.5, 2.5, 5.0]
     assert {row[clock] for row in rows[1:]} == {"simulated"}
     assert "simulated seconds" in (tmp_path / "study.md").read_text()
@@ -164,4 +166,5 @@ def test_a_relative_target_follows_the_reference_run_of_each_seed() -> None:
 
     cells = Cells(StudyResults(study, runs), study.tables[0])  # type: ignore[arg-type]
 
+    # The targets are 0.5 − 0.15 and 0.9 − 0.15, which b reaches in rounds 1 and 3.
     assert cells.table["b",]["accuracy"].values.tolist() == [1, 3]

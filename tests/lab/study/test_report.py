@@ -72,6 +72,7 @@ def test_writes_a_table_for_a_page_a_paper_and_a_program(
 ) -> None:
     out, _ = complete
 
+    # `outcome` adds 0 and 0.01 for the two seeds, which gives 0.005 ± 0.005.
     assert (out / "table.md").read_text().splitlines() == [
         "| rule | d = 1 | d = 2 |",
         "| --- | ---: | ---: |",
@@ -130,7 +131,7 @@ def test_writes_a_page(complete: tuple[Path, StudyResults]) -> None:
     assert (out / "table.md").read_text() in page
     assert "Accuracy after 1 rounds: mean ± standard error over 2 seeds." in page
     assert "Failed runs:\n\n- mean, d = 2 (seed 0, 1): It diverged.\n" in page
-    assert "`comlad study rules.toml`: 8 runs;" in page
+    assert "`comlad study rules.toml`: 8 runs;" in page  # 4 variants × 2 seeds
     for figure in ("curves.png", "heatmap.png"):
         assert (out / figure).read_bytes().startswith(PNG)
         assert f"({figure})" in page
@@ -190,6 +191,7 @@ def test_shows_bytes_by_layer_of_device_processes(tmp_path: Path) -> None:
     report = Report(made_up(study, lambda rule, seed: stopped if rule == "median" else runs[seed]))
     report.write(tmp_path / "out")
 
+    # Each round has 50 payload, 100 message and 200 TCP bytes, divided among 10 devices.
     assert "| mean | up | 5.0 | 10.0 | 20.0 |" in report.page()
     assert "| median | up |" not in report.page()
     assert (tmp_path / "out" / "bytes.png").read_bytes().startswith(PNG)

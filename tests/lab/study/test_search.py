@@ -141,6 +141,7 @@ def test_starts_from_the_attacks_of_the_file_with_the_tuned_parameter(search: Se
         rate = job.tables["step"]["learning_rate"]
         return result(loss=[1, -factor / rate])
 
+    # Tuning chooses the rate 0.5, so the loss is 7 / 0.5 for both seeds.
     assert search(tables, outcome).each("loss")["searched"].tolist() == [14, 14]
 
 

@@ -39,6 +39,8 @@ def grid(directory: Path, keys: str = "") -> StudyResults:
     return made_up(study_of(directory, GRID + keys).tuning(), outcome)
 
 
+# For the steps 0.01, 0.1 and 1, the worst accuracies are 0.45, 0.5 and 0.2. The worst losses are
+# 0.55, 0.6 and 0.99, and the mean accuracies are 0.5, 0.55 and 0.595.
 @pytest.mark.parametrize(
     ("keys", "chosen"),
     [
@@ -89,6 +91,7 @@ def test_reports_the_grid(
     assert "| none | 1 (end of the grid) | 0.600 | 0.450 | **0.990** |" in report.page()
     assert "1 (end of the grid)" in capsys.readouterr().out
     rows = list(csv.DictReader((tmp_path / "tuning.csv").read_text().splitlines()))
+    # There is one row per run: 2 threats × 3 steps × 2 seeds.
     assert (len(rows), rows[-1]["step"], rows[-1]["accuracy"]) == (12, "1", "0.2")
 
 

@@ -83,7 +83,7 @@ def test_lists_runs_that_are_not_comparable(
     assert caveat in page if caveat else "(seed 0)" not in page
 
 
-@pytest.mark.parametrize(("quorum", "warns"), [(6, False), (5, True)])
+@pytest.mark.parametrize(("quorum", "warns"), [(6, False), (5, True)])  # EXPERIMENT has 6 devices
 def test_warns_if_a_run_may_continue_without_a_device(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, quorum: int, warns: bool
 ) -> None:

@@ -91,7 +91,7 @@ def test_prints_the_warnings_of_one_run_per_variant(
     made_up(study_of(tmp_path, AXES), outcome).log_warnings()
 
     shared, mean, median, more = caplog.messages
-    assert shared == "8 of 8 runs, such as mean, d = 1, seed 0: shared"
+    assert shared == "8 of 8 runs, such as mean, d = 1, seed 0: shared"  # 4 variants × 2 seeds
     assert mean.endswith("mean rose by 0")
     assert median.endswith("median rose by 0")
     assert "2 more" in more
@@ -199,7 +199,7 @@ class TestRunner:
         out = tmp_path / "out"
         run_study(path, out, shard="1/3")
         first = sorted((out / "runs").iterdir())
-        assert 0 < len(first) < 8
+        assert 0 < len(first) < 8  # 4 variants × 2 seeds
         assert "shards" in capfd.readouterr().out
         times = [file.stat().st_mtime_ns for file in first]
 

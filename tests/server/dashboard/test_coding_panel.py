@@ -209,6 +209,7 @@ def test_follows_a_resumed_run(computed: Computed, tmp_path: Path) -> None:
 
     run_prepared(small("coding.tasks=rotating", "rounds=5"), tmp_path, settings)
 
+    # The panel shows the last of 3 and then 5 rounds, counted from 0.
     assert (before["round"], contents.view()["coding"]["round"]) == (2, 4)
     assert check_rounds(tmp_path, computed) == {"accepted"}
 
@@ -250,6 +251,7 @@ def test_records_two_numbers_per_device_and_only_in_measured_rounds(tmp_path: Pa
     run_simulated(small("rounds=35"), tmp_path)
 
     lines = [json.loads(line) for line in (tmp_path / "rounds.jsonl").read_text().splitlines()]
+    # The server measures the first 20 rounds, every tenth round, and the last round.
     assert [line["round"] for line in lines if "assignment" in line] == [*range(20), 29, 34]
     assert lines[0]["assignment"].keys() == {"tasks", "permutation"}
 

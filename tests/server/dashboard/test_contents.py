@@ -32,6 +32,7 @@ def test_shows_the_numbers_of_the_rounds(run: RunFiles) -> None:
     curve = RunContents(run.directory).view()["curve"]
 
     assert curve["rounds"] == [1, 2, 3]
+    # By default, round t has a loss of 1 / (t + 1), uploads 3 × 120 B and takes 0.1 s.
     assert curve["loss"] == [1.0, 0.5, None]
     assert curve["accuracy"] == [None, 0.5, None]
     assert curve["up_message_bytes"] == [360, 720, 1080]
@@ -44,6 +45,7 @@ def test_shows_site_metrics_at_the_round_of_their_model(run: RunFiles) -> None:
 
     curve = RunContents(run.directory).view()["site_curve"]
 
+    # Site metrics describe the model before their round. Each round uploads 3 × 120 B.
     assert curve["rounds"] == [1, 3]
     assert curve["up_message_bytes"] == [360, 1080]
     assert curve["site_dice"] == [0.5, 0.75]
@@ -69,7 +71,7 @@ def test_compares_devices_that_were_measured_in_different_rounds(run: RunFiles) 
     view = RunContents(run.directory).view()
     distances = view["replies"]["distance"]
 
-    assert distances[0] == pytest.approx(5.5)
+    assert distances[0] == pytest.approx(5.5)  # the mean of 10 and 1
     assert distances[1] < distances[2]
 
 
@@ -92,7 +94,7 @@ def test_keeps_the_ends_and_every_peak_of_each_metric(rounds: int) -> None:
     columns = curve.columns()
     shown = columns["rounds"]
 
-    assert min(rounds, 300) <= len(shown) <= 1000
+    assert min(rounds, 300) <= len(shown) <= 1000  # a curve keeps at most 1,000 rows
     assert (shown[0], shown[-1]) == (1, rounds)
     assert all(one < other for one, other in pairwise(map(float, filter(None, shown))))
     assert all(peak in shown or peak == 0 for peak in peaks.values())
@@ -162,4 +164,5 @@ def test_has_the_latest_warnings_of_a_live_server(run: RunFiles) -> None:
 
     warnings = RunContents(run.directory).view(status)["warnings"]
 
+    # The server keeps the last 10 of the 50 distinct warnings.
     assert warnings == [f"number {i}�" for i in range(40, 50)]

@@ -79,6 +79,8 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     rows = browser.texts("tbody tr")
     assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
     assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%"]
+    # In each of 3 rounds, each of 3 devices sends 120 B and receives 1,200 B.
+    # The last three totals are the missing, rejected and stray replies.
     assert browser.texts("#totals dd")[-5:] == ["1.08 kB", "10.8 kB", "1", "1", "2"]
     measured = cells(browser, "Device", "State", "Distance", "Reply time", "Sent", "Received")
     assert measured[1] == ["1", "✓ replied", "8.25", "500 ms", "360 B", "3.6 kB"]
@@ -147,6 +149,7 @@ def test_shows_the_table_of_devices_and_an_error_as_text(run: RunFiles, browser:
     browser.run("document.querySelector('[name=columns][value=measured]').click()")
     browser.wait("document.querySelector('td.distance:not([hidden])')")
 
+    # Device 1 counts in the fixture's 3 rounds, but not in the added round.
     assert (name, counted, version) == ("<b>Oslo", "3", "<img>")
     assert failure.startswith("exception in round 3\n</script><img")
     assert browser.run("document.querySelectorAll('img, b').length") == 0
@@ -187,7 +190,7 @@ def test_tells_bytes_of_shared_connections(run: RunFiles, browser: Browser) -> N
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert "1.4 kB received" in browser.texts("#table-note")[0]
+    assert "1.4 kB received" in browser.texts("#table-note")[0]  # 5,000 B − 3 devices × 1,200 B
 
 
 @pytest.mark.long
@@ -358,6 +361,7 @@ def test_shows_the_staleness_of_an_asynchronous_run(tmp_path: Path, browser: Bro
 
     browser.open(write_dashboard(run.directory).as_uri())
 
+    # In STALE_ROUNDS, device 1 counts in 2 of 3 rounds, with a staleness of 1 and then 2.
     assert cells(browser, "Share counted", "Staleness", "Mean staleness") == [
         ["100%", "0", "0.0"],
         ["66.7%", "2", "1.5"],
@@ -410,12 +414,13 @@ def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser
 
     assert browser.texts("#coding-title") == ["Gradient coding in round 3"]
     assert drawing_texts(browser, ".subset") == ["1", "2", "0"]
+    # Task t covers the columns t and (t + 1) mod 3. The rows are sorted by task.
     assert browser.run(MARKED_COLUMNS) == {"0": [0, 2], "1": [0, 1], "2": [1, 2]}
     assert drawing_texts(browser, ".id") == ["1", "2", "0"]  # no attacker is marked
     assert drawing_texts(browser, "text.influence") == ["75.0%", "–", "25.0%"]
     assert drawing_texts(browser, "text.sent") == ["120 B"] * 3
     assert drawing_texts(browser, ".unused .outcome") == ["missing"]
-    assert drawing_texts(browser, ".copies") == ["2", "1", "1"]
+    assert drawing_texts(browser, ".copies") == ["2", "1", "1"]  # device 2 does not count
     assert browser.texts("#picked-text")[0].startswith("Task 2: subsets 0, 1. It sent 120")
 
     browser.run("find('coding-byzantine').click()")
@@ -472,6 +477,8 @@ def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Brows
     browser.open(write_dashboard(run.directory).as_uri())
 
     warnings = browser.texts("#warnings li")
+    # 3 rounds × 3 devices have 9 × 1,100 B of payload, compared with 9 × 2 × 4 × 1,375 B in
+    # float32. With the setup, the saving is (99,000 + 9,900) / (9,900 + 9,900).
     assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "5.5×", "18.2% of float32"]
     assert browser.texts("#setup-key") == ["setup 9.9 kB"]
     assert warnings[0].startswith("</script><img")

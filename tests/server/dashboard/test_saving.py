@@ -35,6 +35,7 @@ def test_has_the_saving_of_a_study(settings: list[str], tmp_path: Path) -> None:
     traffic = RunContents(tmp_path).view()["traffic"]
 
     assert traffic["saving"] == pytest.approx(result.totals["two_way_saving"])
+    # One of the 5 devices is Byzantine, and it never replies if it crashes.
     assert traffic["replied"] == (0.8 if "attack.kind=crash" in settings else 1)
     assert traffic["setup"] is traffic["saving_with_setup"] is None
 
@@ -62,6 +63,7 @@ def test_adds_the_setup_bytes_to_both_sides(tmp_path: Path) -> None:
 
     assert traffic["setup"] == setup > 0
     assert traffic["overhead"] == tcp - payload
+    # In float32, 3 rounds × 5 devices × 2 directions × 6 parameters take 720 bytes.
     assert traffic["saving_with_setup"] == (720 + setup) / (payload + setup)
 
 
@@ -70,6 +72,7 @@ def test_counts_the_members_of_each_round(tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text('{"parameters": 10, "warnings": []}')
     run.add({}, {"participants": [0, 2]})
 
+    # Each participant receives and sends 10 float32 values, or 80 bytes in total.
     assert RunContents(tmp_path).view()["traffic"]["float32"] == (3 + 2) * 80
 
 

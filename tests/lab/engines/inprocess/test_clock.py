@@ -53,12 +53,14 @@ def times(found: list[RoundRecord]) -> list[float | None]:
 
 def wire_bytes(record: RoundRecord, way: str) -> int:
     """The size of the IP packets of the last device's message."""
+    # gRPC's message prefix has 5 bytes, and the HTTP/2 frame header has 9.
     return packet_bytes(record.device_bytes[way]["message"][-1] + 14)
 
 
 def test_adds_the_download_the_computation_the_upload_and_a_round_trip() -> None:
     first, *_ = run('network={downlink="80kbit", uplink="8kbit", rtt_ms=300, compute_s=2}')
 
+    # 80 kbit/s is 10,000 B/s, and 8 kbit/s is 1,000 B/s.
     expected = wire_bytes(first, "down") / 10_000 + 2 + wire_bytes(first, "up") / 1000 + 0.3
     assert first.simulated_seconds == pytest.approx(expected)
 
@@ -75,12 +77,13 @@ def test_an_empty_table_takes_no_time_and_leaves_the_model_unchanged() -> None:
 def test_scales_computation_with_the_load_and_the_local_steps() -> None:
     found = run("network.compute_s=0.5", "coding.load=3", "local.steps=4", "rounds=1")
 
-    assert times(found) == [6.0]
+    assert times(found) == [6.0]  # 0.5 s × 3 subsets × 4 steps
 
 
 def test_shares_the_servers_link_equally() -> None:
     first, *_ = run('network.server={egress="80kbit", ingress="160kbit"}')
 
+    # The 5 devices share 10,000 B/s for downloads and 20,000 B/s for uploads.
     expected = 5 * wire_bytes(first, "down") / 10_000 + 5 * wire_bytes(first, "up") / 20_000
     assert first.simulated_seconds == pytest.approx(expected, rel=1e-2)
 
@@ -88,6 +91,7 @@ def test_shares_the_servers_link_equally() -> None:
 def test_a_finished_upload_leaves_its_share_to_the_others() -> None:
     first, *_ = run('network={server={ingress="8kbit"}, compute_s=[0, 1, 2, 3, 100]}')
 
+    # The last device starts its upload at 100 s, and has the full 1,000 B/s to itself.
     assert first.simulated_seconds == pytest.approx(100 + wire_bytes(first, "up") / 1000)
 
 
@@ -119,6 +123,7 @@ def test_follows_a_trace(tmp_path: Path) -> None:
 
     first, *_ = run(*settings)
 
+    # The trace delivers one packet of 1,500 bytes every 0.5 s.
     packets = -(-wire_bytes(first, "up") // 1500)
     longest_wait_s = max(link.up.departure(0, 1) for link in network.links(5, seed=7))
     expected_s = longest_wait_s + 0.5 * (packets - 1)
@@ -149,6 +154,7 @@ def test_waits_for_progress_but_only_60_seconds_for_a_silent_device() -> None:
 
     assert (slow[0].simulated_seconds or 0) > 60
     assert not slow[0].participation.missing
+    # Computation extends the 60 s by at most ten times the median reply time of 1 s.
     assert (times(silent), times(stuck)) == ([60], [70])
     assert [sorted(each[0].participation.missing) for each in (silent, stuck)] == [[0], [4]]
 
@@ -178,6 +184,7 @@ def test_does_not_wait_for_an_absent_device_and_loses_its_work() -> None:
 
     found = run("network.compute_s=1", group, "rounds=5")
 
+    # Device 0 returns at 3.5 s, during the fourth round, and then computes for 1 s.
     assert times(found) == [1, 2, 3, 4.5, 5.5]
     assert [record.participation.missing for record in found] == [set(), {0}, {0}, set(), set()]
 
@@ -185,16 +192,20 @@ def test_does_not_wait_for_an_absent_device_and_loses_its_work() -> None:
 def test_waits_while_all_devices_are_absent() -> None:
     found = run("network={compute_s=1, absences=[{from_s=1.5, for_s=1000}]}")
 
+    # The devices return at 1001.5 s, and restart the second round's computation.
     assert times(found) == [1, 1002.5, 1003.5, 1004.5]
 
 
 def test_a_straggler_counts_in_the_round_in_which_it_arrives() -> None:
     found = run("network.compute_s=[1, 1, 1, 1, 3]", "devices.max_staleness=5")
 
+    # Only rounds 0 and 3 are sent to the straggler. They wait for 1.5 times the median reply
+    # time of 1 s. Its first reply arrives at 3 s, during round 2.
     assert times(found) == [1.5, 2.5, 3.5, 5]
     assert [record.participation.arrived.get(4) for record in found] == [None, None, 0, None]
 
 
+# The last moment to reply is the end of the grace period: 1.5 times the median reply time of 1 s.
 @pytest.mark.parametrize(
     ("attackers", "expected"), [("first", 1.0), ("honest", 1.2), ("last", 1.5)]
 )

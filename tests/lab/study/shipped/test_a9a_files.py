@@ -28,5 +28,5 @@ def test_loads_with_its_narrower_test_file() -> None:
 
     for part in (data.train, data.held_out):
         count, width = part["features"].shape
-        assert width == 123
+        assert width == 123  # a9a has 123 features, but its test file has only 122
         assert f"| {count:,} | {part['labels'].sum():,} |" in README

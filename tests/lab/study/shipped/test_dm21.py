@@ -34,7 +34,7 @@ def step_limit(eta: float) -> float:
 def test_averages_the_last_rounds() -> None:
     run = result(gradient_norm=[2.0, *([1.0] * 60), *([0.5] * 40)])
 
-    assert final_gradient(run) == pytest.approx(0.25)
+    assert final_gradient(run) == pytest.approx(0.25)  # the squared norm in the last 40% of rounds
 
 
 @pytest.mark.parametrize("factor", [0.9, 0.5])
@@ -91,6 +91,7 @@ def test_the_step_sizes_lie_where_their_labels_say() -> None:
         assert f"{multiple:.1f} × limit" in str(variant)
 
 
+# The claims compare squared norms: they require 1 / single² < 0.8 and halved² < 1.15.
 @pytest.mark.parametrize(
     ("single", "halved", "expected"),
     [(1.4, 1.0, [True, True]), (1.05, 1.0, [False, True]), (1.4, 1.2, [True, False])],
@@ -113,6 +114,7 @@ def test_small_batches_suffice_thanks_to_momentum(noisy: str, expected: list[boo
     assert verdicts("dm21-batches", outcome) == expected
 
 
+# A quarter of η must leave less than 0.4 of the error. These exponents leave 0.25 and 0.5.
 @pytest.mark.parametrize(("exponent", "holds"), [(1.0, True), (0.5, False)])
 def test_the_estimation_error_must_fall_with_eta(exponent: float, holds: bool) -> None:
     def outcome(method: str, momentum: str, seed: int) -> RunResult:
@@ -121,6 +123,7 @@ def test_the_estimation_error_must_fall_with_eta(exponent: float, holds: bool) -
     assert verdicts("dm21-variance", outcome) == [holds, True, True]
 
 
+# The loss must fall below 1e-3 of its initial value: 0.8¹⁰⁰ ≈ 2e-10, but 0.99¹⁰⁰ ≈ 0.37.
 @pytest.mark.parametrize(("fall", "holds"), [(0.8, True), (0.99, False)])
 def test_linear_convergence_needs_a_falling_line(fall: float, holds: bool) -> None:
     found = verdicts("dm21-linear", lambda *_: result(loss=[fall**t for t in range(101)]))
@@ -148,9 +151,10 @@ def test_the_report_states_the_optimum_and_the_curvature_of_a9a() -> None:
     probabilities = expit(features @ optimum)
     slopes = probabilities * (1 - probabilities)
     hessian = features.T @ (slopes[:, np.newaxis] * features) / len(features)
-    curvature = np.linalg.eigvalsh(hessian)[-1] + 5.6e-4
+    curvature = np.linalg.eigvalsh(hessian)[-1] + 5.6e-4  # the experiment's regularization
 
     text = " ".join(study.text.split())
+    # Of the 16,281 test samples of a9a, 3,846 are positive.
     assert f"{1 - 3846 / 16281:.3f} for the majority class" in text
     assert f"{objective.evaluate(optimum)['accuracy']:.3f} at the optimum" in text
     assert f"at the optimum is {curvature:.3f}" in text

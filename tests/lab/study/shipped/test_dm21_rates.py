@@ -89,6 +89,7 @@ def test_agrees_with_sampled_runs_after_a_first_batch(method: str) -> None:
     assert abs(found - squares.mean()) < 4 * squares.std() / np.sqrt(runs)
 
 
+# The formula is from `_DERIVATION` in dm21_rates.py, where k = √7 − 2 is the optimum.
 @pytest.mark.parametrize("k", [0.2, np.sqrt(7) - 2, 3.0])
 def test_confirms_the_derived_error_of_variance_reduction(k: float) -> None:
     eta = 1e-3

@@ -106,6 +106,8 @@ def test_judges_each_reading_of_the_trimming_separately() -> None:
     ]
 
 
+# At σ_H = 0, LAD leads by 10, or 1% of the initial loss. At σ_H = 0.1, the claims require a lead
+# above 10 but below 1.5% of the initial loss.
 @pytest.mark.parametrize(
     ("initial", "lead", "expected"),
     [(6000, 70, []), (6000, 5, ["LAD's advantage is larger"]), (1000, 70, ["Relative to"])],
@@ -155,6 +157,7 @@ def reductions_of(directory: Path, **curves: Sequence[float]) -> Reductions:
     return Reductions(made_up(study, lambda name, _: result(loss=curves[name])))
 
 
+# The loss of b falls by 4, so the share is (8 − loss) / 4.
 @pytest.mark.parametrize(("loss", "share"), [(4.0, 1.0), (6.0, 0.5), (9.0, -0.25), (2.0, 1.5)])
 def test_compares_loss_reductions(tmp_path: Path, loss: float, share: float) -> None:
     reductions = reductions_of(tmp_path, a=[8, 1, loss], b=[8, 3, 4])

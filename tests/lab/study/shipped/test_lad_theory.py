@@ -102,6 +102,7 @@ class TestTheorem1:
     def test_does_not_apply_in_fig_3(self, load: int) -> None:
         assert not paper(load, 0.5).applies
 
+    # The theorem requires N²κκ2 < 1. The left side is 1.06 at d = 3 and 0.78 at d = 4.
     @pytest.mark.parametrize(("load", "applies"), [(3, False), (4, True), (100, True)])
     def test_applies_from_a_load_of_4(self, load: int, applies: bool) -> None:
         assert paper(load).applies is applies
@@ -115,6 +116,7 @@ class TestTheorem1:
 
 
 class TestSimplifiedError:
+    # Equation (35) with the paper's setting: √(1.5 × (100 − d) × 100 / (d × 65 × 35)).
     @pytest.mark.parametrize(
         ("load", "error"), [(1, 2.5549), (2, 1.7974), (3, 1.4601), (5, 1.1193), (20, 0.5136)]
     )
@@ -122,6 +124,7 @@ class TestSimplifiedError:
         assert paper(load).simplified_error() == pytest.approx(error, abs=5e-5)
 
     def test_is_below_the_baseline_from_the_threshold_on(self) -> None:
+        # The threshold is N² / (κH(N − H) + N) = 10,000 / 3,512.5. The baseline is β²κ.
         assert paper().smallest_useful_load() == pytest.approx(2.847, abs=5e-4)
         assert paper(2).simplified_error() > paper().baseline_error() == 1.5
         assert paper(3).simplified_error() < 1.5
@@ -166,5 +169,6 @@ class TestReports:
     def test_say_where_the_theorem_applies(self, figures: dict[str, Calculation]) -> None:
         assert [row["delta"] for row in figures["delta"].rows if row["theorem_applies"]] == [0]
         assert not any(row["theorem_applies"] for row in figures["load"].rows)
+        # δ = 0.00312 solves κκ2 = 1/N² at d = 5.
         assert "for δ below 0.00312" in figures["delta"].page()
         assert "0 of the 100 points" in figures["load"].page()
