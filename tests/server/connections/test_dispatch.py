@@ -12,7 +12,7 @@ from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
 from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections._stream import Stream
-from comlad_server.coordinator import SILENCE_S, events
+from comlad_server.coordinator import events
 from comlad_server.messages import Broadcast
 from comlad_server.session import OpenRound, Session
 
@@ -133,7 +133,9 @@ class TestProgress:
         server = Server()
         server.reply(1, 2, 3, 4)
 
-        assert server.waits_for(0, 1000, rate=1_000_000) < 1.2 * SILENCE_S
+        # Counting starts with the first measurement, at 1 s. Twice the model and the reply are
+        # 3.2 MB, which arrive within 11 s. The device may then be silent for 60 s.
+        assert server.waits_for(0, 1000, rate=300_000) == 1 + 11 + 60
 
     def test_refuses_a_flood_of_working_messages(self) -> None:
         server = Server()

@@ -1,4 +1,4 @@
-"""The server stays until Finished has reached a device that is connected, but far behind."""
+"""The end of a run: progress of the final download, and delivery of Finished to a slow device."""
 
 import asyncio
 import socket
@@ -7,9 +7,12 @@ from contextlib import suppress
 from typing import Any
 from unittest.mock import MagicMock
 
+import numpy as np
 import pytest
 from support.cluster import PATIENCE_S
+from support.samples import small
 
+from comlad.rounds.stages import TrainedModel
 from comlad_server.connections import ending
 from comlad_server.connections._stream import Stream
 
@@ -45,3 +48,19 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
         asyncio.run(finish(own, peer))
 
     assert [(each["event"], each["devices"]) for each in events] == [("staying", [3])]
+
+
+@pytest.mark.parametrize(("best_round", "model_count"), [(3, 1), (2, 2)])
+def test_counts_up_to_twice_the_models_as_progress(best_round: int, model_count: int) -> None:
+    prepared = small(problem={"kind": "quadratic", "dimension": 10_000})
+    model = np.random.default_rng(0).normal(size=10_000)
+    final = TrainedModel(rounds=3, model=model, buffers=np.empty(0))
+    best = final._replace(rounds=best_round)
+    sender = ending.FinalModelSender(prepared.coordinator())
+    sender.publish(prepared, final, best, last_accepted=None)
+    stream = MagicMock(devices=(0,), wants_model=True, message_bytes=0, transferred=lambda: 0)
+
+    transfer = sender.measure_progress([stream]).transfers[(0,)]
+
+    # A model has 10,000 values of 8 bytes. The tolerance covers its header.
+    assert transfer.max_bytes == pytest.approx(2 * model_count * 80_000, rel=0.01)

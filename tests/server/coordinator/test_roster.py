@@ -258,3 +258,20 @@ class TestSuspension:
         assert driver.coordinator.awaited == {0, 1}
         assert driver.actions(events.Send) == [events.Send([(0, 1, 2)])]
         assert driver.proceeds_at(5) == math.inf
+
+    @pytest.mark.parametrize(("quorum", "decision"), [(3, events.MayClose), (4, events.Stop)])
+    def test_costs_the_round_if_it_ends_after_the_process_has_replied(
+        self, quorum: int, decision: type
+    ) -> None:
+        driver = Driver(4, tolerate=1, quorum=quorum, connected=[0, 1])
+        driver.handle(events.Ready([(2, 3)]))
+        driver.handle(events.Suspended(3))
+        driver.open().reply(0, 1)
+        driver.handle(events.Accepted([2]))
+        driver.handle(events.Replied([(2, 3)]))
+
+        driver.handle(events.Reinstated(3))
+
+        assert isinstance(driver.wait(), decision)
+        assert len(driver.actions(events.Send)) == 1
+        assert driver.cohort.missing == {3}

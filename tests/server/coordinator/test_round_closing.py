@@ -248,6 +248,15 @@ class TestAlwaysAwait:
         assert driver.proceeds_at() == 5
         assert "always_await" in driver.too_few().reason
 
+    def test_applies_only_while_the_device_is_not_suspended(self) -> None:
+        driver = Driver(tolerate=1, always_await=[0])
+
+        driver.handle(events.Suspended(0))
+        assert driver.play([900, 1, 1, 1, 1]) == 1
+
+        driver.handle(events.Reinstated(0))
+        assert driver.play([900, 1, 1, 1, 1]) == 900
+
     def test_accepts_that_the_device_declines(self) -> None:
         driver = waiting_for_device_0(always_await=[0])
 
@@ -530,6 +539,47 @@ class TestNeededSlowDevice:
         assert driver.proceeds_at() == 780
         assert driver.tally().devices == (0, 1, 2)
 
+    def test_is_awaited_while_it_computes_an_earlier_round(self) -> None:
+        driver = self.opened()
+        driver.reply(3)
+        driver.wait()
+        driver.close()
+        driver.open().reply(0, 1)
+
+        for _ in range(2):  # the closed round, and then the open round
+            assert computes_undisturbed(driver, 2, 780)
+            driver.reply(2)
+
+        assert driver.tally().devices == (0, 1, 2)
+
+    # The default deadline is 60 s, because the median reply time is 0.
+    @pytest.mark.parametrize(
+        ("keys", "decision", "seconds"),
+        [
+            ({"too_few": "skip"}, events.MayClose, 60),
+            ({"too_few": "stop"}, events.Stop, 60),
+            ({"per_round": 4, "deadline_s": 25.0}, events.MayClose, 25),
+            ({"per_round": 4, "repeats": 3}, events.MayClose, 60 + 3 * 60),
+            ({"repeats": 0}, events.Stop, 60),
+            # The deadline and its repeat end just before the first report of work, at 10 s.
+            ({"repeats": 1, "deadline_s": 4.9}, events.Stop, 9.8),
+        ],
+    )
+    def test_is_given_up_if_a_setting_limits_the_wait(
+        self, keys: dict[str, Any], decision: type, seconds: float
+    ) -> None:
+        driver = self.opened(**keys)
+
+        assert not computes_undisturbed(driver, 2, 780)
+        assert driver.times(decision) == [seconds]
+        driver.too_few()
+
+    @pytest.mark.parametrize(
+        "keys", [{"per_round": 4, "too_few": "wait"}, {"repeats": 1, "deadline_s": 10.1}]
+    )
+    def test_is_awaited_if_the_limit_does_not_apply(self, keys: dict[str, Any]) -> None:
+        assert computes_undisturbed(self.opened(**keys), 2, 780)
+
     def test_is_not_awaited_if_its_update_could_not_save_the_round(self) -> None:
         driver = Driver(4, tolerate=1).open()
         driver.reply(0)
@@ -559,6 +609,35 @@ class TestNeededSlowDevice:
 
         assert not computes_undisturbed(driver, 2, 100)
         driver.too_few()
+
+
+class TestSilentAttackers:
+    """N = 9 and f = 2. Devices 7 and 8 are connected, but never reply."""
+
+    # The reserve is N − 3f − 1 = 2. Beyond it, ten repeats of 60 s follow the deadline of 60 s.
+    @pytest.mark.parametrize(
+        ("declined", "closes_at", "has_step"), [(2, 60, True), (3, 660, False)]
+    )
+    def test_cause_a_skip_only_if_declining_scripts_exceed_the_reserve(
+        self, declined: int, closes_at: float, has_step: bool
+    ) -> None:
+        driver = Driver(9, tolerate=2).open()
+
+        driver.decline(*range(declined))
+        driver.reply(*range(declined, 7))
+
+        assert driver.proceeds_at() == closes_at
+        assert isinstance(driver.close(), Tally) == has_step
+
+    @pytest.mark.parametrize(("quorum", "decision"), [(7, events.MayClose), (8, events.Stop)])
+    def test_stop_the_run_only_with_a_quorum_above_n_minus_f(
+        self, quorum: int, decision: type
+    ) -> None:
+        driver = Driver(9, tolerate=2, quorum=quorum).open()
+
+        driver.reply(*range(7))
+
+        assert isinstance(driver.wait(), decision)
 
 
 def test_attackers_cannot_train_alone_while_the_honest_host_is_offline() -> None:

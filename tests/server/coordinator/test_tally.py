@@ -234,6 +234,14 @@ class TestCachedUpdates:
         assert driver.proceeds_at() == 0
         assert "increase [devices] per_round" in driver.too_few().reason
 
+    @pytest.mark.parametrize(("updates", "is_skipped"), [(4, True), (5, False)])
+    def test_must_exceed_2f_with_client_sampling(self, updates: int, is_skipped: bool) -> None:
+        driver = self.opened(cached=range(updates), per_round=3, connected=range(3))
+        driver.reply(0, 1, 2)
+
+        assert driver.proceeds_at() == 0
+        assert isinstance(driver.close(), TooFew) == is_skipped
+
     def test_are_dropped_after_a_rejected_reply(self) -> None:
         driver = self.opened(cached=range(7))
         driver.reply(0, 1, 2)
