@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from support.cluster import PATIENCE_S
 from support.samples import small
+from support.simulated_clock import simulate
 
 from comlad.rounds.stages import TrainedModel
 from comlad_server.connections import ending
@@ -64,3 +65,19 @@ def test_counts_up_to_twice_the_models_as_progress(best_round: int, model_count:
 
     # A model has 10,000 values of 8 bytes. The tolerance covers its header.
     assert transfer.max_bytes == pytest.approx(2 * model_count * 80_000, rel=0.01)
+
+
+# Finished gets 5 s to arrive, and the server then stays for up to 60 s.
+@pytest.mark.parametrize(("reads_at", "exits_at"), [(64, 64), (66, 65)])
+def test_limits_the_wait_for_a_device_that_does_not_read(reads_at: float, exits_at: float) -> None:
+    async def deliver(_: bytes) -> None:
+        await asyncio.sleep(reads_at)
+
+    async def finish() -> None:
+        stream = MagicMock(devices=(0,), tcp=None, flush_and_end=deliver)
+        unnotified = ending.UnnotifiedDevices(observe=MagicMock())
+        unnotified.expect([], b"the end")
+        await unnotified.notify_and_wait([stream])
+        await unnotified.wait(60)
+
+    assert simulate(finish()) == pytest.approx(exits_at, abs=0.01)

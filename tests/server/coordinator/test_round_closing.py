@@ -575,7 +575,7 @@ class TestNeededSlowDevice:
         driver.too_few()
 
     @pytest.mark.parametrize(
-        "keys", [{"per_round": 4, "too_few": "wait"}, {"repeats": 1, "deadline_s": 10.1}]
+        "keys", [{"per_round": 4, "too_few": "wait"}, {"repeats": 1, "deadline_s": 5.1}]
     )
     def test_is_awaited_if_the_limit_does_not_apply(self, keys: dict[str, Any]) -> None:
         assert computes_undisturbed(self.opened(**keys), 2, 780)
