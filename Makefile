@@ -90,7 +90,7 @@ test: $(VENV)/.dev
 	  quick-common quick-lab quick-others
 	@echo "All parts passed. CONTRIBUTING.md lists the slower tests, which were not run."
 
-quick-%:
+quick-common quick-lab: quick-%:
 	@echo "$(QUICK_$*)"; $(QUICK_PYTEST) $(QUICK_$*)
 
 quick-others:

@@ -26,7 +26,6 @@ from comlad_server.setup import PreparedRun, prepare
 Table = dict[str, Any]
 
 DEVICES = 7
-ROUNDS = 4  # a recursion reads only the previous round, and only the first round is special
 NNM = {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}
 BUCKETING = {"kind": "median", "before": [{"kind": "bucketing"}]}
 # The attacks with comlad's default parameters, as functions of the own and the honest vectors.
@@ -40,6 +39,7 @@ ATTACKS: dict[str, Callable[[Floats, Floats], Floats]] = {
 class Case:
     """The settings that both methods have."""
 
+    rounds: int = 8
     dimension: int = 50
     keep: int = 20
     byzantine: tuple[int, ...] = (1, 4)
@@ -53,7 +53,7 @@ class Case:
         """The experiment for an engine."""
         tables = {
             "seed": self.seed,
-            "rounds": ROUNDS,
+            "rounds": self.rounds,
             "devices": {"count": DEVICES, "byzantine": list(self.byzantine)},
             "problem": {"kind": "least-squares", "samples": 45, "dimension": self.dimension},
             "aggregator": self.aggregator,
@@ -79,7 +79,9 @@ class Case:
             "aggregate": aggregate,
             "attack": ATTACKS[self.attack],
             "byzantine": self.byzantine,
-            "learning_rates": [self.learning_rate / (1 + self.decay * t) for t in range(ROUNDS)],
+            "learning_rates": [
+                self.learning_rate / (1 + self.decay * t) for t in range(self.rounds)
+            ],
             "seed": self.seed,
         }
 
@@ -202,8 +204,9 @@ def assert_same_bits(model: Floats, expected: Floats) -> None:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_inprocess_engine_equals_the_reference(name: str) -> None:
-    case = CASES[name]
+@pytest.mark.parametrize("rounds", [4, pytest.param(8, marks=pytest.mark.long)])
+def test_inprocess_engine_equals_the_reference(name: str, rounds: int) -> None:
+    case = replace(CASES[name], rounds=rounds)
 
     assert_same_bits(inprocess_model(case), case.reference_model())
 

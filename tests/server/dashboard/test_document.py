@@ -89,7 +89,6 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     assert browser.run("figures[0].tables") == [[[1, 2, 3], [0.75, 0.5, 0.125]]]
 
 
-@pytest.mark.long
 def test_names_devices_whose_rounding_differs(run: RunFiles, browser: Browser) -> None:
     run.add({"mismatched_builds": {"0": "MKL", "1": "<b>ARM", "2": "MKL"}})
 
