@@ -40,8 +40,8 @@ CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
     faults filter_attacks five_hosts hostile_peers identity multi_host operations parity plugin \
     quorum resume revocation)
 # The exceptions, whose long tests need a second environment or a Slurm cluster.
-NOT_CENTRAL := tests/common/rounds/privacy/test_mechanism.py tests/server/audit/test_verifier.py \
-  tests/deploy/test_distribution.py tests/deploy/test_installation.py tests/deploy/test_slurm.py
+NOT_CENTRAL := tests/server/audit/test_verifier.py tests/deploy/test_distribution.py \
+  tests/deploy/test_installation.py tests/deploy/test_slurm.py
 TEST_FILES = $(sort $(shell find tests -name 'test_*.py'))
 OTHER_FILES = $(filter-out $(addsuffix %,$(CENTRAL)),$(TEST_FILES)) $(NOT_CENTRAL)
 

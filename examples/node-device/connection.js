@@ -8,7 +8,7 @@ const { setTimeout: sleep } = require('node:timers/promises');
 const grpc = require('@grpc/grpc-js');
 const { loadSync } = require('@grpc/proto-loader');
 
-const PROTOCOL = 5;
+const PROTOCOL = 6;
 // The name in the server's certificate, regardless of the server's address.
 const SERVER_NAME = 'comlad-server';
 const CHUNK_BYTES = 2 ** 20;

@@ -27,7 +27,6 @@ function checkWelcome(welcome) {
     'a local optimizer': !welcome.local_steps?.optimizer,
     overlap: !welcome.overlap,
     audits: !welcome.audited,
-    'differential privacy': !welcome.privacy,
   });
 }
 

@@ -175,16 +175,14 @@ def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None
         ),
         ({"compressor": MASKED | {"index": "common", "parts": 2}}, "compression in parts"),
         ({"audit": {}}, "audits"),
-        ({"privacy": {"epsilon": 8}, "coding": {"load": 1}}, "differential privacy"),
     ],
 )
 def test_refuses_features_that_change_the_update(
     program: Path, tmp_path: Path, tables: dict[str, Any], reason: str
 ) -> None:
     experiment = RUN | {"problem": {"kind": "softmax-regression"}, "step": {"learning_rate": 0.5}}
-    options = ["--simulate-privacy"] if "privacy" in tables else []
 
-    with serving(experiment | tables, tmp_path, *options) as server:
+    with serving(experiment | tables, tmp_path) as server:
         done = run_honestly(program, server.address)
 
     assert done.returncode == 1

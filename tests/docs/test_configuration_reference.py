@@ -141,7 +141,6 @@ def test_accepts_any_keys_of_a_custom_class() -> None:
         'preset = "fedavg"\ncompressor.kep = 3',
         "local.optimizer = { lr = 0.1 }",
         'local.optimizer = { kind = "adamw" }',
-        "privacy.delta = 1e-5",
         "network.uplink = 10",
         'network.profile = "5g"',
         "network.groups.ships.loss = 0.1",

@@ -150,12 +150,11 @@ def test_start_from_continues_with_the_saved_buffers() -> None:
         prepared('start_from="first"')
 
 
-@pytest.mark.parametrize("table", ["audit={}", "privacy={epsilon=8, delta=1e-5, clip=1}"])
-def test_audits_and_privacy_need_group_norm(table: str) -> None:
+def test_audits_need_group_norm() -> None:
     with pytest.raises(ConfigError, match=r"BatchNorm statistics .* use GroupNorm"):
-        prepared(table)
+        prepared("audit={}")
 
-    assert run_simulated(prepared(table, model="group_norm"), Path("out"))["rounds"] >= ROUNDS
+    assert run_simulated(prepared("audit={}", model="group_norm"), Path("out"))["rounds"] >= ROUNDS
 
 
 def test_the_best_model_and_a_device_s_copy_include_the_buffers(tmp_path: Path) -> None:

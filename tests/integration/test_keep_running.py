@@ -1,6 +1,5 @@
 """The server's operator steers the sites: [script], resumed runs, and --keep-running."""
 
-import json
 import os
 import subprocess
 import sys
@@ -278,31 +277,3 @@ def test_a_device_takes_part_in_one_run_after_another() -> None:
         f"first-{first['run_id'][:8]}-2": 6,
         f"last-{last['run_id'][:8]}": 4,
     }
-
-
-@pytest.mark.long
-def test_the_privacy_budget_holds_across_runs() -> None:
-    rows = np.random.default_rng(0).normal(size=(50, 2))
-    np.savetxt("data.csv", np.c_[rows, rows[:, 0] > 0], "%g", ",", header="a,b,y", comments="")
-    problem = {"kind": "softmax-regression", "data": "devices", "label": "y"}
-    tables = {
-        "rounds": 2,
-        "devices": {"count": 1},
-        "problem": problem | {"columns": ["a", "b"], "classes": ["0", "1"], "standardize": False},
-        "step": {"learning_rate": 0.1},
-        "privacy": {"epsilon": 1.0, "delta": 1e-5, "clip": 1.0, "mode": "protected"},
-    }
-    options = ["--keep-running", "--data=data.csv", "--ledger=ledger.jsonl", "--max-epsilon=1.6"]
-
-    address = free_address()
-    with site(address, *DEVICE, *options) as device:
-        for directory in ("first", "second"):
-            with loopback_server(tables, Path(directory), listen=address) as server:
-                server.finish()
-        with loopback_server(tables, Path("third"), listen=address) as server:
-            wait_until(lambda: device_log().count("exceeds --max-epsilon") == 2, "two refusals")
-            assert server.stop()["accepted"] == 0
-        assert device.poll() is None
-
-    entries = [json.loads(line) for line in Path("ledger.jsonl").read_bytes().splitlines()]
-    assert [(entry["rounds"], entry["finished"]) for entry in entries] == [(2, True), (2, True)]

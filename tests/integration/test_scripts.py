@@ -603,7 +603,6 @@ def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.Monkey
     [
         ({"coding": {"kind": "draco-repetition", "load": 3}}, "coding"),
         ({"audit": {}}, "audit"),
-        ({"privacy": {"epsilon": 1.0}}, "privacy"),
         ({"local": {"steps": 2}}, "local"),
         ({"attack": {"kind": "label-flip"}}, "attack.kind"),
         ({"attack": {"kind": "straggler"}}, "attack.kind"),

@@ -185,7 +185,7 @@ def assert_can_be_resumed(case: Table, home: Path, whole: Summary, evaluated: li
         run(case, home, "other", on_round=interrupt)
     assert_same(whole, run(case, home, "other", resume=True), same_bytes=same_bytes)
 
-    depends_on_rounds = {"audit", "privacy"} & case.keys() or case["step"].get("cosine") is True
+    depends_on_rounds = "audit" in case or case["step"].get("cosine") is True
     if not depends_on_rounds and last < case["rounds"]:
         with suppress(RoundError):  # so few rounds may all be skipped
             run(case | {"rounds": last}, home, "other")

@@ -4,7 +4,6 @@ On Windows the programs run as they are. Elsewhere, sitecustomize.py removes tho
 every process that these tests start. The tests use nothing else that Windows lacks.
 """
 
-import json
 import os
 import subprocess
 import sys
@@ -177,26 +176,6 @@ def test_scripts_join_a_server_and_the_in_process_engine() -> None:
 
     assert_usual_model("grpc")
     assert_usual_model("inprocess")
-
-
-def test_a_ledger_is_locked_and_keeps_what_was_spent() -> None:
-    code = """
-from pathlib import Path
-from comlad.errors import ConfigError
-from comlad_device.privacy.ledger import Entry, Ledger
-
-ledger = Ledger(Path("ledger"), 8.0, 1e-5)
-ledger.join(Entry("a", "2030-01-01T00:00:00Z", 5.0, 1.0, 91), 3)
-ledger.spend()
-try:
-    Ledger(Path("ledger"), 8.0, 1e-5)
-except ConfigError as error:
-    print(error)
-ledger.close()
-assert Ledger(Path("ledger"), 8.0, 1e-5).epsilon == ledger.epsilon > 0
-"""
-    assert "is in use by a different process" in python("-c", code)
-    assert json.loads(Path("ledger").read_bytes())["rounds"] == 1
 
 
 @pytest.mark.long

@@ -47,7 +47,7 @@ def request(**event: Any) -> Any:
 
 def join(ids: list[int]) -> Any:
     """A TrainRequest with a Join."""
-    return request(join={"device_ids": ids, "protocol": 5})
+    return request(join={"device_ids": ids, "protocol": 6})
 
 
 def open_channel(address: str, keys: Path | None = None) -> grpc.Channel:

@@ -68,7 +68,6 @@ FEATURES = {
     "skipped-rounds": ["devices.quorum=9", 'devices.too_few="skip"'],
     "weights": ['problem.weights="samples"', "problem.sizes=[90,40,50,60,70,80,30,100,55]"],
     "audit": ["audit={per_round=3, closing=2}"],
-    "privacy": ["privacy={epsilon=8.0}"],
     "adam": ['step={kind="adam", learning_rate=0.05}'],
     "server-momentum": ["step={learning_rate=0.3, momentum=0.5}"],
     "compressed-downlink": ["downlink.bits=2"],

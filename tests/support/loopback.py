@@ -156,9 +156,7 @@ class LoopbackServer:
         data = self._prepared.device_source or None
         if keys is not None and group:
             keys = read_keys(keys, PeerIdentity.of_devices(group)).directory
-        options = ClientOptions(
-            self.address, group, keys=keys, code=code, data=data, simulates_privacy=True
-        )
+        options = ClientOptions(self.address, group, keys=keys, code=code, data=data)
         if self._prepared.held_out_by_device.keys() & {*group}:
             options = replace(options, reports=True, final=FinalModelRequest())
         _, byzantine = process_groups(experiment.devices, experiment.seed, per_process=1)

@@ -36,7 +36,7 @@ LABELS = {
 }
 OPTIONAL = (
     *("coding", "sampling", "local", "preset", "estimator", "compressor", "aggregator"),
-    *("downlink", "audit", "privacy", "evaluation", "start_from"),
+    *("downlink", "audit", "evaluation", "start_from"),
 )
 
 
@@ -286,7 +286,7 @@ def draw_method(dice: Dice, case: Table, rate: float, has_torch: bool) -> None:
 
 
 def draw_options(dice: Dice, case: Table) -> None:
-    """Add the downlink, audits or privacy, the evaluation, and a warm start."""
+    """Add the downlink, audits, the evaluation, and a warm start."""
     if dice.chance(0.25):
         case["downlink"] = {"bits": dice.one(1, 2, 4, 8, 16, 32), **dice.some(0.4, keep=[0.2])}
     elif dice.chance(0.25):
@@ -299,8 +299,6 @@ def draw_options(dice: Dice, case: Table) -> None:
             0.25, revoke=[False], closing=[0, 3], reassign=[False], alert=[3]
         )
         case["audit"] |= dice.some(0.2, rollback=[False], history_mb=[0, 0.005])
-    elif dice.chance(0.2):
-        case["privacy"] = {"epsilon": dice.one(4.0, 10.0), **dice.some(0.4, clip=[0.5, 5.0])}
     if dice.chance(0.3):
         case["evaluation"] = dice.some(0.5, every=[4], gradients=[True], distances=[1, 50])
     if dice.chance(0.15):

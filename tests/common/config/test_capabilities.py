@@ -20,7 +20,6 @@ from comlad.algorithms.compression import CompressorCapabilities
 from comlad.algorithms.estimators import EstimatorCapabilities
 from comlad.algorithms.optimizers import StepCapabilities
 from comlad.config import Capabilities, with_assignments
-from comlad.problems import ObjectiveCapabilities
 from comlad_lab.output.listing import REGISTRIES
 
 BUILTIN = tomllib.loads(Path(__file__).with_name("builtin_capabilities.toml").read_text("utf-8"))
@@ -128,14 +127,6 @@ def test_a_new_declaration_keeps_the_needs_that_it_does_not_mention() -> None:
 
     assert names(AttackCapabilities.of(adding())) == ["uses_honest_vectors", "uses_uplink"]
     assert names(AttackCapabilities.of(removing())) == []
-
-
-def test_a_subclass_of_a_private_objective_must_declare_its_clipping_again() -> None:
-    declaration = ObjectiveCapabilities(clips_each_record=True)
-    private = subclass_of(object, capabilities=declaration, clipped_gradients=override)
-
-    assert ObjectiveCapabilities.of(private()).clips_each_record
-    assert not ObjectiveCapabilities.of(subclass_of(private)()).clips_each_record
 
 
 def test_a_parameter_may_have_the_name_of_a_capability() -> None:

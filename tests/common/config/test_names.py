@@ -16,7 +16,6 @@ from comlad.experiment import read_experiment, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.experiment.network._table import _ServerKeys
 from comlad.rounds import Audit, Devices, Evaluation
-from comlad.rounds.privacy import Privacy
 from comlad.rounds.stages import Downlink, Local, Sampling
 from comlad_lab.output.listing import REGISTRIES
 
@@ -38,7 +37,7 @@ def all_keys() -> Iterator[str]:
     yield from ("rounds", "seed", "preset", "kind", "aggregator.before")
     tables: list[tuple[str, Any]] = [
         (each.__name__.lower(), each)
-        for each in (Audit, Devices, Downlink, Evaluation, Local, Network, Privacy, Sampling)
+        for each in (Audit, Devices, Downlink, Evaluation, Local, Network, Sampling)
     ]
     tables.append(("network.server", _ServerKeys))
     tables += [("local.optimizer", each) for each in Optimizer.__subclasses__()]

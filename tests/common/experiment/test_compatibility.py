@@ -9,7 +9,6 @@ from support.expected_errors import raises
 
 from comlad.algorithms.aggregation import AGGREGATORS, AggregatorCapabilities, Mean
 from comlad.algorithms.coding import CODINGS, Cyclic
-from comlad.algorithms.estimators import ESTIMATORS, Plain
 from comlad.config import with_assignments
 from comlad.experiment import CONFLICTS, read_experiment
 from comlad.experiment._compatibility import Conflict
@@ -22,23 +21,17 @@ BASE = {
     "step": {"learning_rate": 0.1},
 }
 _OPTIMIZER = 'local.optimizer={kind="sgd",learning_rate=0.1}'
-_PROTECTED = 'privacy={epsilon=1,mode="protected"}'
 _OWN_DATA = "problem.data=devices problem.shape=[4] problem.classes=2 problem.standardize=false"
 _SCRIPTS = 'problem={kind="external",initial="initial.safetensors"}'
 
 # For each feature, the assignments that switch it on.
 SETTINGS = {
     "[audit]": "audit={}",
-    "[privacy]": "privacy.epsilon=1",
-    '[privacy] mode = "protected"': _PROTECTED,
-    "[privacy] for the devices' own data": f"privacy.epsilon=1 {_OWN_DATA}",
     '[problem] data = "devices"': _OWN_DATA,
     "a GPU": 'problem={kind="torch",model="mlp",device="cuda"}',
     "[problem] all_cores": 'problem={kind="torch",model="mlp",all_cores=true}',
     '[problem] split_among = "honest"': "problem.split_among=honest",
     '[problem] weights = "samples"': "problem.weights=samples",
-    "a problem without per-sample gradient clipping": "problem.kind=quadratic",
-    "a variance-reduced or custom estimator": "estimator.kind=byz-vr-dm21",
     "[coding] with redundant or changing tasks": "coding.load=2",
     "DRACO": 'coding={kind="draco-repetition",load=3}',
     "a custom gradient code": "coding.kind=custom",
@@ -128,7 +121,7 @@ def triggering(row: Conflict) -> dict[str, Any]:
         settings = settings[:1]  # the others meet the requirement
     if row.kind != "required":
         settings += SETTINGS[row.b.name].split()
-        needs_own_data = _PROTECTED in settings or row.a.key == "devices.retired"
+        needs_own_data = row.a.key == "devices.retired"
         settings += _OWN_DATA.split() if needs_own_data else []
     return with_assignments(BASE, settings)
 
@@ -157,18 +150,6 @@ def test_refuses_the_pair_and_accepts_the_fix(row: Conflict) -> None:
         assert found, row.fix
         runner = found[1]
     check(tables, runner)
-
-
-@dataclass(frozen=True, slots=True)
-class Unreviewed(Plain):
-    pass
-
-
-def test_refuses_a_new_estimator_with_privacy(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(ESTIMATORS.builtin, "unreviewed", Unreviewed)
-
-    with raises("conflict", "estimator.kind"):
-        check(with_assignments(BASE, ["privacy.epsilon=1", "estimator.kind=unreviewed"]), None)
 
 
 @pytest.mark.parametrize(

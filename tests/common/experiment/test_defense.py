@@ -35,7 +35,6 @@ BASE: dict[str, Any] = {
 }
 ATTACKED = BASE | {"devices": {"count": 7, "byzantine": 1}, "attack": {"kind": "sign-flip"}}
 WEIGHTED = "problem.kind=softmax-regression problem.data=iris problem.weights=samples"
-PRIVATE = "problem.kind=softmax-regression problem.data=iris privacy.epsilon=1"
 DRACO = "coding.kind=draco-cyclic coding.load=3"
 FEDAVG = "preset=fedavg local.steps=2 local.learning_rate=0.01"
 
@@ -59,7 +58,6 @@ def all_warnings(experiment: Experiment) -> list[Notice]:
         "coding.load=3",
         "compressor.kind=random-sparsification compressor.keep=0.5",
         "estimator.kind=ef21 compressor.kind=top-k compressor.keep=0.5",
-        pytest.param(PRIVATE, marks=pytest.mark.long),
         WEIGHTED,
     ],
 )

@@ -40,7 +40,7 @@ def written(settings: str = "", **changes: Any) -> dict[str, Any]:
 
 
 class TestOneKeyChangesOneThing:
-    @pytest.mark.parametrize("settings", [SGD, "audit={}", "privacy.epsilon=1"])
+    @pytest.mark.parametrize("settings", [SGD, "audit={}"])
     @pytest.mark.parametrize("f", [0, 1])
     def test_leaves_the_other_tables_alone(self, settings: str, f: int) -> None:
         # The default aggregator depends on whether audits defend the run.

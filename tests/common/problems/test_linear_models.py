@@ -74,15 +74,3 @@ def test_gradient_of_an_empty_subset_is_zero() -> None:
     gradients = objective.gradients(np.ones(3), np.array([1, 0]))
 
     assert gradients.tolist() == [[0, 0, 0], [5, 5, 5]]
-
-
-def test_clips_replaced_samples_by_their_own_norms() -> None:
-    objective, model = random_samples(3)
-    subset = np.array([1])
-    row = OFFSETS[[1]]
-    clips = np.full(11, 1e-3)
-    objective.clipped_gradients(model, subset, clips)
-
-    changed = objective.with_samples(row, np.full((1, 3), 100.0), np.zeros(1))
-
-    assert np.linalg.norm(changed.clipped_gradients(model, subset, clips)) == pytest.approx(1e-3)

@@ -166,16 +166,6 @@ def test_names_parameters_without_a_gradient_once(caplog: pytest.LogCaptureFixtu
     assert caplog.text.count("trial batch: spare.weight, spare.bias;") == 1
 
 
-def test_privacy_refuses_a_loss_that_couples_samples() -> None:
-    def clipped(labels: Any, loss: str) -> Any:
-        run = prepared(labels, model="linear", loss=loss)
-        return run.objective.clipped_gradients(run.initial_model(), FIRST, np.ones(300))
-
-    assert clipped(AGES, "l1").any()
-    with raises("conflict", "loss"):
-        clipped(SURVIVAL, "cox")
-
-
 @pytest.mark.parametrize(
     ("labels", "keys", "code"),
     [

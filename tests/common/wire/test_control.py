@@ -35,7 +35,7 @@ def rejection_of(devices: list[int]) -> MessageError:
 
 
 class TestJoin:
-    @pytest.mark.parametrize(("version", "older"), [(2, "device"), (6, "server")])
+    @pytest.mark.parametrize(("version", "older"), [(5, "device"), (7, "server")])
     def test_must_have_the_version_of_the_server(self, version: int, older: str) -> None:
         request = pb.TrainRequest(join=pb.Join(device_ids=[0], protocol=version))
 

@@ -110,17 +110,6 @@ def test_names_devices_that_audits_have_caught(run: RunFiles, browser: Browser) 
     ]
 
 
-@pytest.mark.parametrize("mode", ["protected", "simulated"])
-def test_shows_the_promise_of_privacy(run: RunFiles, browser: Browser, mode: str) -> None:
-    run.configure(privacy={"epsilon": 8.0, "delta": 1e-5, "mode": mode})
-
-    browser.open(write_dashboard(run.directory).as_uri())
-
-    (text,) = browser.texts("#privacy")
-    assert re.search("ε = 8, δ = 0.00001 .* 4 rounds", text)
-    assert ("SIMULATED" in text) == (mode == "simulated")
-
-
 def test_text_from_outside_stays_text(tmp_path: Path, browser: Browser) -> None:
     run = RunFiles(tmp_path)
     run.configure(name=HOSTILE, attack={"kind": HOSTILE})

@@ -12,7 +12,6 @@ from support.expected_errors import raises
 
 from comlad.errors import ErrorCode
 from comlad.problems.datasets import SampleData, Samples, read_samples, read_test_samples
-from comlad.problems.datasets._table_files import read_private_table
 
 
 @pytest.mark.parametrize(
@@ -115,14 +114,6 @@ class TestParquet:
             read_samples(self.parquet)
 
         caught.match(f"row 3 .* column '{name}'")
-
-    def test_private_reader_marks_invalid_rows_as_empty(self) -> None:
-        self.write(x=[1, None, 3, 4, 5], y=[1, 2, np.inf, 4, 5], label=["a", "b", "a", None, "b"])
-
-        for path in (self.parquet, self.csv):
-            samples = read_private_table(path, "label")
-            assert samples.features.T.tolist() == [[1, 0, 3, 4, 5], [1, 2, 0, 4, 5]]
-            assert np.array(samples.is_empty).tolist() == [False, True, True, True, False]
 
     def test_refuses_a_table_without_rows(self) -> None:
         self.write(x=np.empty(0), label=np.empty(0))
