@@ -171,7 +171,7 @@ def _write_experiment(trial: Trial, directory: Path) -> dict[str, Any]:
     tables: dict[str, Any] = {
         "preset": trial.preset,
         "rounds": trial.rounds,
-        "problem": {"kind": "external", "initial": str(initial)},
+        "problem": {"kind": "script", "initial": str(initial)},
         "devices": {
             "count": trial.devices,
             "command": [sys.executable, script, trial.updates, str(trial.parameters)],

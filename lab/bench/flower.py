@@ -39,7 +39,7 @@ _ROUNDS = {
 }
 _EXPERIMENT = f"""
 devices = {{ count = {SITES}, deadline_s = 600 }}
-problem = {{ kind = "external", initial = "initial.safetensors" }}
+problem = {{ kind = "script", initial = "initial.safetensors" }}
 """
 Traffic = list[tuple[float, int]]  # the time of each relayed chunk, and its size
 

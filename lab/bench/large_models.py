@@ -198,7 +198,7 @@ def write_inputs(directory: Path, workload: Workload) -> None:
     (directory / "experiment.toml").write_text(
         f'rounds = {workload.rounds}\npreset = "{workload.preset}"\n'
         f"devices = {{ count = {workload.sites} }}\n"
-        'problem = { kind = "external", initial = "initial.safetensors" }\n'
+        'problem = { kind = "script", initial = "initial.safetensors" }\n'
     )
 
     tensor = np.full(workload.tensor_values, large_script.INITIAL_VALUE, "<f4")

@@ -51,7 +51,7 @@ def measure(checkout: Path, rounds: int, *, overlap: bool) -> float:
         "rounds": rounds,
         "preset": "fedavg",
         "devices": (devices | {"overlap": True}) if overlap else devices,
-        "problem": {"kind": "external", "initial": "initial.safetensors"},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
         "network": _LINK,
     }
     search_path = os.pathsep.join(str(checkout.resolve() / part) for part in _PACKAGE_DIRECTORIES)

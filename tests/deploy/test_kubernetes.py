@@ -495,7 +495,7 @@ def test_honest_devices_get_neither_the_validation_function_nor_its_samples(tmp_
     (file := tmp_path / "experiment.toml").write_text(
         'rounds = 1\npreset = "validated-fedavg"\n'
         'devices = { count = 3, command = ["python", "train.py"] }\n'
-        '[problem]\nkind = "external"\ninitial = "initial.safetensors"\n'
+        '[problem]\nkind = "script"\ninitial = "initial.safetensors"\n'
         'validation = "secret.py:loss"'
     )
     experiment = sized_experiment(file, None, None)
@@ -515,7 +515,7 @@ def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path
         (tmp_path / name).touch()
     (file := tmp_path / "experiment.toml").write_text(
         'rounds = 1\npreset = "fedavg"\nattack = { kind = "sign-flip" }\n'
-        'problem = { kind = "external", initial = "initial.safetensors" }\n'
+        'problem = { kind = "script", initial = "initial.safetensors" }\n'
         'aggregator = { kind = "mean" }\n'
         "devices = { count = 3, byzantine = 1 }"
     )

@@ -34,7 +34,7 @@ def test_scripts_do_not_inherit_the_variables_that_the_run_sets(
         monkeypatch.setenv(name, str(tmp_path))
     comlad.save_initial({"w": np.zeros(2)}, initial := tmp_path / "initial.safetensors")
     command = ["sh", "-c", "echo cache=$COMLAD_CACHE direct=$no_grpc_proxy; exit 1"]
-    problem = {"kind": "external", "initial": str(initial)}
+    problem = {"kind": "script", "initial": str(initial)}
     devices = {"count": 1, "command": command}
 
     failure_of({"preset": "fedavg", "devices": devices, "problem": problem}, tmp_path)

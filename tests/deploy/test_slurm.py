@@ -58,7 +58,7 @@ def test_a_device_continues_after_its_time_limit(tmp_path: Path) -> None:
         "rounds": 4,
         "preset": "fedavg",
         "devices": {"count": 1, "quorum": 1, "too_few": "wait"},
-        "problem": {"kind": "external", "initial": "initial.safetensors"},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
     }
     (tmp_path / "experiment.toml").write_text(tomli_w.dumps(experiment))
     (tmp_path / "train.py").write_text(TRAINING_SCRIPT)

@@ -59,7 +59,7 @@ class Example:
         problem = tables.get("problem", {})
         attack = tables.get("attack", {})
         code = "".join(file.read_text("utf-8") for file in path.parent.glob("*.py"))
-        has_script = problem.get("kind") == "external"
+        has_script = problem.get("kind") == "script"
         traits = {
             "study": "experiment" in tables,
             "experiment": "experiment" not in tables,

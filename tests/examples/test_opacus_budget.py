@@ -53,7 +53,7 @@ def test_counts_every_step_and_never_repeats_its_noise(
         "rounds": 5,
         "preset": "fedavg",
         "devices": {"count": 1, "command": [sys.executable, "-c", _PRIVATE], "max_skipped": 1},
-        "problem": {"kind": "external", "initial": str(initial)},
+        "problem": {"kind": "script", "initial": str(initial)},
     }
 
     comlad.run(tables, out="out", progress=False)

@@ -53,7 +53,7 @@ def with_scripts(rounds: int, **devices: Any) -> dict[str, Any]:
         "rounds": rounds,
         "preset": "fedavg",
         "devices": devices,
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
         "aggregator": {"kind": "trimmed-mean"},
     }
 

@@ -60,7 +60,7 @@ def with_scripts(*arguments: str, **tables: Any) -> dict[str, Any]:
         "name": "scores",
         "rounds": 5,
         "devices": {"count": 2, "command": ["python", scoring_script.__file__, *arguments]},
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
         "evaluation": {"minimize": "site_mse"},
         **tables,
     }

@@ -64,7 +64,7 @@ def scripts(*settings: str, habits: str = "") -> dict[str, Any]:
     command = [sys.executable, coded_script.__file__, *habits.split()]
     own = {
         "devices": {"count": COUNT, "command": command},
-        "problem": {"kind": "external", "initial": "initial.safetensors"},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
         "step": {"learning_rate": 1.0},
     }
     return with_assignments(SHARED | own, settings)

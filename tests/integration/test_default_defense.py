@@ -135,7 +135,7 @@ def test_comlad_kubernetes_names_it() -> None:
 def test_comlad_check_says_what_the_server_will_do(
     assignments: list[str], expected: str | None
 ) -> None:
-    FILE.write_text(tomli_w.dumps(TINY | {"problem": {"kind": "external"}}))
+    FILE.write_text(tomli_w.dumps(TINY | {"problem": {"kind": "script"}}))
 
     setup = read_setup(["train"], path=FILE, assignments=assignments, device=0, device_count=None)
 

@@ -65,7 +65,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def experiment(**devices: Any) -> dict[str, Any]:
-    problem = {"kind": "external", "initial": os.path.abspath("initial.safetensors")}
+    problem = {"kind": "script", "initial": os.path.abspath("initial.safetensors")}
     return {"name": "e", "rounds": 4, "preset": "fedavg", "devices": devices, "problem": problem}
 
 

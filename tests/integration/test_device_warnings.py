@@ -25,7 +25,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def experiment(seeds: str, **tables: Any) -> dict[str, Any]:
     command = ["python", sampling_script.__file__, *seeds.split()]
     devices = {"count": len(seeds.split()), "command": command, **tables.pop("devices", {})}
-    problem = {"kind": "external", "initial": str(Path("initial.safetensors").absolute())}
+    problem = {"kind": "script", "initial": str(Path("initial.safetensors").absolute())}
     defaults = {"name": "sampling", "rounds": 2, "preset": "fedavg", "problem": problem}
     return defaults | {"devices": devices, "aggregator": {"kind": "trimmed-mean"}} | tables
 

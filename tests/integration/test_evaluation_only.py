@@ -59,7 +59,7 @@ def scripts(*arguments: str, **settings: Any) -> dict[str, Any]:
         "rounds": 0,
         "preset": "fedavg",
         "devices": {"count": 2, "command": command, **settings},
-        "problem": {"kind": "external", "initial": "given.safetensors"},
+        "problem": {"kind": "script", "initial": "given.safetensors"},
     }
 
 

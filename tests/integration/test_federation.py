@@ -39,7 +39,7 @@ EXPERIMENT: dict[str, Any] = {
     "rounds": ROUNDS,
     "preset": "fedavg",
     "devices": {"count": 5, "tolerate": 1, "quorum": 5, "too_few": "wait"},
-    "problem": {"kind": "external", "initial": "../initial.safetensors"},
+    "problem": {"kind": "script", "initial": "../initial.safetensors"},
     "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
     "script": {"learning_rate": 0.02},
 }

@@ -37,7 +37,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loopback
         "rounds": 4,
         "preset": "fedavg",
         "devices": {"count": 1, "quorum": 1, "too_few": "wait"},
-        "problem": {"kind": "external", "initial": str(tmp_path / "initial.safetensors")},
+        "problem": {"kind": "script", "initial": str(tmp_path / "initial.safetensors")},
     }
     with loopback_server(tables, tmp_path) as running:
         yield running

@@ -50,7 +50,7 @@ def experiment(name: str = "first", rounds: int = 4, **script: Any) -> dict[str,
         "rounds": rounds,
         "preset": "fedavg",
         "devices": {"count": 1},
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
         "script": script,
     }
 

@@ -233,7 +233,7 @@ def scripts(rounds: int, members: dict[str, Any]) -> dict[str, Any]:
         "rounds": rounds,
         "preset": "fedavg",
         "devices": {**members, "quorum": 5, "command": ["python", training_script.__file__]},
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
         "estimator": {"kind": "ef21"},
         "compressor": TOP_K,
         "aggregator": {"kind": "trimmed-mean"},

@@ -120,7 +120,7 @@ def run_scripts(engine: str, *arguments: str, settings: Sequence[str] = ()) -> l
         "rounds": ROUNDS,
         "preset": "fedavg",
         "devices": {"count": 2, "command": command, "overlap": True, "quorum": 1},
-        "problem": {"kind": "external", "initial": "initial.safetensors"},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
         "evaluation": {"every": 1, "maximize": "site_weight"},
     }
     file = write_experiment_file(Path.cwd(), with_assignments(tables, settings))
@@ -168,7 +168,7 @@ def test_an_early_stop_undoes_the_round_that_was_trained_ahead(final_model: str)
 @pytest.mark.long
 def test_a_repeated_round_leaves_the_state_of_one_evaluation() -> None:
     devices = {"count": 1, "command": ["python", overlap_script.__file__], "overlap": True}
-    problem = {"kind": "external", "initial": "initial.safetensors"}
+    problem = {"kind": "script", "initial": "initial.safetensors"}
     tables = {"rounds": 1, "preset": "fedavg", "devices": devices, "problem": problem}
     prepared = prepare(read_experiment(tables, Path.cwd()))
 

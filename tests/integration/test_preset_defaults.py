@@ -38,7 +38,7 @@ def test_fits_a_linear_regression(preset: str, tmp_path: Path) -> None:
         "rounds": 100,
         "preset": preset,
         "devices": {"count": 4, "tolerate": 1, "command": [sys.executable, str(script)]},
-        "problem": {"kind": "external", "initial": str(initial)},
+        "problem": {"kind": "script", "initial": str(initial)},
     }
 
     finished = comlad.run(experiment, progress=False)

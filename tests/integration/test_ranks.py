@@ -62,7 +62,7 @@ def server_for(
             "max_skipped": 1,
         },
         "script": {"steps": 3},
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
     }
     options = ["--resume"] if resume else []
     with serving(tables | changes, Path.cwd(), *options) as server:

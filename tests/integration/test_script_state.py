@@ -46,7 +46,7 @@ def experiment(*faults: str, rounds: int, preset: str = "fedavg", **devices: Any
         "rounds": rounds,
         "preset": preset,
         "devices": {"count": 2, "command": ["python", SCRIPT, *faults], **devices},
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
     }
 
 

@@ -1,4 +1,4 @@
-"""Training scripts as devices: [problem] kind = "external" and comlad.join."""
+"""Training scripts as devices: [problem] kind = "script" and comlad.join."""
 
 import json
 import os
@@ -58,7 +58,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def experiment(*faults: str, count: int = 3, **tables: Any) -> dict[str, Any]:
     devices = {"count": count, "command": ["python", SCRIPT, *faults], **tables.pop("devices", {})}
-    problem = {"kind": "external", "initial": os.path.abspath("initial.safetensors")}
+    problem = {"kind": "script", "initial": os.path.abspath("initial.safetensors")}
     problem |= tables.pop("problem", {})
     own: dict[str, Any] = {"name": "scripts", "rounds": 4, "preset": "fedavg"}
     if "preset" not in tables:

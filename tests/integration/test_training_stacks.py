@@ -45,7 +45,7 @@ def run(script: str, preset: str, out: str, *settings: str) -> tuple[str, dict[s
     """Run two sites for three rounds, and return the command's output and the final model."""
     Path("train.py").write_text(script)
     devices = {"count": 2, "command": ["python", "train.py"]}
-    problem = {"kind": "external", "initial": "initial.safetensors"}
+    problem = {"kind": "script", "initial": "initial.safetensors"}
     tables = {"rounds": 3, "preset": preset, "devices": devices, "problem": problem}
     Path("experiment.toml").write_text(tomli_w.dumps(tables))
 

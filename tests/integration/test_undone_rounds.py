@@ -34,7 +34,7 @@ def experiment(rounds: int, **devices: Any) -> dict[str, Any]:
         "rounds": rounds,
         "preset": "fedavg",
         "devices": {"count": 1, **devices},
-        "problem": {"kind": "external", "initial": os.path.abspath("initial.safetensors")},
+        "problem": {"kind": "script", "initial": os.path.abspath("initial.safetensors")},
     }
 
 

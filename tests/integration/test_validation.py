@@ -238,7 +238,7 @@ def test_warns_about_test_samples_and_missing_classes() -> None:
 def test_refuses_a_broken_function_before_the_run(result: str, code: Any) -> None:
     comlad.save_initial({"weight": np.zeros(2)}, "initial.safetensors")
     Path("losses.py").write_text(f"def loss(model):\n    return {result}\n")
-    problem = {"kind": "external", "initial": "initial.safetensors", "validation": "losses.py:loss"}
+    problem = {"kind": "script", "initial": "initial.safetensors", "validation": "losses.py:loss"}
     tables = {"rounds": 1, "preset": "validated-fedavg", "devices": {"count": 3}}
 
     with raises(code, "problem.validation"):

@@ -47,7 +47,7 @@ def scripts(directory: Path, *, count: int = 1, **script: Any) -> dict[str, Any]
         "rounds": 4,
         "preset": "fedavg",
         "devices": {"count": count, "command": [sys.executable, verdict_script.__file__]},
-        "problem": {"kind": "external", "initial": str(initial)},
+        "problem": {"kind": "script", "initial": str(initial)},
         "script": {"rate": 1, **script},
     }
 

@@ -143,7 +143,7 @@ def test_a_script_joins_if_tmpdir_is_too_long_for_a_unix_socket(
         "rounds": 2,
         "preset": "fedavg",
         "devices": {"count": 1, "command": ["python", training_script.__file__]},
-        "problem": {"kind": "external", "initial": "initial.safetensors"},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
     }
 
     assert run(tables, engine="inprocess", progress=False).summary["rounds"] == 2

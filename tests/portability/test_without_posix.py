@@ -43,7 +43,7 @@ SCRIPTS: dict[str, Any] = {
     "rounds": 3,
     "preset": "fedavg",
     "devices": {"count": 2, "command": ["python", training_script.__file__]},
-    "problem": {"kind": "external", "initial": "initial.safetensors"},
+    "problem": {"kind": "script", "initial": "initial.safetensors"},
 }
 
 

@@ -86,7 +86,7 @@ def _with_preset(rng: Random, tables: Tables) -> Iterator[Tables]:
     """A preset with its defaults, and then with the keys that some presets require."""
     variant = _without(tables, *_PRESET_TABLES) | {"preset": rng.choice(list(PRESETS.builtin))}
     problem = _without(tables["problem"], "validation")
-    if problem["kind"] == "external":
+    if problem["kind"] == "script":
         validated = problem | {"validation": VALIDATION_LOSS}
     else:
         variant["local"] = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 1e-4}}

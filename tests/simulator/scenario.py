@@ -76,7 +76,7 @@ class Scenario:
 
     @property
     def uses_scripts(self) -> bool:
-        return bool(self.tables["problem"]["kind"] == "external")
+        return bool(self.tables["problem"]["kind"] == "script")
 
     @property
     def overlaps(self) -> bool:
@@ -202,7 +202,7 @@ def _draw_script_method(rng: Random) -> _Table:
     return {
         "preset": "fedavg",
         "script": {"shift": 0},
-        "problem": {"kind": "external", "initial": "initial.safetensors", "weights": weights},
+        "problem": {"kind": "script", "initial": "initial.safetensors", "weights": weights},
         "estimator": {"kind": rng.choice(["plain", "plain", "ef21"])},
     }
 
@@ -228,7 +228,7 @@ def _draw_overlap(rng: Random, tables: _Table) -> None:
     if conflicts or rng.random() >= 0.35:
         return
     devices["overlap"] = True
-    if tables["problem"]["kind"] != "external":
+    if tables["problem"]["kind"] != "script":
         tables["local"] = {"steps": 2}
 
 
@@ -245,9 +245,7 @@ def _draw_script_coding(rng: Random, tables: _Table) -> None:
 
 def _draw_validation(rng: Random, tables: _Table) -> None:
     """Use validated weights in some of the experiments with scripts, whose step then pauses."""
-    is_possible = (
-        tables["problem"]["kind"] == "external" and "max_staleness" not in tables["devices"]
-    )
+    is_possible = tables["problem"]["kind"] == "script" and "max_staleness" not in tables["devices"]
     if is_possible and rng.random() < 0.25:
         tables["aggregator"] = {"kind": "validated-weights"}
         tables["problem"]["validation"] = VALIDATION_LOSS
@@ -315,7 +313,7 @@ def _draw_hard_case(rng: Random, sites: list[Site], tables: _Table) -> list[Site
     """
     honest = rng.choice([site for site in sites if site.is_honest])
     attackers = [site for site in sites if not site.is_honest]
-    uses_scripts = tables["problem"]["kind"] == "external"
+    uses_scripts = tables["problem"]["kind"] == "script"
     changed: dict[Site, Site] = {}
 
     share = rng.random()
@@ -358,7 +356,7 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         drawn = rng.choices(factors, k=rng.choice([1, 2, 6]))
         samples = tuple(int(_HONEST_SAMPLES * factor) for factor in drawn)
     skips: tuple[int, ...] = ()
-    if tables["problem"]["kind"] == "external" and rng.random() < 0.05:
+    if tables["problem"]["kind"] == "script" and rng.random() < 0.05:
         skips = (rng.randrange(tables["rounds"]),)
 
     tactics = rng.sample(sorted(TACTICS), rng.randint(1, 3)) if is_attacker else []
@@ -367,12 +365,12 @@ def _draw_site(rng: Random, group: tuple[int, ...], is_attacker: bool, tables: _
         compute_s=compute_s,
         latency_s=rng.choice([0.001, 0.02, 0.15]),
         bytes_per_s=rng.choice([1e6, 1e8]),
-        wants_model=tables["problem"]["kind"] == "external" or rng.random() < 0.3,
+        wants_model=tables["problem"]["kind"] == "script" or rng.random() < 0.3,
         tactics=tuple(tactics),
         poisons=is_attacker and rng.random() < 0.4,
         samples=samples,
         skips=skips,
-        keeps_state=tables["problem"]["kind"] == "external" and rng.random() < 0.8,
+        keeps_state=tables["problem"]["kind"] == "script" and rng.random() < 0.8,
         reads_early=rng.random() < 0.4,
         keeps_running=not is_attacker and rng.random() < 0.3,
     )

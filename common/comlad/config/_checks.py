@@ -94,7 +94,7 @@ def error_context(place: str) -> Iterator[None]:
 
         # Most messages continue the place, as in "[coding] load must be …". An error about a name
         # starts a new sentence and needs a colon, as in "before: unknown preaggregator".
-        starts_sentence = error.code in ("unknown-name", "renamed")
+        starts_sentence = error.code in ("unknown-name", "renamed", "removed")
         needs_colon = starts_sentence and not place.endswith(("]", ")", ":"))
         prefix = f"{place}:" if needs_colon else place
         raise ConfigError(f"{prefix} {error}", key=key, code=error.code) from error

@@ -1,7 +1,8 @@
 """Build errors for unknown keys, kinds and options that suggest the name that comlad uses.
 
 An *alias* is another library's name for the same thing. Aliases are never accepted, but
-_aliases.toml lists them so that an error can name their replacement.
+_aliases.toml lists them so that an error can name their replacement. _removed.toml lists the names
+of removed features, so that an error can name the alternative.
 """
 
 import re
@@ -36,7 +37,8 @@ def unknown_name_error(
     """Build the error for an unknown name, with a suggestion.
 
     The code of the error is "renamed" if the name is an alias, or differs from a known name only in
-    case, separators or British spelling. Otherwise the code is "unknown-name".
+    case, separators or British spelling. It is "removed" if the name belongs to a removed feature.
+    Otherwise the code is "unknown-name".
 
     Args:
         category: "key", "option", "command", "family", or a type of component such as "aggregator".
@@ -56,6 +58,11 @@ def unknown_name_error(
         advice[spelling] = f"use {known_name!r}"
     if normalized in advice:
         return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
+
+    removals = _explanations_by_removed_name(category, table)
+    if normalized in removals:
+        return ConfigError(f"{problem}; {removals[normalized]}", key=key, code="removed")
+    advice = removals | advice
 
     # Treat the name as a misspelled alias only if no known name is a closer match.
     closest_known = get_close_matches(normalized, spellings, n=1)
@@ -109,6 +116,22 @@ def _normalized(name: str) -> str:
     name = re.sub(r"is(?=e|ation)", "iz", name)  # standardise
     name = name.replace("our", "or")  # neighbour
     return name.replace("tred", "tered")  # centred
+
+
+def _explanations_by_removed_name(category: str, table: str) -> dict[str, str]:
+    """Map each normalized name of a removed feature to the explanation that ends its error."""
+    lists = {category}
+    if category in ("key", "option"):
+        lists.add("key")
+        if not table:
+            lists.add("top_level")
+
+    explanations = {}
+    for feature in _read_removed_features().values():
+        for list_name in lists:
+            for name in feature.get(list_name, ()):
+                explanations[_normalized(name)] = feature["explanation"]
+    return explanations
 
 
 def _advice_by_alias(
@@ -199,6 +222,11 @@ def _how_to_set(dotted_key: str, category: str, known: Collection[str]) -> str:
 @cache
 def _read_aliases() -> dict[str, list[_Alias]]:
     return read_toml(Path(__file__).with_name("_aliases.toml"))
+
+
+@cache
+def _read_removed_features() -> dict[str, Mapping[str, Any]]:
+    return read_toml(Path(__file__).with_name("_removed.toml"))
 
 
 def _keys_for(table: str, dotted: Sequence[str]) -> list[str]:

@@ -15,7 +15,7 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
 from comlad.errors import ComladError, ConfigError
-from comlad.problems import ExternalObjective
+from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import Purpose, device_generator
 from comlad.rounds.stages import Failure, FailureReason, ScriptResult, ScriptUpdate, TrainedModel
@@ -137,7 +137,7 @@ class ScriptProcess:
             RunReplacedError: The script has joined a different run.
             ScriptError: The models do not match.
         """
-        objective = cast("ExternalObjective", stage.objective)
+        objective = cast("ScriptObjective", stage.objective)
         fields = {
             "layout": objective.layout.to_json(),
             "weighs": weights_by_samples(objective.problem),

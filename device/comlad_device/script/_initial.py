@@ -17,7 +17,7 @@ def save_initial(
     keep_local: Iterable[str] = (),
     buffers: Iterable[str] | None = None,
 ) -> None:
-    """Write the initial model for `[problem] kind = "external"` as a safetensors file.
+    """Write the initial model for `[problem] kind = "script"` as a safetensors file.
 
     The file contains the tensors that devices send to the server, and records which of them are
     buffers. Tied weights are stored once. Frozen parameters and local tensors are left out.

@@ -59,7 +59,7 @@ def join(
     insecure: bool = False,
     connect_timeout: float | None = None,
 ) -> "Run":
-    """Join a run with `[problem] kind = "external"` as one device; blocks until it is admitted.
+    """Join a run with `[problem] kind = "script"` as one device; blocks until it is admitted.
 
         with comlad.join(model, evaluate=evaluate) as run:
             for round in run:                           # `model` now holds the global weights

@@ -79,7 +79,7 @@ def _run(scenario: Scenario, directory: Path) -> Result:
             "tolerate": 0 if scenario.aggregator == "mean" else scenario.sites // 5,
             "command": fork_server.command(directory / "socket", scenario),
         },
-        "problem": {"kind": "external", "initial": str(initial), "weights": scenario.weights},
+        "problem": {"kind": "script", "initial": str(initial), "weights": scenario.weights},
         "aggregator": AGGREGATORS[scenario.aggregator],
     }
     out = directory / "out"

@@ -45,7 +45,7 @@ class Federation:
         Raises:
             ConfigError: The tables are invalid, or do not fit the model.
         """
-        run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "external"}}
+        run = {"rounds": 2, "devices": {"count": self.devices}, "problem": {"kind": "script"}}
         experiment = read_experiment({**run, **tables, **PLACEHOLDER_AGGREGATOR}, directory)
         return expected_message_sizes(method_for_layout(experiment, self.layout))
 

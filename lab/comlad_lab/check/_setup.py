@@ -10,7 +10,7 @@ from typing import Any
 from comlad.config import error_context, read_fields, read_toml, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
-from comlad.problems import External
+from comlad.problems import ScriptProblem
 from comlad.rounds import Devices
 from comlad_lab.bandwidth.traffic import PLACEHOLDER_AGGREGATOR
 
@@ -76,7 +76,7 @@ def read_setup(
         "name": "check",
         "rounds": _DEFAULT_ROUNDS,
         "devices": {"count": device + 1},
-        "problem": {"kind": "external"},
+        "problem": {"kind": "script"},
         "step": {"learning_rate": 1.0},
     }
     tables_directory = Path.cwd()
@@ -160,8 +160,8 @@ def _device_from_environment() -> int:
 def _initial_file(experiment: Experiment) -> Path | None:
     """The experiment's initial file, if this machine has it."""
     problem = experiment.problem
-    if not isinstance(problem, External):
-        need = 'comlad check needs an experiment for scripts, with [problem] kind = "external"'
+    if not isinstance(problem, ScriptProblem):
+        need = 'comlad check needs an experiment for scripts, with [problem] kind = "script"'
         message = f"{need}; try any other experiment with comlad run --set rounds=4"
         raise ConfigError(message, key="problem.kind", code="conflict")
     path = Path(problem.initial)

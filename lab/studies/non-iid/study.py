@@ -62,7 +62,7 @@ def runs_of(seed):
 
 def experiment_of(run, command, initial):
     task = TASKS[run.task]
-    problem = {"kind": "external", "initial": initial, "evaluate": f"{HERE}/server.py:evaluate"}
+    problem = {"kind": "script", "initial": initial, "evaluate": f"{HERE}/server.py:evaluate"}
     devices = {"count": task.sites, "command": command}
     experiment = {
         "seed": run.seed,

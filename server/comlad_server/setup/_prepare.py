@@ -50,12 +50,12 @@ from comlad.errors import ConfigError, MessageError
 from comlad.experiment import Experiment
 from comlad.problems import (
     Data,
-    External,
     FiniteSumObjective,
     Objective,
     ObjectiveCapabilities,
     Pretrained,
     Problem,
+    ScriptProblem,
 )
 from comlad.problems.datasets import SampleData, is_on_devices, with_validation_samples
 from comlad.rng import RandomStream, server_generator
@@ -124,8 +124,8 @@ def method_for_layout(experiment: Experiment, layout: Layout) -> Method:
     Raises:
         ConfigError: A component does not fit a model with these tensors.
     """
-    data = External.data_for(layout)
-    objective = External().objective(data)
+    data = ScriptProblem.data_for(layout)
+    objective = ScriptProblem().objective(data)
     experiment = replace(experiment, **_resolved_components(experiment, objective))
     return PreparedRun(experiment, data, objective, objective).method
 

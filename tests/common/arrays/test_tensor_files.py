@@ -11,7 +11,7 @@ from support.samples import fresh_rng
 
 from comlad.arrays.tensor_files import TensorFiles, write_tensors
 from comlad.errors import ConfigError
-from comlad.problems import External
+from comlad.problems import ScriptProblem
 
 ARRAYS = {
     "a.weight": np.arange(6, dtype=np.float32).reshape(2, 3).T,
@@ -51,7 +51,7 @@ def test_the_library_reads_a_written_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", [INDEX, "."])
 def test_shards_give_the_same_initial_model_as_one_file(tmp_path: Path, name: str) -> None:
     write_shards(tmp_path, ARRAYS)
-    problem = External(str(tmp_path / name))
+    problem = ScriptProblem(str(tmp_path / name))
 
     objective = problem.objective(problem.load(subsets=1, seed=0))
 
@@ -61,7 +61,7 @@ def test_shards_give_the_same_initial_model_as_one_file(tmp_path: Path, name: st
 
 def test_reading_needs_little_more_memory_than_the_model(tmp_path: Path) -> None:
     write_shards(tmp_path, {f"w{i}": np.ones(10**5, np.float32) for i in range(20)})
-    problem = External(str(tmp_path))
+    problem = ScriptProblem(str(tmp_path))
 
     tracemalloc.start()
     try:

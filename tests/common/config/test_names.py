@@ -104,6 +104,9 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("aggregator.kind=centred_clipping", "'centered-clipping'", "rounds=2"),
         ("compressor.kind=topk", "'top-k'", 'compressor={kind="top-k",keep=3}'),
         ("compressor.kind=RandK", "'random-sparsification'", "rounds=2"),
+        ("problem.kind=external", "'script'", "rounds=2"),
+        ('step={kind="adam",learning_rate=1,eps=1}', "'epsilon'", "rounds=2"),
+        ('local.optimizer={kind="adamw",learning_rate=1,eps=1}', "'epsilon'", "rounds=2"),
         ("preset=SparseLoCo", "'sparseloco'", "preset=sparseloco"),
     ],
 )

@@ -22,7 +22,7 @@ BASE = {
 }
 _OPTIMIZER = 'local.optimizer={kind="sgd",learning_rate=0.1}'
 _OWN_DATA = "problem.data=devices problem.shape=[4] problem.classes=2 problem.standardize=false"
-_SCRIPTS = 'problem={kind="external",initial="initial.safetensors"}'
+_SCRIPTS = 'problem={kind="script",initial="initial.safetensors"}'
 
 # For each feature, the assignments that switch it on.
 SETTINGS = {
@@ -80,10 +80,10 @@ SETTINGS = {
     "unverified sample counts without a cap": _OWN_DATA,
     "[evaluation] gradients": "evaluation.gradients=true",
     "[evaluation] patience": "evaluation.minimize=loss evaluation.patience=2",
-    '[problem] kind = "external"': _SCRIPTS,
+    '[problem] kind = "script"': _SCRIPTS,
     "training scripts in separate device processes": _SCRIPTS,
-    "training scripts in asynchronous rounds": "problem.kind=external devices.max_staleness=5",
-    "training scripts with [coding]": "problem.kind=external coding.load=2",
+    "training scripts in asynchronous rounds": "problem.kind=script devices.max_staleness=5",
+    "training scripts with [coding]": "problem.kind=script coding.load=2",
     "[script]": "script.epochs=2",
     "[devices] command": 'devices.command=["./train"]',
     "[local]": "local.steps=2",

@@ -55,7 +55,7 @@ class NoisyScript:
 def with_script(directory: Path, method: str, dimension: int) -> PreparedRun:
     weights = np.linspace(-1, 1, dimension, dtype=np.float32)
     comlad.save_initial({"w": weights}, directory / "initial")
-    problem = {"kind": "external", "initial": str(directory / "initial")}
+    problem = {"kind": "script", "initial": str(directory / "initial")}
     devices = {"count": 1, "command": ["never started"]}
     tables = {"rounds": 3, "devices": devices, "problem": problem, **METHODS[method]}
     prepared = prepare(read_experiment(tables))

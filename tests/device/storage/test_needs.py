@@ -30,7 +30,7 @@ def test_memory_is_slightly_above_the_measured_peak(
         "rounds": 1,
         "preset": preset,
         "devices": {"count": 1, "overlap": overlap},
-        "problem": {"kind": "external", "initial": str(initial)},
+        "problem": {"kind": "script", "initial": str(initial)},
     }
     method = prepare(read_experiment(tables)).method
 

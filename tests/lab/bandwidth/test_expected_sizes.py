@@ -63,7 +63,7 @@ def compare(
     run = {
         "rounds": rounds,
         "devices": {"count": DEVICES, "command": ["unused"]},
-        "problem": {"kind": "external", "initial": str(initial)},
+        "problem": {"kind": "script", "initial": str(initial)},
         "aggregator": {"kind": "mean"},
     }
     step = {} if "preset" in tables else {"step": {"learning_rate": 1.0}}

@@ -73,7 +73,7 @@ def check(
 
 
 def write_experiment(**tables: Any) -> None:
-    problem = {"kind": "external", "initial": "initial.safetensors"}
+    problem = {"kind": "script", "initial": "initial.safetensors"}
     defaults = {"rounds": 2, "preset": "fedavg", "devices": {"count": 1}, "problem": problem}
     Path("experiment.toml").write_text(tomli_w.dumps(defaults | tables))
 

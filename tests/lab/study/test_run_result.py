@@ -53,7 +53,7 @@ def test_has_a_different_key_after_an_edit_of_the_data(
 def test_has_a_different_key_after_an_edit_of_a_shard(initial: str, tmp_path: Path) -> None:
     index = '{"weight_map": {"w": "part.safetensors"}}'
     (tmp_path / "model.safetensors.index.json").write_text(index)
-    problem = {"kind": "external", "initial": initial}
+    problem = {"kind": "script", "initial": initial}
     settings = {"rounds": 1, "preset": "fedavg", "devices": {"count": 2}, "problem": problem}
     experiment = read_experiment(settings, tmp_path)
     keys = []

@@ -27,7 +27,7 @@ SCRIPT: dict[str, Any] = {
     "rounds": 2,
     "preset": "fedavg",
     "devices": {"count": 1, "command": ["python", training_script.__file__]},
-    "problem": {"kind": "external", "initial": "initial.safetensors"},
+    "problem": {"kind": "script", "initial": "initial.safetensors"},
 }
 RISING = [0.1, 0.6, 0.9]
 FALLING = [0.9, 0.6, 0.1]
@@ -153,7 +153,7 @@ def test_bandwidth_ranks_a_custom_metric_as_the_experiment_says(
 
 
 def test_bandwidth_checks_every_method_before_it_trains(capsys: pytest.CaptureFixture[str]) -> None:
-    broken = write("broken", problem={"kind": "external", "initial": "missing.safetensors"})
+    broken = write("broken", problem={"kind": "script", "initial": "missing.safetensors"})
 
     with pytest.raises(SystemExit):
         cli.main(["bandwidth", write("script"), broken, "--loopback", "--out=out"])

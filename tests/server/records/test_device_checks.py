@@ -115,7 +115,7 @@ class TestNorms:
         assert concerns([with_samples(line, *[1000] * 5)] * 5) == {0: "small", 4: "large"}
 
     def test_allow_for_scripts_of_unknown_size(self) -> None:
-        scripts = {"problem": {"kind": "external"}}
+        scripts = {"problem": {"kind": "script"}}
         line = measured([1, 1, 1, 5, 7])
 
         assert concerns([line] * 5, scripts) == {4: "large"}

@@ -118,7 +118,7 @@ def federation(holders: Path, tmp_path: Path) -> Iterator[Federation]:
         "preset": "fedavg",
         "rounds": 1,
         "devices": {"count": 4, "retired": [3]},
-        "problem": {"kind": "external", "initial": str(tmp_path / "initial.safetensors")},
+        "problem": {"kind": "script", "initial": str(tmp_path / "initial.safetensors")},
     }
     with loopback_server(experiment, tmp_path, keys=holders) as server, ExitStack() as stack:
         channels = {

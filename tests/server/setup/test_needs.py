@@ -35,7 +35,7 @@ def test_counts_the_optimizer_and_the_downlink_in_a_checkpoint() -> None:
 def test_counts_the_candidates_of_validated_weights(tmp_path: Path) -> None:
     save_initial({"weight": np.zeros(DIMENSION)}, tmp_path / "initial.safetensors")
     (tmp_path / "zero.py").write_text("def loss(model): return 0")
-    problem = {"kind": "external", "initial": "initial.safetensors", "validation": "zero.py:loss"}
+    problem = {"kind": "script", "initial": "initial.safetensors", "validation": "zero.py:loss"}
     tables = {"rounds": 1, "devices": {"count": 3}, "problem": problem}
 
     def memory(preset: str) -> int:

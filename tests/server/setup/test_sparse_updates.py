@@ -147,7 +147,7 @@ def test_does_not_warn_if_little_is_discarded(changes: dict[str, Any]) -> None:
 
 def test_warns_about_training_scripts() -> None:
     tables = {key: DIGITS[key] for key in ("rounds", "devices", "compressor", "aggregator", "step")}
-    problem = {"kind": "external", "initial": "initial.safetensors"}
+    problem = {"kind": "script", "initial": "initial.safetensors"}
     experiment = read_experiment(tables | {"problem": problem})
 
     (warning,) = sparse_update_warnings(experiment, 7510)

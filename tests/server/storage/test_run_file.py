@@ -18,7 +18,7 @@ SCRIPTS = read_experiment(
         "rounds": 4,
         "preset": "fedavg",
         "devices": {"count": 2, "command": ["python", "train.py", "--lr=0.1"]},
-        "problem": {"kind": "external"},
+        "problem": {"kind": "script"},
     }
 )
 

@@ -166,7 +166,7 @@ class AttackCapabilities(Capabilities):
         uses_uplink: An omniscient attack also reads `view.uplink`, to find out which rows the
             aggregator would receive after error feedback and compression.
         uses_gradients: The attack computes gradients or reads data. It then cannot run on devices
-            that train with their own script (`problem.kind = "external"`), because comlad has no
+            that train with their own script (`problem.kind = "script"`), because comlad has no
             access to their data or loss.
         divides_trigger: `poisoned` also receives the attacker's rank and the number of attackers.
         runs_program: The attack starts a program, and has the members of `Filter`.

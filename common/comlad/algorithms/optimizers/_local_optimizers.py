@@ -54,7 +54,7 @@ class Optimizer(Validated, ABC):
         kind = str(parameters.pop("kind", "adamw"))
         if kind not in _KINDS:
             raise unknown_name_error("kind", kind, _KINDS)
-        return read_fields(_KINDS[kind], parameters, also=["kind"])
+        return read_fields(_KINDS[kind], parameters, also=["kind"], name="local.optimizer")
 
     def to_table(self) -> dict[str, Any]:
         """The table that `from_table` reads."""

@@ -21,7 +21,7 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators import Estimator, StateVectors, Vector, aggregates_messages
 from comlad.algorithms.optimizers import Optimizer
-from comlad.problems import ExternalObjective, Objective
+from comlad.problems import Objective, ScriptObjective
 from comlad.rounds.stages._local_steps import Local
 from comlad.rounds.stages._local_update import (
     GradientPairs,
@@ -202,7 +202,7 @@ def device_method(
     )
 
     stage: LocalUpdate
-    if isinstance(objective, ExternalObjective):
+    if isinstance(objective, ScriptObjective):
         scripts = Scripts()
         stage = ScriptUpdate(
             objective, coding, device_count, estimator=estimator, scripts=scripts, evaluator=scripts

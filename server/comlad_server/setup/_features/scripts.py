@@ -1,4 +1,4 @@
-"""Set up [problem] kind = "external": the devices' own training scripts compute the updates."""
+"""Set up [problem] kind = "script": the devices' own training scripts compute the updates."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
@@ -7,7 +7,7 @@ from typing import Any, cast
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer, Identity
 from comlad.errors import ConfigError, MessageError
-from comlad.problems import ExternalObjective
+from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, events
@@ -21,14 +21,14 @@ class TrainingScripts(Feature):
     def check_local_devices(self) -> None:
         if self.experiment.devices.command is None:
             message = (
-                '[problem] kind = "external" needs a script for each device; set devices.command = '
+                '[problem] kind = "script" needs a script for each device; set devices.command = '
                 '["python", "train.py"], or start comlad-server and the scripts yourself'
             )
             raise ConfigError(message, key="devices.command", code="missing")
 
     def describe(self) -> Iterator[str]:
         """Mention the 16-bit settings if a half-precision model travels in 32 bits."""
-        if not cast("ExternalObjective", self.run.objective).layout.half_precision:
+        if not cast("ScriptObjective", self.run.objective).layout.half_precision:
             return
 
         compressor = self.experiment.compressor

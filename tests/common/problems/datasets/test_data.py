@@ -50,7 +50,7 @@ def test_a_sample_of_all_is_the_data() -> None:
 
 
 @pytest.mark.parametrize(
-    "kind", [*sorted(PROBLEMS.builtin.keys() - {"torch", "external", *PRETRAINED}), NETWORK]
+    "kind", [*sorted(PROBLEMS.builtin.keys() - {"torch", "script", *PRETRAINED}), NETWORK]
 )
 def test_a_sample_is_data_of_the_same_problem(kind: str) -> None:
     problem = PROBLEMS.read({"kind": kind})

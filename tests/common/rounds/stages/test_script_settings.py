@@ -26,7 +26,7 @@ TABLES: dict[str, Any] = {
     "rounds": 2,
     "preset": "fedavg",
     "devices": {"count": 1},
-    "problem": {"kind": "external", "initial": "initial.safetensors"},
+    "problem": {"kind": "script", "initial": "initial.safetensors"},
 }
 # Elsewhere in an experiment, these values would select a component or load a file.
 SETTINGS = {"kind": "cnn", "step": {"kind": "adam", "beta1": 0.9}, "net": "absent.py:Net"}

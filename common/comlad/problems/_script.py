@@ -1,4 +1,4 @@
-"""The problem "external": each device runs the user's own training script."""
+"""The problem "script": each device runs the user's own training script."""
 
 import sys
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ from comlad.system.threads import use_torch_threads
 
 
 @dataclass(frozen=True, slots=True)
-class External(Validated):
+class ScriptProblem(Validated):
     """A model that devices train with their own code and data, through `comlad.join`.
 
     A device's update is x_t − y, where x_t is the global model and y is the locally trained model.
@@ -75,7 +75,7 @@ class External(Validated):
         """The data of a model with these tensors."""
         return Data({"layout": np.frombuffer(layout.to_json().encode(), np.uint8)})
 
-    def objective(self, data: Data) -> "ExternalObjective":
+    def objective(self, data: Data) -> "ScriptObjective":
         encoded_layout = data.train.get("layout", np.empty(0))
         layout = Layout.from_json(encoded_layout.tobytes())
         if self.initial:
@@ -84,19 +84,19 @@ class External(Validated):
         else:
             # A device receives the buffers with each round, so allocate no memory for them.
             buffers = np.broadcast_to(np.zeros(1, layout.dtype), total_size(layout.buffers))
-        return ExternalObjective(
+        return ScriptObjective(
             problem=self, layout=layout, buffers=buffers, dtype=np.dtype(layout.dtype)
         )
 
 
 @dataclass(frozen=True, eq=False)
-class ExternalObjective(Objective):
-    """The objective of `External`, whose loss and data only the devices' scripts know.
+class ScriptObjective(Objective):
+    """The objective of `ScriptProblem`, whose loss and data only the devices' scripts know.
 
     It provides the initial model and the server's evaluation, but cannot compute gradients.
     """
 
-    problem: External
+    problem: ScriptProblem
     layout: Layout
     buffers: Vector
     dtype: np.dtype[Any]
