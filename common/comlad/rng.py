@@ -53,7 +53,6 @@ class Purpose(IntEnum):
     ATTACK = 1
     SAMPLING = 2
     HELD_OUT = 4  # the local samples that are held out for evaluation
-    PRIVACY = 5  # the noise of [privacy], in simulated runs only
     SCHEDULE = 6  # whether a Byzantine device attacks in a round
     SCRIPT = 7  # `round.seed` of a training script
 

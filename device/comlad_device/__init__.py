@@ -3,7 +3,6 @@
     client      joins a run, replies to its rounds, and reconnects
     connection  connects to the server, downloads from it, and decodes its rounds
     training    paces and schedules the device's work; `comlad.rounds` does the arithmetic
-    privacy     secret noise, and the ledger of the privacy budget
     storage     the devices' states, in memory and on disk
     launcher    starts and supervises a user's training script
     script      `comlad.join`: the code that runs inside that script

@@ -18,8 +18,8 @@ Combinations that work but [train poorly](../concepts/compression.md#presets) on
 
 | Training data | Robust aggregation, compression | Gradient coding | Audits | Privacy |
 |---|---|---|---|---|
-| Shared by the server | Yes | Yes | Yes | Simulated only |
-| Kept on the devices | Yes | No | No | Yes |
+| Shared by the server | Yes | Yes | Yes | No |
+| Kept on the devices | Yes | No | No | No |
 | Loaded by your own script | Yes | Yes, except DRACO | No | With Opacus |
 """
 _TAIL = """\
@@ -33,9 +33,6 @@ _TAIL = """\
 - **`draco-cyclic` and compressor.** Decoding requires a linear compressor with float64 output.
 - **Audits and rounding.** [Audits](../guides/audits.md) refuse a host whose floating-point results
   differ from the server's, if tolerating the difference could hide an attack.
-- **Privacy and statistics.** With [privacy](../guides/differential-privacy.md), devices report
-  neither metrics nor the statistics used to standardize features. `mode = "protected"` requires
-  `comlad-server` and `comlad-device --ledger`.
 """
 
 

@@ -79,7 +79,6 @@ PURPOSES = {
     "downlink": "The encoding of the model and the tasks that the server sends.",
     "evaluation": "The frequency and the scope of measurements.",
     "audit": "Turns on audits: the server recomputes random replies, and bans devices that cheat.",
-    "privacy": "Turns on differential privacy: devices clip per-sample gradients and add noise.",
     "network": "Turns on emulated or simulated links and computation times for all devices.",
     "network.server": "The server's own link, which all devices share.",
     "network.groups.NAME": "Devices with different settings. A group accepts the link and "

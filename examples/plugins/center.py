@@ -1,10 +1,10 @@
-"""A custom problem that supports [privacy]: estimate the mean of the samples."""
+"""A custom problem: estimate the mean of the samples."""
 
 from dataclasses import dataclass
 
 import numpy as np
 
-from comlad.problems import Objective, ObjectiveCapabilities, clipped_sum
+from comlad.problems import Objective
 from comlad.problems.datasets import SampleData
 
 
@@ -15,8 +15,6 @@ class Center(SampleData):
 
 
 class Distances(Objective):
-    capabilities = ObjectiveCapabilities(clips_each_record=True)
-
     def __init__(self, train):
         self.rows = train["features"].reshape(len(train["labels"]), -1)
         self.sizes, self.scales = train["sizes"], 1 / np.maximum(train["sizes"], 1)
@@ -31,10 +29,3 @@ class Distances(Objective):
 
     def gradients(self, model, subsets):
         return np.array([model - self.rows[self.members[k]].mean(axis=0) for k in subsets])
-
-    def clipped_gradients(self, model, subsets, clips):
-        sums = np.empty((len(subsets), len(model)))
-        for row, k in zip(sums, subsets, strict=True):
-            own = self.members[k]
-            row[:] = clipped_sum(model - self.rows[own], np.ones((len(own), 1)), clips[own])
-        return sums

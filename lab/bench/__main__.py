@@ -17,7 +17,6 @@ _TOPICS = {
     "aggregators": ("Aggregators", "bench.aggregators:measure"),
     "audits": ("Audits", "bench.features:measure_audits"),
     "hostile": ("Hostile peers", "bench.hostile:measure"),
-    "privacy": ("Privacy", "bench.features:measure_privacy"),
 }
 
 

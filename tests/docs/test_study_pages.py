@@ -19,8 +19,6 @@ STUDIES = ROOT / "lab/studies"
         "bandwidth/bandwidth",
         "bandwidth/links",
         "bandwidth/time-to-accuracy",
-        "privacy/private-hospitals",
-        "privacy/xiang",
         "robustness",
     ],
 )

@@ -22,7 +22,6 @@ from comlad_lab.cli import main
         ("guides/federated-data", -1, -1, "hospitals"),
         ("guides/evaluation", 0, 0, "hospitals"),
         ("guides/broken-sites", 0, 0, "hospitals"),
-        ("guides/differential-privacy", 0, 0, "hospitals"),
         ("guides/tabular-data", 0, 0, "wine"),
         ("guides/backdoors", 0, 0, "digits"),
         ("guides/plugins", 0, 0, "plugins"),

@@ -67,7 +67,6 @@ class Example:
             "built-in problem": "problem" in tables and not has_script,
             "no command": has_script and "command" not in tables["devices"],
             "device data": problem.get("data") == "devices",
-            "privacy": "privacy" in tables,
             "custom attack": "./" in json.dumps(attack),
             "external attack": "command" in attack and "kind" not in attack,
             "filter": attack.get("kind") == "filter",
@@ -237,7 +236,7 @@ MODES = {
         only_for=("built-in problem",),
     ),
     "run-processes": Mode(
-        f"comlad run {FILE} {{data}} {{out}}", LOCAL_RUN, check_summary, only_for=("privacy",)
+        f"comlad run {FILE} {{data}} {{out}}", LOCAL_RUN, check_summary, only_for=("device data",)
     ),
     "bandwidth-loopback": Mode(
         f"comlad bandwidth {FILE} --loopback {{out}}", BANDWIDTH, check_study
@@ -266,7 +265,7 @@ MODES = {
     ),
     "kubernetes": Mode(
         f"comlad kubernetes --experiment={FILE} {{data}} {{out}}",
-        LOCAL_RUN | {"external attack": "sign-flip", "privacy": "privacy.mode"},
+        LOCAL_RUN | {"external attack": "sign-flip"},
         check_manifests,
     ),
     "server": Mode(f"comlad-server --experiment={FILE} --listen=127.0.0.1:0 {{out}}", NO_STUDY),

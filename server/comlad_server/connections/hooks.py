@@ -3,7 +3,6 @@
 from collections.abc import Iterable, Sequence
 
 from comlad.wire import ReadyClaims
-from comlad_server.records import EngineFacts
 from comlad_server.rounds import RoundHook
 from comlad_server.security.admission import Call
 
@@ -19,13 +18,3 @@ class ServerHook(RoundHook):
 
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         """Raise MessageError to refuse a Ready; `is_match` if its fingerprint is the server's."""
-
-    def sending_round(self, devices: Iterable[int]) -> None:
-        """Called before a round is sent to these devices."""
-
-    def stop(self) -> None:
-        """Called when the run is ending, possibly more than once."""
-
-    def summary(self, facts: EngineFacts) -> EngineFacts:
-        """Return a copy of the server's inputs to the summary, with the hook's own field set."""
-        return facts

@@ -48,7 +48,7 @@ class Server:
         self.wake = Mock()
         self.streams: dict[int, RecordingStream] = {}
         self.dispatcher = Dispatcher(
-            self.coordinator, self.streams, Mock(), [], wake=self.wake, clock=lambda: self.now
+            self.coordinator, self.streams, Mock(), wake=self.wake, clock=lambda: self.now
         )
         for device in range(5):
             self.join(device)

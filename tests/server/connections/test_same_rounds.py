@@ -27,7 +27,7 @@ class VirtualServer:
 
         streams = {device: self._stream(device) for device in range(len(schedule.compute_s))}
         self._dispatcher = Dispatcher(
-            self._coordinator, streams, Mock(), (), wake=lambda: None, clock=lambda: self._now
+            self._coordinator, streams, Mock(), wake=lambda: None, clock=lambda: self._now
         )
         for stream in streams.values():
             self._dispatcher.joined(stream)

@@ -128,7 +128,6 @@ class TestNorms:
     def test_are_not_judged_if_they_mean_nothing(self) -> None:
         lines = [measured([1, 1, 1, 1, 6])] * 5
 
-        assert concerns(lines, {"privacy": {"epsilon": 1.0}}) == {}
         assert concerns(lines, {"aggregator": {"kind": "fltrust", "trusted": 4}}) == {}
         assert concerns(lines, retired=(4,)) == {}
 

@@ -51,7 +51,8 @@ class TestResumedRun:
         kept = (tmp_path / "rounds.jsonl").read_bytes().splitlines()[:3]
 
         with resume(tmp_path) as results:
-            assert (results.rounds, results.repeated_rounds) == (3, 2)
+            assert results.restart is not None
+            assert (results.rounds, results.restart.again) == (3, 2)
             results.add_round(RECORD)
 
         assert (tmp_path / "rounds.jsonl").read_bytes().splitlines() == [
@@ -65,7 +66,8 @@ class TestResumedRun:
             file.write('{"round": 3, "los')
 
         with resume(tmp_path) as results:
-            assert results.repeated_rounds == 0
+            assert results.restart is not None
+            assert results.restart.again == 0
 
         assert len(lines(tmp_path)) == 3
 

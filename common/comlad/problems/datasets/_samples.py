@@ -37,8 +37,6 @@ class Samples:
         omits_zeros: True if the file format drops trailing features that are 0 in all samples, as
             LIBSVM does.
         has_labels: False if the labels are unknown. `labels` then contains only zeros.
-        is_empty: With a privacy ledger, a boolean mask of shape (m,) that marks invalid samples.
-            Gradients ignore these samples, because an error would reveal their values.
     """
 
     features: Array
@@ -48,7 +46,6 @@ class Samples:
     columns: tuple[str, ...] | None = None
     omits_zeros: bool = False
     has_labels: bool = True
-    is_empty: Array | None = None
 
     @classmethod
     def checked(

@@ -114,9 +114,6 @@ spec:
             {% if data and not script %}
             - {{ ("--data=/own/" ~ data) | tojson }}
             {% endif %}
-            {% if data and has_privacy and not attacks %}
-            - --simulate-privacy
-            {% endif %}
             {% for word in ["--", "cluster-script", "/etc/comlad"] + script if script %}
             - {{ word | tojson }}
             {% endfor %}

@@ -77,8 +77,6 @@ function renderRun({ experiment, status, selection, warnings }) {
   find('mismatched-builds').hidden = !mismatches;
   write(find('audits'), describeAudits(status));
   find('audits').hidden = !experiment.audit;
-  write(find('privacy'), experiment.privacy ? describePrivacy(experiment) : '');
-  find('privacy').hidden = !experiment.privacy;
 
   renderTotals(status);
   const tables = Object.entries(experiment).map(([name, table]) => toml(name, table));
@@ -111,14 +109,6 @@ function describeAudits({ audited, devices, rollbacks }) {
   const sentences = out.slice(0, 5).map(({ device, caught }) => `Device ${device} was ${caught}.`);
   sentences.push(...rollbacks.slice(0, 5).map((text) => `${text[0].toUpperCase()}${text.slice(1)}.`));
   return [`${plural(audited, 'audit')}, ${plural(out.length, 'device')} excluded.`, ...sentences].join('\n');
-}
-
-/** The differential-privacy guarantee of a run. */
-function describePrivacy({ privacy: { epsilon, delta, mode }, rounds }) {
-  const promise = `ε = ${epsilon}, δ = ${delta} per record over ${plural(rounds, 'round')}`;
-  return mode === 'protected'
-    ? `Planned privacy guarantee: ${promise}. The report and the devices' ledgers also count repeated rounds.`
-    : `Privacy SIMULATED (${promise}): the noise is derived from the seed and provides no privacy.`;
 }
 
 function renderTotals(status) {
