@@ -25,7 +25,7 @@ from comlad.config import (
     without_directories,
 )
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import Experiment, write_experiment
+from comlad.experiment import Experiment, with_earlier_names, write_experiment
 from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import Devices, is_local_metric
@@ -367,7 +367,7 @@ def result_key(
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
-    tables = write_experiment(experiment)
+    tables = with_earlier_names(write_experiment(experiment))  # so that earlier caches stay valid
     del tables["name"]
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))

@@ -6,11 +6,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from comlad.config import read_fields, read_toml, unreadable_file_error
+from comlad.config import unreadable_file_error
 from comlad.errors import ConfigError
-from comlad.rounds import Devices
+from comlad.experiment import read_saved_tables, saved_devices, was_asynchronous
 from comlad.system.locks import is_locked
 from comlad_server.records._device_review import DeviceReview
+from comlad_server.records._earlier import asynchronous_record, current_summary
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
@@ -48,7 +49,8 @@ class RunReader:
             self._has_writer = is_locked(file)
             previous_summary = self.summary
             self.summary = read_summary(self.directory)
-            self.experiment = read_toml(self.directory / "experiment.toml")
+            self.experiment = read_saved_tables(self.directory)
+            is_asynchronous = was_asynchronous(self.experiment)
 
             summary_changed = previous_summary is not None and previous_summary != self.summary
             can_continue = self._seek_to_new_lines(lines)
@@ -64,6 +66,8 @@ class RunReader:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
                 record = RoundRecord.from_text(line, with_device_bytes=self.summary is None)
+                if is_asynchronous:
+                    record = asynchronous_record(record, line)
                 self.totals.add(record)
                 self._position += len(line)
                 self._last_line = line
@@ -148,8 +152,7 @@ class RunReader:
         name = str(self.experiment["name"])
         rounds = self.experiment["rounds"]
 
-        # Parse only [devices]: other components may require PyTorch.
-        devices = read_fields(Devices, self.experiment["devices"])
+        devices = saved_devices(self.experiment)
         review = DeviceReview(self.totals, devices, self.experiment["seed"], self.experiment)
         return RunStatus.from_totals(
             self.totals,
@@ -188,7 +191,7 @@ def parse_summary(directory: Path) -> Summary | None:
     file = directory / "summary.json"
     with translate_read_errors(file):
         try:
-            return Summary.from_json(json.loads(file.read_text("utf-8")))
+            return current_summary(json.loads(file.read_text("utf-8")))
         except FileNotFoundError:
             return None
 

@@ -15,7 +15,15 @@ import numpy as np
 
 from comlad.algorithms.optimizers import ENDED_SCHEDULE
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
+from comlad.experiment import (
+    Experiment,
+    describe_default_defense,
+    fixed_settings,
+    python_files,
+    read_saved_tables,
+    refuse_removed_features,
+    with_current_names,
+)
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
@@ -321,8 +329,10 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     header, arrays = read_checkpoint(path)
     # The round trip through JSON gives the settings the same types as in the header.
     settings = json.loads(json.dumps(fixed_settings(experiment)))
+    earlier = with_current_names(header["experiment"])
+    _refuse_removed_features(earlier, directory=path.parent.parent)
+
     snapshot = Snapshot(header["round"], arrays, header["values"])
-    earlier = header["experiment"]
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
     _check_settings({**earlier, "devices": devices}, settings, experiment)
     for file, digest in _file_digests(experiment).items():
@@ -352,6 +362,20 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
         run=RunInfo.from_table(header),
     )
     return checkpoint, header["data_crc32"]
+
+
+def _refuse_removed_features(fixed: Mapping[str, Any], directory: Path) -> None:
+    """Raise ConfigError if a checkpoint with these fixed settings needs a removed feature."""
+    # Asynchronous rounds were not a fixed setting, so only experiment.toml records them.
+    saved = {}
+    with suppress(ConfigError):  # the checkpoint may have been copied out of its directory
+        saved = read_saved_tables(directory)
+    try:
+        refuse_removed_features(fixed)
+        refuse_removed_features(saved)
+    except ConfigError as error:
+        message = f"cannot be resumed, but --start-from can load the run's model: {error}"
+        raise ConfigError(message, key=error.key, code=error.code) from error
 
 
 def _check_settings(

@@ -4,9 +4,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from comlad.config import read_toml
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, write_experiment
+from comlad.experiment import Experiment, read_saved_tables, write_experiment
 from comlad_server.session import Selection
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoints import Checkpoint
@@ -37,7 +36,7 @@ def check_changes_are_used(checkpoint: Checkpoint | None, experiment: Experiment
     if not file.exists():
         return
 
-    earlier = read_toml(file)
+    earlier = read_saved_tables(file.parent)
     # The round trip through JSON turns tuples into lists, as in the file.
     current = json.loads(json.dumps(write_experiment(experiment)))
     changed = _changed_keys(earlier, current)

@@ -1,0 +1,66 @@
+"""Read the settings that a run has saved, even if an earlier version of comlad wrote them.
+
+Version 0.3.0 saved `max_staleness = 0` for synchronous rounds, and `kind = "external"` for training
+scripts. Both have an exact translation. The settings of a removed feature are kept as they are, so
+that reports can show them, and `read_experiment` refuses to run them.
+"""
+
+from collections.abc import Mapping
+from copy import deepcopy
+from pathlib import Path
+from typing import Any
+
+from comlad.config import error_context, read_fields, read_toml, unknown_name_error
+from comlad.rounds import Devices
+
+
+def read_saved_tables(directory: Path) -> dict[str, Any]:
+    """Read the experiment.toml of a run; raises ConfigError if it is unreadable."""
+    return with_current_names(read_toml(directory / "experiment.toml"))
+
+
+def is_saved_by_run(path: Path) -> bool:
+    """Return True if `path` is the experiment.toml in the output directory of a run."""
+    return path.name == "experiment.toml" and path.with_name("rounds.jsonl").exists()
+
+
+def with_current_names(saved: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy of saved tables, as this version would have written them."""
+    tables = deepcopy(dict(saved))
+    match tables.get("devices"):
+        case {"max_staleness": 0}:
+            del tables["devices"]["max_staleness"]
+    match tables.get("problem"):
+        case {"kind": "external"}:
+            tables["problem"]["kind"] = "script"
+    return tables
+
+
+def with_earlier_names(current: Mapping[str, Any]) -> dict[str, Any]:
+    """The inverse of `with_current_names`, for digests that must stay the same across versions."""
+    tables = deepcopy(dict(current))
+    tables["devices"]["max_staleness"] = 0
+    if tables["problem"]["kind"] == "script":
+        tables["problem"]["kind"] = "external"
+    return tables
+
+
+def was_asynchronous(saved: Mapping[str, Any]) -> bool:
+    """Return True if the saved tables are those of a run with asynchronous rounds."""
+    return bool(saved.get("devices", {}).get("max_staleness"))
+
+
+def saved_devices(saved: Mapping[str, Any]) -> Devices:
+    """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
+    table = dict(saved["devices"])
+    table.pop("max_staleness", None)
+    return read_fields(Devices, table)
+
+
+def refuse_removed_features(saved: Mapping[str, Any]) -> None:
+    """Raise ConfigError if the saved tables are those of an asynchronous or a private run."""
+    if "privacy" in saved:
+        raise unknown_name_error("key", "privacy", known=())
+    if was_asynchronous(saved):
+        with error_context("[devices]"):
+            raise unknown_name_error("key", "max_staleness", known=())

@@ -1,0 +1,66 @@
+"""Translate the records of version 0.3.0, which had asynchronous rounds and built-in privacy."""
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from msgspec.structs import replace
+
+from comlad.errors import Notice
+from comlad.experiment import was_asynchronous, with_current_names
+from comlad_server.records._round_record import RoundRecord
+from comlad_server.records._summary import Summary
+
+# Checkpoints have these totals of asynchronous rounds even if their run was synchronous.
+_REMOVED_TOTALS = ("pending", "warm_up")
+
+
+def current_summary(table: Mapping[str, Any]) -> Summary:
+    """Parse summary.json. Each removed feature that the run has used gets a warning."""
+    summary = Summary.from_json(table)
+    notices = list(summary.notices)
+    if was_asynchronous(summary.experiment):
+        limit = summary.experiment["devices"]["max_staleness"]
+        text = (
+            f"this run had asynchronous rounds (max_staleness = {limit}), which were removed after "
+            "version 0.3.0; reports do not show the staleness or the reuse of its updates"
+        )
+        notices.append(Notice("was-asynchronous", text))
+    if "privacy" in table:
+        privacy = table["privacy"]
+        text = (
+            "this run had built-in differential privacy, which was removed after version 0.3.0; "
+            f"it recorded epsilon = {privacy['epsilon']:g} and delta = {privacy['delta']:g}"
+        )
+        if privacy["mode"] != "protected":
+            text += ", but the noise was simulated and protects nobody"
+        notices.append(Notice("was-private", text))
+
+    return replace(
+        summary,
+        experiment=with_current_names(summary.experiment),
+        notices=tuple(notices),
+        warnings=tuple(notice.text for notice in notices),
+    )
+
+
+def asynchronous_record(record: RoundRecord, line: bytes) -> RoundRecord:
+    """Leave out the devices that were still computing, so that they do not count as accepted.
+
+    Args:
+        record: The record of an asynchronous round.
+        line: The line of rounds.jsonl from which it was read.
+    """
+    participation = record.participation
+    arrived = {int(device) for device in json.loads(line).get("arrived", ())}
+    participants = arrived.union(participation.missing, participation.rejected)
+    participation = replace(participation, participants=tuple(sorted(participants)))
+    return replace(record, participation=participation)
+
+
+def current_totals(text: str) -> str:
+    """Return the JSON totals of a checkpoint without the keys that this version no longer has."""
+    table = json.loads(text)
+    for key in _REMOVED_TOTALS:
+        table.pop(key, None)
+    return json.dumps(table)

@@ -1,0 +1,97 @@
+"""Results of version 0.3.0 still load. tests/recorded/version-0.3.0 has that version's output."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from support.expected_errors import raises
+
+import comlad
+from comlad.experiment import read_experiment_file, read_saved_tables
+from comlad_lab.cli import main
+from comlad_lab.commands.report import report
+from comlad_lab.commands.verify import verify
+from comlad_lab.study._run_result import read_run, result_key
+from comlad_server.records import RunReader
+
+RECORDED = Path(__file__).parents[1] / "recorded" / "version-0.3.0"
+
+
+@pytest.fixture(autouse=True)
+def _in_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shutil.copytree(RECORDED, tmp_path, dirs_exist_ok=True)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "remark"),
+    [
+        ("plain", None),
+        ("script", None),
+        ("async", "asynchronous rounds (max_staleness = 3)"),
+        ("private", "epsilon = 8 and delta = 1e-05, but the noise was simulated"),
+    ],
+)
+def test_a_report_names_only_the_removed_features_that_the_run_used(
+    name: str, remark: str | None
+) -> None:
+    report(Path(name), None, replay=False, data=None, as_json=False)
+
+    text = " ".join(Path(name, "report.txt").read_text("utf-8").split())
+    assert ("removed" in text) == (remark is not None)
+    assert remark is None or remark in text
+
+
+def test_a_busy_device_of_an_asynchronous_run_does_not_count_as_accepted() -> None:
+    run = RunReader(Path("async"))
+
+    list(run.read())
+
+    # Three devices replied in all six rounds. Device 2 took three times as long, so twice.
+    assert [device.accepted for device in run.totals.by_device] == [6, 6, 2, 6]
+    assert run.totals.accepted == run.final_summary().accepted
+
+
+def test_a_comparison_shows_the_current_names() -> None:
+    experiment, _ = read_run(Path("script"))
+
+    assert experiment["problem"]["kind"] == "script"
+    assert "max_staleness" not in experiment["devices"]
+
+
+def test_the_record_of_an_audited_run_is_verified() -> None:
+    assert "unchanged" in next(verify(Path("audited")))
+
+
+def test_a_saved_experiment_runs_again() -> None:
+    assert read_experiment_file(Path("plain/experiment.toml")).rounds == 4
+    assert read_experiment_file(Path("script/experiment.toml")).uses_scripts
+
+
+def test_a_run_resumes() -> None:
+    main(["run", "plain.toml", "--engine=inprocess", "--out=plain", "--resume", "--set=rounds=6"])
+
+    summary = json.loads(Path("plain/summary.json").read_text("utf-8"))
+    assert summary["rounds"] == 6
+    assert [restart["round"] for restart in summary["resumed"]] == [4]
+
+
+@pytest.mark.parametrize(
+    ("name", "key"), [("async", "devices.max_staleness"), ("private", "privacy")]
+)
+def test_a_run_with_a_removed_feature_is_not_continued(name: str, key: str) -> None:
+    tables = read_saved_tables(Path(name))
+
+    with raises("removed", key):
+        report(Path(name), None, replay=True, data=None, as_json=False)
+    with raises("removed", key):
+        comlad.run("plain.toml", engine="inprocess", out=name, resume=True)
+
+    assert read_saved_tables(Path(name)) == tables
+
+
+def test_the_cache_of_a_study_stays_valid() -> None:
+    key = result_key(read_experiment_file(Path("plain.toml")), "inprocess")
+
+    assert Path("study", "runs", f"{key}.json").exists()
