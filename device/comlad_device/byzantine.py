@@ -102,7 +102,11 @@ def _with_attack_from_experiment(
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = device_parser("comlad-byzantine", "Run Byzantine devices to test a defense.")
+    description = "Run Byzantine devices to test a defense."
+    return device_parser("comlad-byzantine", description, _add_attack_options)
+
+
+def _add_attack_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--experiment",
         type=Path,
@@ -124,7 +128,6 @@ def _parser() -> argparse.ArgumentParser:
         help="set an attack parameter; may be repeated. With --experiment, pass the server's "
         "--set options here too",
     )
-    return parser
 
 
 if __name__ == "__main__":

@@ -15,7 +15,7 @@ from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.grpc_settings import configure_grpc
 from comlad.system.portability import escape_unencodable_output
 from comlad.system.signals import exit_in_time
-from comlad_lab.subcommands import COMMANDS, Command
+from comlad_lab.subcommands import COMMAND_GROUPS, COMMANDS, Command
 
 logger = logging.getLogger(__name__)
 
@@ -96,7 +96,8 @@ def completion_script(shell: str) -> str:
 def _parser() -> argparse.ArgumentParser:
     parser = OptionParser(
         prog="comlad",
-        description="Compressed, coded, Byzantine-robust distributed training over gRPC.",
+        description=_overview(),
+        formatter_class=_OverviewFormatter,
     )
     parser.add_argument("--version", action="version", version=f"comlad {comlad.__version__}")
     parser.add_argument(
@@ -106,7 +107,7 @@ def _parser() -> argparse.ArgumentParser:
         help="minimum level of log messages; debug adds tracebacks (default: %(default)s)",
     )
 
-    subparsers = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
+    subparsers = parser.add_subparsers(required=True, metavar="COMMAND")
     for command in COMMANDS:
         subparser = subparsers.add_parser(
             command.name, help=command.summary, description=command.description
@@ -116,6 +117,26 @@ def _parser() -> argparse.ArgumentParser:
         for add_option in command.options:
             add_option(subparser)
     return parser
+
+
+def _overview() -> str:
+    """The top of `comlad --help`: one sentence, and then the commands by group."""
+    summaries = {command.name: command.summary for command in COMMANDS}
+    width = max(len(name) for name in summaries)
+
+    lines = ["Compressed, coded, Byzantine-robust distributed training over gRPC."]
+    for title, names in COMMAND_GROUPS.items():
+        lines += ["", f"{title}:"]
+        lines += [f"    {name:{width}}  {summaries[name]}" for name in names]
+    return "\n".join(lines)
+
+
+class _OverviewFormatter(argparse.RawDescriptionHelpFormatter):
+    """Omits argparse's flat list of commands. Suppressing it would also disable tab completion."""
+
+    def add_argument(self, action: argparse.Action) -> None:
+        if action.nargs != argparse.PARSER:
+            super().add_argument(action)
 
 
 if __name__ == "__main__":

@@ -85,6 +85,21 @@ _JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)",
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
 _RUN_DIRECTORY = option("directory", "DIR", "output directory of the run", type=Path)
 
+# The sections of `comlad --help`, with the names of their commands. The three main uses come first.
+COMMAND_GROUPS = {
+    "run a cluster with Docker Compose": ("compose", "split"),
+    "deploy on several hosts, with comlad-server and comlad-device": (
+        "keys",
+        "kubernetes",
+        "check",
+        "watch",
+    ),
+    "measure bandwidth": ("bandwidth",),
+    "run experiments on this machine": ("demo", "run", "study", "reproduce"),
+    "inspect and use results": ("report", "dashboard", "predict", "verify", "track"),
+    "get help": ("list", "completion"),
+}
+
 COMMANDS = (
     Command(
         "demo",
@@ -116,14 +131,14 @@ COMMANDS = (
             choices=_ENGINES,
             default="processes",
         ),
-        option("--per-process", "M", "devices per process", type=int, default=1),
         add_change_options,
-        option("--keys", "DIR", "use mutual TLS with these certificates of comlad keys", type=Path),
+        option("--out", "DIR", "output directory (default: out/NAME, out/NAME-2, ...)", type=Path),
         option("--data", "DATA", "local data of the devices, such as hospital-{device}.csv"),
         flag("--report", "make honest devices hold out part of --data and report metrics on it"),
-        option("--out", "DIR", "output directory (default: out/NAME, out/NAME-2, ...)", type=Path),
         flag("--overwrite", "replace the results in --out"),
         flag("--resume", "resume the run in --out from its last checkpoint, if it has one"),
+        option("--per-process", "M", "devices per process", type=int, default=1),
+        option("--keys", "DIR", "use mutual TLS with these certificates of comlad keys", type=Path),
         option("--resume-from", "FILE", "resume from this checkpoint", type=Path),
         option(
             "--checkpoint-every",
@@ -205,6 +220,10 @@ COMMANDS = (
         ),
         option("--out", "DIR", "output directory (default: out/NAME or out/comparison)", type=Path),
         _JOBS,
+        flag("--dry-run", "list the runs without running them"),
+        partial(add_change_options, note="The axes of the study take precedence"),
+        option("--seeds", "K", "number of seeds (default: from the file)", type=int),
+        option("--engine", None, "see comlad run (default: from the file)", choices=_ENGINES),
         option("--on", "dask://HOST:PORT", "run on the Dask cluster with this scheduler"),
         option("--shard", "I/N", "run only the I-th of N shards; all shards must share --out"),
         option(
@@ -215,10 +234,6 @@ COMMANDS = (
         ),
         option("--keys", "DIR", "with --listen, the server's certificate directory", type=Path),
         flag("--insecure", "with --listen, accept remote devices without TLS"),
-        flag("--dry-run", "list the runs without running them"),
-        partial(add_change_options, note="The axes of the study take precedence"),
-        option("--seeds", "K", "number of seeds (default: from the file)", type=int),
-        option("--engine", None, "see comlad run (default: from the file)", choices=_ENGINES),
         flag("--pdf", "also write the figures as PDF"),
         _JSON,
         packages=STUDY_PACKAGES,
@@ -249,7 +264,7 @@ COMMANDS = (
     Command(
         "bandwidth",
         "comlad_lab.bandwidth.command:bandwidth",
-        "estimate or measure the time and traffic of methods on slow links",
+        "estimate or measure time and traffic on slow links",
         "Run several methods on emulated links, and compare the time and the bytes that they need "
         "to reach a target. Also shows how much of a round is download, computation, upload and "
         "latency. Without experiment files, built-in methods train on handwritten digits. Requires "
@@ -296,6 +311,7 @@ COMMANDS = (
         "certificate (--install). For demos, --devices creates the authority and all missing keys "
         "in one step.",
         option("directory", "DIR", "directory of the authority, or of this host's key", type=Path),
+        option("--devices", "N", "create keys for the server, N devices and a watcher", type=int),
         flag("--init", "create only a certificate authority (CA), and print its fingerprint"),
         flag("--request", "write DIR/request.csr, and create a private key if there is none"),
         option("--sign", "NAME.csr", "sign a request, and write NAME.crt", type=Path),
@@ -304,7 +320,6 @@ COMMANDS = (
         option("--install", "NAME.crt", "check and install a signed certificate", type=Path),
         option("--fingerprint", "HEX", "expected for the request (--sign) or the CA (--install)"),
         flag("--list", "list the valid and the revoked certificates"),
-        option("--devices", "N", "create keys for the server, N devices and a watcher", type=int),
         repeated("--group", "I-J", "devices that share a certificate, such as 0-4", dest="groups"),
         option("--days", "D", "days until the certificates expire (default: 365)", type=int),
         flag("--renew", "with --devices: replace all keys except the authority's"),
@@ -442,10 +457,11 @@ COMMANDS = (
         "list",
         "comlad_lab.output.listing:list_components",
         "list the available components",
-        "List every problem, coding, estimator, compressor, attack, aggregator and server "
-        "optimizer with its parameters, including those from other installed packages, and the "
-        "link profiles.",
-        option("family", "FAMILY", "list only this family, such as aggregators", nargs="?"),
+        "List every problem, coding, estimator, compressor, attack, aggregator, server optimizer, "
+        "preset and link profile, including those from other installed packages. Name a component "
+        "to see its description and its parameters, as in: comlad list krum",
+        option("name", "NAME", "a family such as aggregators, or a kind such as krum", nargs="?"),
+        option("kind", "KIND", "after a family, one of its kinds", nargs="?"),
         _JSON,
     ),
     Command(

@@ -84,9 +84,11 @@ def test_both_engines_run_components_of_another_package(
 
 def test_list_shows_the_package_of_a_component(environment: dict[str, str]) -> None:
     listed = run_comlad("list", env=environment).stdout
+    details = run_comlad("list", "sample-ascent", env=environment).stdout
 
-    assert "sample-median()  [comlad_sample]" in listed
-    assert "sample-ascent(factor = 100.0)  [comlad_sample]" in listed
+    assert "sample-median [comlad_sample]" in " ".join(listed.split())
+    assert "comlad_sample" in details
+    assert "factor = 100.0" in details
 
 
 def test_both_engines_run_components_from_a_file(tmp_path: Path) -> None:

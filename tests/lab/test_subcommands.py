@@ -1,10 +1,13 @@
+import re
 import subprocess
 import sys
 from pkgutil import resolve_name
 from unittest.mock import create_autospec
 
 import pytest
+from support.command_lines import PROGRAMS, help_of
 
+from comlad import __version__
 from comlad_lab.cli import main
 from comlad_lab.subcommands import COMMANDS, Command
 
@@ -45,3 +48,19 @@ def test_options_match_the_parameters_of_the_function(
     main([command.name, *required.get(command.name, "x").split()])
 
     function.assert_called_once()
+
+
+def test_help_lists_every_command_once() -> None:
+    lines = help_of("comlad").partition("options:")[0].splitlines()
+
+    listed = [line.split()[0] for line in lines if re.match(r" {4}[a-z]", line)]
+
+    assert sorted(listed) == sorted(command.name for command in COMMANDS)
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_every_program_has_a_version(program: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        PROGRAMS[program](["--version"])
+
+    assert capsys.readouterr().out == f"{program} {__version__}\n"

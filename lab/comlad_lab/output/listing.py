@@ -2,8 +2,12 @@
 
 import inspect
 import json
+import re
+import shutil
+import textwrap
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
+from difflib import get_close_matches
 from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
@@ -18,6 +22,11 @@ from comlad.errors import ConfigError
 from comlad.experiment import PRESETS
 from comlad.experiment.network import PROFILES
 from comlad.problems import PROBLEMS
+
+_Component = dict[str, Any]  # the JSON object that `describe_component` returns
+
+_MIN_SUMMARY_WIDTH = 40
+_CITATION = re.compile(r" \([^()]*\b(19|20)\d\d\b[^()]*\)")  # parentheses that contain a year
 
 # Maps the name of each family of components, such as "aggregators", to its registry.
 REGISTRIES: dict[str, Registry[Any]] = {
@@ -36,41 +45,98 @@ REGISTRIES: dict[str, Registry[Any]] = {
 }
 
 
-def list_components(family: str | None, *, as_json: bool) -> None:
-    """Print the components of one family, such as "aggregators", or of all families."""
-    known = [*REGISTRIES, "profiles"]
-    if family is not None and family not in known:
-        raise unknown_name_error("family", family, known)
+def list_components(name: str | None, kind: str | None = None, *, as_json: bool) -> None:
+    """Print one line for each component, or the details of one kind.
 
-    selected = known if family is None else [family]
-    families = {}
-    for name in selected:
-        if name == "profiles":
-            families[name] = [_describe_profile(profile) for profile in PROFILES]
-        else:
-            families[name] = list(_describe_family(REGISTRIES[name]))
+    Args:
+        name: A family such as "aggregators", a kind such as "krum", or None for all families.
+        kind: A kind of the family `name`.
+        as_json: Print JSON, which always includes the parameters.
+
+    Raises:
+        ConfigError: The family or the kind is unknown.
+    """
+    selected = [*REGISTRIES, "profiles"]
+    if name in selected:
+        selected = [name]
+    elif kind is not None:
+        raise unknown_name_error("family", str(name), selected)
+    else:
+        kind = name
+
+    families = {family: _components_of(family) for family in selected}
+    if kind is not None:
+        families = _select_kind(families, kind)
 
     if as_json:
         print(json.dumps(families, indent=2))
-        return
-    for name, components in families.items():
-        print(name)
-        for component in components:
-            print(_format_component(component))
+    elif kind is None:
+        sections = [_format_family(family, components) for family, components in families.items()]
+        print(*sections, "For details and parameters, run: comlad list KIND", sep="\n\n")
+    else:
+        sections = [_format_details(family, found[0]) for family, found in families.items()]
+        print(*sections, sep="\n\n")
 
 
-def _format_component(component: dict[str, Any]) -> str:
-    parameters = []
+def _components_of(family: str) -> list[_Component]:
+    if family == "profiles":
+        return [_describe_profile(profile) for profile in PROFILES]
+    return list(_describe_family(REGISTRIES[family]))
+
+
+def _select_kind(families: dict[str, list[_Component]], kind: str) -> dict[str, list[_Component]]:
+    """Keep only the components of this kind, which several families may have."""
+    selected = {}
+    known = set()
+    for family, components in families.items():
+        known.update(component["kind"] for component in components)
+        matches = [component for component in components if component["kind"] == kind]
+        if matches:
+            selected[family] = matches
+    if selected:
+        return selected
+
+    if len(families) == 1:
+        (family,) = families
+        raise unknown_name_error(family.removesuffix("s"), kind, known)
+    # Listing all kinds would bury the families, so the error offers only those with a similar name.
+    similar = get_close_matches(kind, known)
+    raise unknown_name_error("family", kind, [*families, *similar])
+
+
+def _format_family(family: str, components: list[_Component]) -> str:
+    """A heading, and one line per component that fits the terminal."""
+    kind_width = max(len(component["kind"]) for component in components)
+    summary_width = max(shutil.get_terminal_size().columns - kind_width - 4, _MIN_SUMMARY_WIDTH)
+
+    lines = [family]
+    for component in components:
+        summary = _CITATION.sub("", component["summary"])
+        if component["package"] != "comlad":
+            summary = f"[{component['package']}] {summary}"
+        summary = textwrap.shorten(summary, summary_width, placeholder=" ...")
+        lines.append(f"  {component['kind']:{kind_width}}  {summary}")
+    return "\n".join(lines)
+
+
+def _format_details(family: str, component: _Component) -> str:
+    """A component's docstring, followed by the default of each parameter."""
+    kind = component["kind"]
+    description = component["summary"]
+    if family in REGISTRIES and component["package"] != "broken":
+        description = inspect.getdoc(REGISTRIES[family].lookup(kind)) or ""
+
+    lines = [f"{kind} ({family}, from {component['package']})", "", description]
+    if component["parameters"]:
+        lines += ["", "Defaults:"]
     for name, parameter in component["parameters"].items():
         if parameter["required"]:
-            parameters.append(name)
+            lines.append(f"    {name} is required")
+        elif parameter["default"] is None:
+            lines.append(f"    {name} is unset")
         else:
-            parameters.append(f"{name} = {json.dumps(parameter['default'])}")
-
-    signature = f"{component['kind']}({', '.join(parameters)})"
-    if component["package"] != "comlad":
-        signature += f"  [{component['package']}]"
-    return f"  {signature}\n      {component['summary']}"
+            lines.append(f"    {name} = {json.dumps(parameter['default'])}")
+    return "\n".join(lines)
 
 
 def _describe_family(registry: Registry[Any]) -> Iterator[dict[str, Any]]:
@@ -106,7 +172,8 @@ def describe_component(registry: Registry[Any], kind: str) -> dict[str, Any]:
 def _describe_profile(name: str) -> dict[str, Any]:
     settings = PROFILES[name]._asdict()
     source = settings.pop("source")
-    summary = f"A link for [network] profile. Source: {source}."
+    rates = f"{settings['downlink']} down, {settings['uplink']} up"
+    summary = f"{rates}, {settings['rtt_ms']:g} ms round trip. Source: {source}."
     parameters = {key: _describe_parameter(type(value), value) for key, value in settings.items()}
     return {"kind": name, "summary": summary, "package": "comlad", "parameters": parameters}
 

@@ -41,4 +41,25 @@ def test_page_is_the_one_in_docs() -> None:
 def test_lists_the_link_profiles(family: str | None, capsys: pytest.CaptureFixture[str]) -> None:
     list_components(family, as_json=False)
 
-    assert 'dsl(downlink = "1.5mbit", uplink = "384kbit", rtt_ms = 50.0)' in capsys.readouterr().out
+    assert "1.5mbit down, 384kbit up, 50 ms round trip" in capsys.readouterr().out
+
+
+def test_gives_each_component_one_line(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+
+    list_components("problems", as_json=False)
+
+    _, *lines = capsys.readouterr().out.partition("\n\n")[0].splitlines()
+    assert [line.split()[0] for line in lines] == REGISTRIES["problems"].kinds()
+    assert max(len(line) for line in lines) <= 80
+
+
+@pytest.mark.parametrize("names", [("sign-flip", None), ("attacks", "sign-flip")])
+def test_shows_the_parameters_of_a_named_component(
+    names: tuple[str, str | None], capsys: pytest.CaptureFixture[str]
+) -> None:
+    list_components(*names, as_json=False)
+
+    assert "factor = -2.0" in capsys.readouterr().out
