@@ -18,7 +18,7 @@ from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.filters import program_search_path
 from comlad.system.watchdog import watchdog
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
-from comlad_device.script import RunFacts, ScriptNotes
+from comlad_device.script import ScriptFacts, ScriptNotes
 from comlad_server.events import event_notice
 from comlad_server.records import ScriptPeriod, describe_versions
 from comlad_server.setup import PreparedRun
@@ -155,8 +155,8 @@ def begin_period(prepared: PreparedRun, run_id: str, period: ScriptPeriod) -> No
         cast("ScriptProcess", script).update_facts(facts)
 
 
-def _facts_of(experiment: Experiment, run_id: str, period: ScriptPeriod) -> RunFacts:
-    return RunFacts(
+def _facts_of(experiment: Experiment, run_id: str, period: ScriptPeriod) -> ScriptFacts:
+    return ScriptFacts(
         id=run_id,
         name=experiment.name,
         rounds=period.rounds,

@@ -32,7 +32,7 @@ from comlad_device.connection.pending_reply import Computed
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
 from comlad_device.launcher.launcher import ScriptLauncher
 from comlad_device.launcher.process import ScriptError, ScriptProcess
-from comlad_device.script import RunFacts
+from comlad_device.script import ScriptFacts
 from comlad_device.script._channel import Message
 from comlad_device.script._facts import FactReader, RunConfig
 from comlad_device.script._failures import FailureReports
@@ -423,7 +423,7 @@ class _Script(ScriptProcess):
     def _send(self, event: str, *vectors: Any, **fields: Any) -> None:
         site = self._site
         if event == "welcome":
-            self._reader = FactReader(RunFacts(**fields["facts"]))
+            self._reader = FactReader(ScriptFacts(**fields["facts"]))
             shift = RunConfig(self._reader)["shift"] if site.reads_early else 0
             self.known_facts = Facts(self._reader.facts.id, shift)
             self._spent_rounds = int(vectors[0].tobytes() or 0)
@@ -433,7 +433,7 @@ class _Script(ScriptProcess):
         elif event == "restore":
             self.state = INITIAL_STATE if fields["initial"] else vectors[0].tobytes()
         elif event == "round":
-            self._reader.update(RunFacts(**fields["facts"]))
+            self._reader.update(ScriptFacts(**fields["facts"]))
             if not site.reads_early:
                 self.known_facts = self.known_facts._replace(shift=RunConfig(self._reader)["shift"])
             self.task = Task(fields["number"], tuple(fields["subsets"]), fields["seed"])

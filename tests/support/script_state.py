@@ -8,11 +8,11 @@ import numpy as np
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.tensors import Array
 from comlad.errors import Notice
-from comlad_device.script import Message, Readings, RunFacts, ScriptNotes, SnapshotVersions
+from comlad_device.script import Message, Readings, ScriptFacts, ScriptNotes, SnapshotVersions
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._undo import StateKeeper
 
-FACTS = RunFacts("0" * 32, "run", rounds=10, device_count=2, config={"rate": 1})
+FACTS = ScriptFacts("0" * 32, "run", rounds=10, device_count=2, config={"rate": 1})
 
 
 class Script(Communicator):
@@ -35,7 +35,7 @@ class Script(Communicator):
         earlier: "Script | None" = None,
         *,
         model: Any = None,
-        facts: RunFacts = FACTS,
+        facts: ScriptFacts = FACTS,
         seen: Readings | None = None,
         **options: Any,
     ) -> None:

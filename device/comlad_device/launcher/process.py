@@ -25,8 +25,8 @@ from comlad_device.script import (
     FailureReports,
     Message,
     Readings,
-    RunFacts,
     ScriptChannel,
+    ScriptFacts,
     ScriptNotes,
     SnapshotVersions,
     failure_in,
@@ -88,7 +88,7 @@ class ScriptProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._welcome: dict[str, Any] | None = None  # the fields that are fixed for a run
         self._key = b""  # the device's random key; known after `welcome`
-        self._facts: RunFacts | None = None
+        self._facts: ScriptFacts | None = None
         self._seen_facts: Readings = {}  # the facts on which the latest result depends
         self._is_outdated = False
         # The number of the latest round, and the digests of the model and state that it began with.
@@ -130,7 +130,7 @@ class ScriptProcess:
             self.reports.shares_errors = True
         return options
 
-    def welcome(self, stage: ScriptUpdate, device: int, key: bytes, facts: RunFacts) -> None:
+    def welcome(self, stage: ScriptUpdate, device: int, key: bytes, facts: ScriptFacts) -> None:
         """Let the script compare its model with the server's. Call this after each connection.
 
         Raises:
@@ -175,7 +175,7 @@ class ScriptProcess:
         """Select the device's state with which the next round or the final model begins."""
         self.snapshots.select(state)
 
-    def update_facts(self, facts: RunFacts) -> None:
+    def update_facts(self, facts: ScriptFacts) -> None:
         """Use these facts from the next round on."""
         self._facts = facts
         if facts.changes_since(self._seen_facts):

@@ -10,7 +10,7 @@ Read `_run.py` first: it is the API that a script uses. `_channel.py` describes 
 
 from comlad_device.script._channel import INVITATION, Message, ScriptChannel, listen
 from comlad_device.script._communicator import RANKS_LOGGER
-from comlad_device.script._facts import Readings, RunFacts
+from comlad_device.script._facts import Readings, ScriptFacts
 from comlad_device.script._failures import FailureReports, failure_in, failure_of_exit
 from comlad_device.script._guards import FROZEN_LOGGER
 from comlad_device.script._initial import save_initial
@@ -29,8 +29,8 @@ __all__ = [
     "Readings",
     "Round",
     "Run",
-    "RunFacts",
     "ScriptChannel",
+    "ScriptFacts",
     "ScriptNotes",
     "SnapshotVersions",
     "TensorEntry",

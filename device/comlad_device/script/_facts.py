@@ -26,7 +26,7 @@ _EXPERIMENT_KEYS = {"run.rounds": "rounds", "run.device_count": "devices.count"}
 
 
 @dataclass(frozen=True, slots=True)
-class RunFacts:
+class ScriptFacts:
     """The server's description of its run. Only the id is the same after every resume."""
 
     id: str
@@ -76,21 +76,21 @@ class FactReader:
         seen_before_loop: The values that it saw before its first round.
     """
 
-    def __init__(self, facts: RunFacts) -> None:
+    def __init__(self, facts: ScriptFacts) -> None:
         self.facts = facts
         self.seen: Readings = {}
         self.seen_before_loop: Readings = {}
         self._current = facts.readings()
         self._is_in_loop = False
 
-    def read(self, name: str) -> RunFacts:
+    def read(self, name: str) -> ScriptFacts:
         """Record that the script reads a fact, and return the current facts."""
         self.seen[name] = self._current.get(name, _UNSET)
         if not self._is_in_loop:
             self.seen_before_loop[name] = self.seen[name]
         return self.facts
 
-    def update(self, facts: RunFacts) -> None:
+    def update(self, facts: ScriptFacts) -> None:
         """Begin a round with these facts."""
         self._is_in_loop = True
         self.facts = facts

@@ -16,7 +16,7 @@ from comlad.config import require
 from comlad.errors import ComladError, Notice, log_notice
 from comlad.rounds.stages import Failure, FailureReason
 from comlad_device.script._channel import Message
-from comlad_device.script._facts import FactReader, Readings, RunConfig, RunFacts
+from comlad_device.script._facts import FactReader, Readings, RunConfig, ScriptFacts
 from comlad_device.script._failures import failure_of_error, is_clean_exit
 from comlad_device.script._guards import FROZEN_LOGGER, Guards
 from comlad_device.script._inspection import Inspection
@@ -198,7 +198,7 @@ class Run:
             message = self._receive_welcome(tensors, state)
             welcome = message.fields
             self.device: int = welcome["device"]
-            self._facts = FactReader(RunFacts(**welcome["facts"]))
+            self._facts = FactReader(ScriptFacts(**welcome["facts"]))
             self.id: str = self._facts.facts.id
             self.config: Mapping[str, Any] = RunConfig(self._facts)
             self.seed: int = welcome["seed"]
@@ -277,7 +277,7 @@ class Run:
         if message.event == "evaluate":
             self._evaluate_global_model(message)
             message = self._communicator.receive()
-        self._facts.update(RunFacts(**message.fields["facts"]))
+        self._facts.update(ScriptFacts(**message.fields["facts"]))
         if message.event == "no-final":
             self._warn(_NO_FINAL_MODEL)
             self._scores.loaded(is_global=False)
@@ -324,7 +324,7 @@ class Run:
 
     def _evaluate_global_model(self, message: Message) -> None:
         """Evaluate the global model, before a round that starts from a different model."""
-        self._facts.update(RunFacts(**message.fields["facts"]))
+        self._facts.update(ScriptFacts(**message.fields["facts"]))
         self._load(*message.vectors)
         self._communicator.send("loaded")
         self._scores.evaluate(is_leader=self._communicator.is_leader)

@@ -21,7 +21,7 @@ from comlad_device.script._anchors import (
     is_data_loader,
     is_object,
 )
-from comlad_device.script._facts import Readings, RunFacts, is_experiment_key
+from comlad_device.script._facts import Readings, ScriptFacts, is_experiment_key
 
 
 class Origin(NamedTuple):
@@ -48,7 +48,7 @@ class AcceptedChanges:
                 raise ConfigError(message, key="accept_changes", code="unknown-name")
         self._keys = keys
 
-    def continued(self, saved: Origin, own: Origin, facts: RunFacts) -> Origin:
+    def continued(self, saved: Origin, own: Origin, facts: ScriptFacts) -> Origin:
         """Return the origin with which a restored state continues.
 
         Args:

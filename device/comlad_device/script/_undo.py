@@ -18,7 +18,7 @@ import numpy as np
 from comlad.errors import Notice
 from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
-from comlad_device.script._facts import Readings, RunFacts
+from comlad_device.script._facts import Readings, ScriptFacts
 from comlad_device.script._failed_rounds import POSITION_FIX, FailedRounds, find_counters
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
 from comlad_device.script._notes import NEVER_UNDO, NoteSender
@@ -121,7 +121,7 @@ class StateKeeper:
         self._restore(snapshot)
         return self._communicator.receive()
 
-    def begin_round(self, round: int, facts: RunFacts) -> bool:
+    def begin_round(self, round: int, facts: ScriptFacts) -> bool:
         """Return True if the state has been restored for this round.
 
         Raises:
@@ -219,7 +219,7 @@ class StateKeeper:
                 self._state.anchors.restore(positions, paths=positions)
             self._is_restored = True
 
-    def _check_origin(self, facts: RunFacts) -> None:
+    def _check_origin(self, facts: ScriptFacts) -> None:
         saved = self._state.origin
         own = self._state.own_origin
         self._state.origin = self._accepted.continued(saved, own, facts)

@@ -20,7 +20,7 @@ from comlad.rounds import draw_tasks
 from comlad.rounds.stages import ScriptResult
 from comlad.wire import RUN_ID_BYTES
 from comlad_device.launcher.process import ScriptError
-from comlad_device.script import LoggedWarning, RunFacts, ScriptNotes, TensorEntry
+from comlad_device.script import LoggedWarning, ScriptFacts, ScriptNotes, TensorEntry
 from comlad_lab.check._session import Checksums, InspectedScript, RoundInput, started_script
 from comlad_lab.check._setup import Setup
 from comlad_lab.check._tracer import Survival, Tracer
@@ -92,7 +92,7 @@ class Rehearsal:
         self._verbose = verbose
         self._announce = announce
         experiment = setup.experiment
-        self._facts = RunFacts(
+        self._facts = ScriptFacts(
             id=secrets.token_hex(RUN_ID_BYTES),
             name=experiment.name,
             rounds=experiment.rounds,

@@ -19,7 +19,7 @@ from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
 from comlad_deploy.scripts import STDERR, script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess
-from comlad_device.script import LoggedWarning, Message, RunFacts, TensorEntry
+from comlad_device.script import LoggedWarning, Message, ScriptFacts, TensorEntry
 from comlad_lab.check._setup import Setup
 from comlad_server.setup import PreparedRun
 
@@ -82,7 +82,7 @@ class InspectedScript(ScriptProcess):
         self.tensors = [TensorEntry(*entry) for entry in inventory["tensors"]]
         self.ranks = inventory["ranks"]
 
-    def admit(self, prepared: PreparedRun, facts: RunFacts) -> None:
+    def admit(self, prepared: PreparedRun, facts: ScriptFacts) -> None:
         """Let `comlad.join` return; raises ScriptError if the model does not match."""
         device = self._setup.device
         key = device_key(prepared.experiment.seed, device)

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from comlad_device.script._facts import FactReader, RunConfig, RunFacts
+from comlad_device.script._facts import FactReader, RunConfig, ScriptFacts
 
-FIRST = RunFacts("0" * 32, "first", rounds=4, device_count=2, config={"lr": 1, "sizes": [1, 2]})
+FIRST = ScriptFacts("0" * 32, "first", rounds=4, device_count=2, config={"lr": 1, "sizes": [1, 2]})
 
 
 def after_change(read: Callable[[RunConfig], object], config: dict[str, Any]) -> FactReader:

@@ -11,7 +11,7 @@ from support.notices import codes
 from support.script_state import FACTS, Script
 
 from comlad.errors import ComladError
-from comlad_device.script._facts import FactReader, RunConfig, RunFacts
+from comlad_device.script._facts import FactReader, RunConfig, ScriptFacts
 
 Read = Callable[[FactReader], object]
 CHANGES: list[tuple[Read, dict[str, Any], str]] = [
@@ -22,7 +22,9 @@ CHANGES: list[tuple[Read, dict[str, Any], str]] = [
 ]
 
 
-def started(read: Read, facts: RunFacts, earlier: Script | None = None, **options: Any) -> Script:
+def started(
+    read: Read, facts: ScriptFacts, earlier: Script | None = None, **options: Any
+) -> Script:
     reader = FactReader(facts)
     read(reader)
     state = {"rate": facts.config["rate"]}
