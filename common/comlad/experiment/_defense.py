@@ -12,11 +12,6 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from comlad.algorithms.aggregation import (
-    AGGREGATORS,
-    PREAGGREGATORS,
-    Aggregation,
-)
 from comlad.algorithms.coding import Coding, DecodableCoding
 from comlad.errors import ConfigError
 from comlad.rounds import Devices
@@ -42,18 +37,6 @@ def needs_robust_aggregator(devices: Devices, coding: Coding, *, is_audited: boo
     """Return True if f > 0, and only the aggregator can stop the attackers."""
     has_other_defense = is_audited or isinstance(coding, DecodableCoding)
     return expects_attackers(devices) and not has_other_defense
-
-
-def is_unbounded_mean(aggregation: Aggregation) -> bool:
-    """Return True for a mean that a single vector can move arbitrarily far.
-
-    Bucketing and NNM only average, so an attacker's vector keeps a share of the result. Plug-ins
-    are not judged, even if they are subclasses of these components.
-    """
-    if AGGREGATORS.builtin_kind(aggregation.rule) not in ("mean", "mean-of-senders"):
-        return False
-    kinds_before = {PREAGGREGATORS.builtin_kind(component) for component in aggregation.before}
-    return kinds_before <= {"bucketing", "nnm"}
 
 
 def unnamed_aggregator_error(preset: str, *, has_table: bool) -> ConfigError:

@@ -21,7 +21,7 @@ from comlad.algorithms.compression import COMPRESSORS, chain_compressors, keep_f
 from comlad.config import Registry, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment._defense import expects_attackers, robust_aggregator
-from comlad.problems import Problem, ScriptProblem
+from comlad.problems import Problem, runs_scripts
 from comlad.problems.datasets import SampleData
 from comlad.rounds import Devices
 from comlad.rounds.stages import Local
@@ -42,7 +42,7 @@ class UserSettings(NamedTuple):
 
     @property
     def uses_scripts(self) -> bool:
-        return isinstance(self.problem, ScriptProblem)
+        return runs_scripts(self.problem)
 
     @property
     def sends_model_changes(self) -> bool:
@@ -78,7 +78,9 @@ class FedAvg:
         coding = settings.tables.get("coding", {})
         # The comparison of items is a subset test: the user set no key to a different value.
         keeps_subsets = coding.items() <= _FIXED_SUBSETS.items()
-        is_weighted = keeps_subsets and isinstance(settings.problem, SampleData | ScriptProblem)
+        is_weighted = keeps_subsets and (
+            isinstance(settings.problem, SampleData) or runs_scripts(settings.problem)
+        )
         return {
             "problem": {"weights": "samples"} if is_weighted else {},
             "aggregator": {"kind": "mean"},

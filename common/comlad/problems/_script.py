@@ -4,7 +4,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path, PurePath
-from typing import Annotated, Any, ClassVar, Literal, Self
+from typing import Annotated, Any, ClassVar, Literal, Self, TypeGuard
 
 import numpy as np
 from numpy.random import Generator
@@ -13,7 +13,13 @@ from comlad.arrays.tensor_files import TensorFiles
 from comlad.arrays.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
 from comlad.config import Validated, error_context, is_reference, loaded_function, require
 from comlad.errors import ConfigError, describe_exception
-from comlad.problems._interface import Indices, Objective, Vector
+from comlad.problems._interface import (
+    Indices,
+    Objective,
+    ObjectiveCapabilities,
+    ProblemCapabilities,
+    Vector,
+)
 from comlad.problems.datasets import Arrays, Data
 from comlad.system.threads import use_torch_threads
 
@@ -42,6 +48,8 @@ class ScriptProblem(Validated):
     weights: Literal["equal", "samples"] = "equal"
 
     SERVER_ONLY: ClassVar = ("initial", "evaluate", "validation")
+
+    capabilities = ProblemCapabilities(runs_scripts=True)
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
@@ -100,6 +108,8 @@ class ScriptObjective(Objective):
     layout: Layout
     buffers: Vector
     dtype: np.dtype[Any]
+
+    capabilities = ObjectiveCapabilities(runs_scripts=True)
 
     @property
     def dimension(self) -> int:
@@ -161,3 +171,8 @@ class ScriptObjective(Objective):
         for name, integer_dtype in layout.integers.items():
             arrays[name] = np.array(np.rint(arrays[name]), integer_dtype)
         return arrays
+
+
+def runs_scripts(problem: object) -> TypeGuard[ScriptProblem]:
+    """Return True if training scripts compute the updates of a problem."""
+    return ProblemCapabilities.of(problem).runs_scripts

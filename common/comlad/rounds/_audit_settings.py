@@ -3,7 +3,6 @@
 from dataclasses import dataclass, replace
 from typing import Any
 
-from comlad.algorithms.estimators import ESTIMATORS
 from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.rounds.stages import StateLayout
@@ -134,4 +133,6 @@ def with_audit_defaults(
 
 def needs_commitments(state: StateLayout) -> bool:
     """Return True if devices have state that the server cannot derive, such as a momentum."""
-    return not state.is_recoverable and ESTIMATORS.builtin_kind(state.estimator) != "byz-vr-marina"
+    # The server also knows the last model, which is the only state of Byz-VR-MARINA.
+    has_only_last_model = state.estimator.uses_last_model and state.vector_count == 1
+    return not state.is_recoverable and not has_only_last_model

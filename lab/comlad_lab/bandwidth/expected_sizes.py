@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from comlad.algorithms.compression import mask_scope, mean_index_bytes
-from comlad.rounds.stages import MASK_KEY_BYTES
+from comlad.algorithms.compression import MASK_KEY_BYTES, mask_scope, mean_index_bytes
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import MODEL_FIELDS, encode_permutation, field_size, final_model_size, index_type
 from comlad_server.messages import expected_reply_size

@@ -10,7 +10,7 @@ from typing import Any
 from comlad.config import error_context, read_fields, read_toml, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
-from comlad.problems import ScriptProblem
+from comlad.problems import runs_scripts
 from comlad.rounds import Devices
 from comlad_lab.bandwidth.traffic import PLACEHOLDER_AGGREGATOR
 
@@ -160,7 +160,7 @@ def _device_from_environment() -> int:
 def _initial_file(experiment: Experiment) -> Path | None:
     """The experiment's initial file, if this machine has it."""
     problem = experiment.problem
-    if not isinstance(problem, ScriptProblem):
+    if not runs_scripts(problem):
         need = 'comlad check needs an experiment for scripts, with [problem] kind = "script"'
         message = f"{need}; try any other experiment with comlad run --set rounds=4"
         raise ConfigError(message, key="problem.kind", code="conflict")

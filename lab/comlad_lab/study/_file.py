@@ -10,6 +10,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from comlad.algorithms.attacks import default_attack_kinds
 from comlad.config import (
     error_context,
     invalid_value_error,
@@ -460,9 +461,10 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
 
 
 def _kinds_of(family: str) -> list[str]:
-    """The kinds in a family, except the built-in ones that need validation data or a program."""
-    excluded = {"aggregators": "validated-weights", "attacks": "filter"}.get(family)
-    return [kind for kind in REGISTRIES[family].kinds() if kind != excluded]
+    """The kinds in a family, except validated-weights and the attacks that need a program."""
+    if family == "attacks":
+        return default_attack_kinds()
+    return [kind for kind in REGISTRIES[family].kinds() if kind != "validated-weights"]
 
 
 def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:

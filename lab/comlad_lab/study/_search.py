@@ -20,7 +20,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import numpy as np
 from numpy.random import Generator
 
-from comlad.algorithms.attacks import ATTACKS, Shift
+from comlad.algorithms.attacks import Shift, default_attack_kinds
 from comlad.config import invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment
@@ -200,11 +200,11 @@ class _MethodSearch:
         """Yield the attacks that the search starts from.
 
         - The registered attacks with their default parameters. `shift` is left out, because it is
-          in the first generation. So is `filter`, which has no default program.
+          in the first generation. So are filters, which have no default program.
         - A sleeper attack, which is active only in the last fifth of the rounds.
         - The attacks in the study file.
         """
-        defaults = [{"kind": kind} for kind in ATTACKS.kinds() if kind not in ("shift", "filter")]
+        defaults = [{"kind": kind} for kind in default_attack_kinds() if kind != "shift"]
         sleeper_first_round = self.variant.tables["rounds"] * 4 // 5
         sleeper = {"kind": "class-swap", "schedule": {"first": sleeper_first_round}}
 

@@ -20,7 +20,14 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.random import Generator
 
-from comlad.algorithms.compression import Compressor, Draws, Payload, mask_for, read_all
+from comlad.algorithms.compression import (
+    Compressor,
+    Draws,
+    Payload,
+    could_produce,
+    mask_for,
+    read_all,
+)
 from comlad.algorithms.estimators import LAST_MODEL, StateVectors, Vector
 from comlad.errors import ConfigError, MessageError
 from comlad.rng import RandomStream, device_key, server_generator
@@ -33,7 +40,7 @@ from comlad.rounds import (
     run_devices,
     state_digest,
 )
-from comlad_server.audit._comparison import could_produce, to_dense
+from comlad_server.audit._comparison import to_dense
 from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.rounds import plan_round
 from comlad_server.stages import Method

@@ -7,7 +7,10 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.algorithms.coding import DecodableCoding
-from comlad.algorithms.compression import ChunkQuantization, ScaledSign, TopK, chain_stages
+from comlad.algorithms.compression import (
+    CompressorCapabilities,
+    chain_stages,
+)
 from comlad.errors import MessageError, Status, join_names
 from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
@@ -199,7 +202,8 @@ class Fingerprints:
             rounding = prepared.method.rounding
             text += f"; decoding tolerates relative differences up to {rounding:.0e}"
             stages = chain_stages(prepared.experiment.compressor)
-            if any(isinstance(stage, TopK | ScaledSign | ChunkQuantization) for stage in stages):
+            declared = [CompressorCapabilities.of(stage) for stage in stages]
+            if any(each.keeps_largest or not each.tolerates_rounding for each in declared):
                 text += ", but if rounding changes what the compressor selects, an honest "
                 text += "device counts as Byzantine in that round"
         return text

@@ -1,6 +1,5 @@
 """Load an experiment's data, check its components, and fill in the data-dependent defaults."""
 
-from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
@@ -16,17 +15,16 @@ from comlad.algorithms.compression import (
     COMPRESSORS,
     Buffer,
     Compressor,
-    CompressorCapabilities,
     Draws,
     HasErrorBounds,
-    Identity,
     Sparsifier,
     SupportsMask,
-    chain_compressors,
     chain_stages,
+    check_declarations,
     mask_scope,
     matches_its_bytes,
     preserved_structure,
+    with_default_dtype,
 )
 from comlad.algorithms.estimators import (
     ESTIMATORS,
@@ -55,6 +53,7 @@ from comlad.problems import (
     ObjectiveCapabilities,
     Pretrained,
     Problem,
+    ProblemCapabilities,
     ScriptProblem,
 )
 from comlad.problems.datasets import SampleData, is_on_devices, with_validation_samples
@@ -195,11 +194,8 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
     width = coding.width(objective.dimension)
     dtype = coded_dtype(coding, objective.dtype)
 
-    *leading, last = chain_stages(compressor)
-    if isinstance(last, Identity) and last.dtype is None:
-        last = replace(last, dtype="float32" if dtype == np.float32 else "float64")
-        compressor = chain_compressors([*leading, last])
-
+    check_declarations(compressor, experiment.seed)
+    compressor = with_default_dtype(compressor, "float32" if dtype == np.float32 else "float64")
     compressor.check(width)
     if not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor)):
         _check_compressor_bytes(compressor, width, dtype)
@@ -288,20 +284,19 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
 def _check_declarations(experiment: Experiment, objective: Objective) -> None:
     """Read the capabilities of each component, so that no mistake first shows in a round.
 
-    An `Aggregation` has already checked its own components.
+    The compressor and the components of the `Aggregation` have already been checked.
     """
-    declarations: list[tuple[str, type[Capabilities], Iterable[object]]] = [
-        ("[problem]", ObjectiveCapabilities, [objective]),
-        ("[coding]", CodingCapabilities, [experiment.coding]),
-        ("[estimator]", EstimatorCapabilities, [experiment.estimator]),
-        ("[compressor]", CompressorCapabilities, chain_stages(experiment.compressor)),
-        ("[attack]", AttackCapabilities, [experiment.attack]),
-        ("[step]", StepCapabilities, [experiment.step]),
+    declarations: list[tuple[str, type[Capabilities], object]] = [
+        ("[problem]", ProblemCapabilities, experiment.problem),
+        ("[problem]", ObjectiveCapabilities, objective),
+        ("[coding]", CodingCapabilities, experiment.coding),
+        ("[estimator]", EstimatorCapabilities, experiment.estimator),
+        ("[attack]", AttackCapabilities, experiment.attack),
+        ("[step]", StepCapabilities, experiment.step),
     ]
-    for table, family, components in declarations:
+    for table, family, component in declarations:
         with error_context(table):
-            for component in components:
-                family.check(component)
+            family.check(component)
 
 
 def _check_blockwise(experiment: Experiment) -> None:

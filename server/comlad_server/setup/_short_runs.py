@@ -10,8 +10,7 @@ from typing import NamedTuple
 
 from comlad.algorithms.compression import (
     COMPRESSORS,
-    RandomSparsification,
-    RoundRobin,
+    CompressorCapabilities,
     Sparsifier,
     TopK,
     chain_stages,
@@ -84,13 +83,13 @@ def _uplink_gap(method: Method, senders: int, rounds: int) -> _Gap | None:
     kept = sparsifier.kept_count(width)
     if kept >= width:
         return None
-    if isinstance(sparsifier, RoundRobin):
-        # Its cells differ in length by at most 1, so no coordinate repeats before the last round of
-        # the first cycle. The lower bound is therefore exact.
+    capabilities = CompressorCapabilities.of(sparsifier)
+    if capabilities.cyclic_mask:
+        # No coordinate repeats before the last round of the first cycle, so the bound is exact.
         return _smallest_gap(width, per_round=kept, rounds=rounds)._replace(qualifier="")
 
     masks_per_round = 1 if mask_scope(sparsifier) == "round" else senders
-    if isinstance(sparsifier, RandomSparsification):
+    if capabilities.keeps_random:
         return _random_gap(kept / width, masks_per_round, rounds)
     return _smallest_gap(width, per_round=kept * masks_per_round, rounds=rounds)
 

@@ -15,10 +15,15 @@ from comlad.algorithms.aggregation import (
     AGGREGATORS,
     Aggregation,
     Context,
-    Mean,
     NearestNeighborMixing,
+    PreAggregatorCapabilities,
 )
-from comlad.algorithms.compression import COMPRESSORS, TopK, chain_stages, stage_overlaps
+from comlad.algorithms.compression import (
+    COMPRESSORS,
+    chain_stages,
+    first_stage_capabilities,
+    stage_overlaps,
+)
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rng import RandomStream, server_generator
@@ -48,7 +53,7 @@ def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[Notic
 
 def _discarding_warning(experiment: Experiment, width: int) -> Notice | None:
     aggregation = experiment.aggregator
-    if aggregation == Aggregation(Mean()):
+    if aggregation.is_plain_mean:
         return None
 
     rng = server_generator(0, RandomStream.DATA)
@@ -119,7 +124,8 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
     if experiment.is_undefended:  # an undefended run has its own warning
         return None
 
-    if any(isinstance(stage, NearestNeighborMixing) for stage in experiment.aggregator.before):
+    before = experiment.aggregator.before
+    if any(PreAggregatorCapabilities.of(stage).mixes_neighbors for stage in before):
         return Notice(
             "nnm-with-top-k",
             f"[aggregator] nnm fails because top-k updates barely overlap; {_TOP_K_REMEDY}",
@@ -134,5 +140,5 @@ def _top_k_warning(experiment: Experiment) -> Notice | None:
 
 
 def _sends_top_k_of_model_changes(experiment: Experiment) -> bool:
-    is_top_k = isinstance(chain_stages(experiment.compressor)[0], TopK)
+    is_top_k = first_stage_capabilities(experiment.compressor).keeps_largest
     return is_top_k and sends_model_changes(experiment)

@@ -4,10 +4,15 @@ The estimates count the arrays that grow with the model. They leave out the trai
 a selected best model, and the memory that an evaluation needs.
 """
 
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from comlad.algorithms.compression import Identity, Sparsifier, chain_stages, decodes_in_blocks
-from comlad.algorithms.optimizers import Sgd, Step
+from comlad.algorithms.compression import (
+    Sparsifier,
+    chain_stages,
+    decodes_in_blocks,
+    is_identity,
+)
+from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
 from comlad.errors import Notice
 from comlad.rounds.stages import MAX_UPDATES
 from comlad.system.resources import disk_warnings, memory_warnings
@@ -102,8 +107,8 @@ def _state_vectors(prepared: PreparedRun) -> int:
 
 
 def _optimizer_vectors(step: Step) -> int:
-    if isinstance(step, Sgd):
-        return 1 if step.momentum else 0
+    if StepCapabilities.of(step).like_sgd:
+        return 1 if cast("Sgd", step).momentum else 0
     return 2  # two moments, as in Adam
 
 
@@ -125,7 +130,7 @@ def _reply_bytes(method: Method) -> int:
     kept = _kept_count(method)
     has_own_indices = kept < method.width and not aggregator.uses_shared_mask
     indices = kept * _INDEX_BYTES // 2 if has_own_indices else 0
-    is_uncompressed = method.compressor == Identity("float32")
+    is_uncompressed = is_identity(method.compressor, "float32")
     stays_as_received = is_uncompressed or decodes_in_blocks(method.compressor)
     if aggregator.accepts_encoded_values and stays_as_received:
         return received + indices

@@ -27,8 +27,8 @@ from comlad.algorithms.aggregation import (
 from comlad.algorithms.coding import Coding, DecodableCoding, ReceivedVectors
 from comlad.algorithms.compression import (
     Compressor,
+    CompressorCapabilities,
     Payload,
-    RoundRobin,
     Sparsifier,
     SupportsMask,
     chain_stages,
@@ -238,7 +238,7 @@ def round_aggregator(
 
 def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> bool:
     """Return True if only the columns of a mask that all devices share need to be aggregated."""
-    if isinstance(sparsifier, RoundRobin):  # it is defined to aggregate only the kept columns
+    if CompressorCapabilities.of(sparsifier).cyclic_mask:  # by its definition
         return True
     return aggregation.ignores_zero_columns
 

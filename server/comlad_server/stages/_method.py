@@ -2,18 +2,21 @@
 
 from dataclasses import dataclass
 from functools import cached_property
+from typing import cast
 
 from numpy.random import Generator
 
 from comlad.algorithms.compression import (
-    COMPRESSORS,
-    RoundRobin,
+    MASK_KEY_BYTES,
+    RUN_KEY_BYTES,
+    HasMaskKeys,
     Sparsifier,
     chain_stages,
+    first_stage_capabilities,
     mask_scope,
 )
 from comlad.algorithms.estimators import aggregates_messages
-from comlad.rounds.stages import MASK_KEY_BYTES, DeviceMethod
+from comlad.rounds.stages import DeviceMethod
 from comlad_server.stages._aggregator import RoundAggregator
 from comlad_server.stages._downlink_compression import DownlinkStage
 from comlad_server.stages._server_optimizer import ServerOptimizer
@@ -61,9 +64,17 @@ class Method(DeviceMethod):
 
     @property
     def derives_mask_keys(self) -> bool:
-        """True if devices compute each round's mask key from `RoundRobin.run_key`."""
-        # A subclass may use different keys.
-        return COMPRESSORS.builtin_kind(chain_stages(self.compressor)[0]) == "round-robin"
+        """True if devices compute each round's mask key from `run_key`."""
+        return first_stage_capabilities(self.compressor).derivable_keys
+
+    @property
+    def run_key(self) -> bytes:
+        """The bytes that all mask keys have in common; requires `derives_mask_keys`."""
+        return self._cyclic_mask_key(round=0)[:RUN_KEY_BYTES]
+
+    def _cyclic_mask_key(self, round: int) -> bytes:
+        sparsifier = cast("HasMaskKeys", chain_stages(self.compressor)[0])
+        return sparsifier.mask_key(self.seed, round)
 
     def draw_mask_keys(self, rng: Generator, round: int) -> tuple[bytes, tuple[bytes, ...]]:
         """Draw the keys from which a sparsifier derives its random masks in this round.
@@ -78,11 +89,10 @@ class Method(DeviceMethod):
         if scope == "none":
             return b"", ()
 
-        # Draw a key even if round-robin replaces it, so that later draws from `rng` do not shift.
+        # Draw a key even if a cyclic mask has its own, so that later draws from `rng` do not shift.
         shared_key = rng.bytes(MASK_KEY_BYTES)
-        first_stage = chain_stages(self.compressor)[0]
-        if isinstance(first_stage, RoundRobin):
-            shared_key = first_stage.mask_key(self.seed, round)
+        if first_stage_capabilities(self.compressor).cyclic_mask:
+            shared_key = self._cyclic_mask_key(round)
         return shared_key, ()
 
     def draw_full_round(self, rng: Generator, has_replies: bool) -> bool:

@@ -31,7 +31,7 @@ class StreamingOptimizer(ServerOptimizer):
         state: StepState,
         may_overwrite: bool,
     ) -> Stepped | Skipped:
-        assert columns is not None  # the compatibility table requires a round-robin mask
+        assert columns is not None  # the compatibility table requires a cyclic mask
         fragment_state = {name: vector[columns] for name, vector in state.items()}
         stepped = ServerOptimizer.__call__(
             self,

@@ -8,8 +8,13 @@ import pytest
 from support.samples import draws, fresh_rng
 from tools.audit_trials import COMPRESSOR_TABLES
 
-from comlad.algorithms.compression import COMPRESSORS, Compressor, chain_compressors, chain_stages
-from comlad_server.audit._comparison import could_produce
+from comlad.algorithms.compression import (
+    COMPRESSORS,
+    Compressor,
+    chain_compressors,
+    chain_stages,
+    could_produce,
+)
 
 RANDOM = {"kind": "random-sparsification", "keep": 20}
 TABLES: list[Any] = [

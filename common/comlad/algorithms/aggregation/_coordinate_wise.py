@@ -53,6 +53,9 @@ class Mean(Component):
         blockwise=True,
         reduces_columns=True,
         sparse=True,
+        averages=True,
+        plain_mean=True,
+        tolerates_rounding=True,
     )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
@@ -85,7 +88,12 @@ class MeanOfSenders(Component):
     """
 
     capabilities = AggregatorCapabilities(
-        uses_weights=True, ignores_zero_columns=True, blockwise=True, sparse=True
+        uses_weights=True,
+        ignores_zero_columns=True,
+        blockwise=True,
+        sparse=True,
+        averages=True,
+        tolerates_rounding=True,
     )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
@@ -146,6 +154,11 @@ class Trimming(Component):
             return self._unmet("n > 2f", n, f)
         return f"trim = {self.trim} drops {count} values at each end, which leaves none of {n}"
 
+    def weights_objection(self) -> str | None:
+        if self.trim is None or isinstance(self.trim, float):
+            return None
+        return "an integer trim counts vectors, not samples; use a fraction or remove it"
+
 
 class _MeanOfMiddle(Component, ABC):
     """A base class for aggregators that trim both ends of each coordinate and average the rest."""
@@ -194,7 +207,9 @@ class TrimmedMean(Trimming, _MeanOfMiddle):
     b = f would leave only zeros.
     """
 
-    capabilities = AggregatorCapabilities(ignores_zero_columns=True, blockwise=True)
+    capabilities = AggregatorCapabilities(
+        ignores_zero_columns=True, blockwise=True, tolerates_rounding=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 6ρ(1 + ρ), where ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1).
@@ -219,7 +234,9 @@ class Median(NeedsHonestMajority, _MeanOfMiddle):
     Requires n > 2f.
     """
 
-    capabilities = AggregatorCapabilities(ignores_zero_columns=True, blockwise=True)
+    capabilities = AggregatorCapabilities(
+        ignores_zero_columns=True, blockwise=True, tolerates_rounding=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4(1 + ρ)², where ρ = f/(n − 2f) (Allouah et al., AISTATS 2023, Table 1)."""
@@ -240,7 +257,11 @@ class MeanAroundMedian(NeedsHonestMajority):
     """
 
     capabilities = AggregatorCapabilities(
-        uses_weights=True, ignores_zero_columns=True, blockwise=True, reduces_columns=True
+        uses_weights=True,
+        ignores_zero_columns=True,
+        blockwise=True,
+        reduces_columns=True,
+        tolerates_rounding=True,
     )
 
     def kappa(self, n: int, f: int) -> float:
@@ -273,7 +294,11 @@ class Phocas(Trimming):
     """
 
     capabilities = AggregatorCapabilities(
-        uses_weights=True, ignores_zero_columns=True, blockwise=True, reduces_columns=True
+        uses_weights=True,
+        ignores_zero_columns=True,
+        blockwise=True,
+        reduces_columns=True,
+        tolerates_rounding=True,
     )
 
     def kappa(self, n: int, f: int) -> float:

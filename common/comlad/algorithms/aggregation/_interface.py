@@ -152,12 +152,17 @@ class SharedCapabilities(Capabilities):
         uses_weights: The component uses `context.weights`; `shortfall` receives W and F.
         ignores_zero_columns: Columns in which all vectors are zero stay zero, and do not affect the
             other columns. With a shared mask, the component then receives only the mask's columns.
+        averages: The component only averages, so a single vector can move its result arbitrarily
+            far. A run that expects attackers gets a warning if all its components do.
+        tolerates_rounding: Audits may grant devices a tolerance for rounding errors.
     """
 
     uses_previous: bool = need()
     uses_validation: bool = need()
     uses_weights: bool = shortcut(bypasses=["__call__"])
     ignores_zero_columns: bool = promise()
+    averages: bool = promise()
+    tolerates_rounding: bool = promise()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,12 +178,15 @@ class AggregatorCapabilities(SharedCapabilities):
         reduces_columns: `column_reducer(n, f)` returns a `ColumnReducer`, which replaces `__call__`
             for unweighted vectors.
         sparse: The class is a `SparseAggregator`.
+        plain_mean: The result is the mean of all vectors. If no attackers are expected, a model's
+            buffers then also get the mean instead of the median.
     """
 
     uses_state: bool = need()
     blockwise: bool = promise()
     reduces_columns: bool = shortcut(bypasses=["__call__"], requires=["column_reducer"])
     sparse: bool = shortcut(bypasses=["__call__"], requires=["aggregate_sparse"])
+    plain_mean: bool = promise()
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -201,10 +209,15 @@ class PreAggregatorCapabilities(SharedCapabilities):
             a coordinate-wise aggregator, which needs no random numbers.
         sparse: `__call__` only rescales each vector, by factors that depend on the norms. It may
             then receive just the nonzero values of sparse vectors.
+        clips: The component limits the norm of every vector, which audits need before a mean.
+        mixes_neighbors: The component mixes each vector with its nearest neighbors, which fails
+            for top-k updates. Such a run gets a warning.
     """
 
     blockwise: bool = promise(bypasses=["__call__"], requires=["column_transform"])
     sparse: bool = promise()
+    clips: bool = need()
+    mixes_neighbors: bool = need()
 
 
 @runtime_checkable
@@ -280,6 +293,14 @@ class RemovesOutliers(Protocol):
 
     def removed_count(self, n: int, f: int) -> int:
         """The number of outliers that are removed from n vectors."""
+
+
+@runtime_checkable
+class RefusesWeights(Protocol):
+    """A component that does not support sample weights, at least with some of its parameters."""
+
+    def weights_objection(self) -> str | None:
+        """Explain why the component cannot use weights, and how to fix that; None if it can."""
 
 
 @runtime_checkable

@@ -84,7 +84,9 @@ class Krum(_KrumScores):
     Requires n > 2f + 2, or n > 2f with n − f − 1 neighbors.
     """
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         best = self._ranking(vectors, context)[0]
@@ -104,7 +106,9 @@ class MultiKrum(_KrumScores):
 
     select: PositiveInt | None = None
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """The κ of Krum, provided that at most n − f vectors are averaged.
@@ -125,6 +129,11 @@ class MultiKrum(_KrumScores):
     def removed_count(self, n: int, f: int) -> int:
         return f if self.select is None else max(n - self.select, 0)
 
+    def weights_objection(self) -> str | None:
+        if self.select is None:
+            return None
+        return "select counts vectors, not samples; remove it"
+
 
 @dataclass(frozen=True, slots=True)
 class Bulyan(Component):
@@ -139,7 +148,7 @@ class Bulyan(Component):
     Requires n ≥ 4f + 3.
     """
 
-    capabilities = AggregatorCapabilities(ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(ignores_zero_columns=True, tolerates_rounding=True)
 
     def shortfall(self, n: int, f: int) -> str | None:
         return None if 0 <= 4 * f <= n - 3 else self._unmet("n ≥ 4f + 3", n, f)
@@ -195,6 +204,9 @@ class Bulyan(Component):
         return map_column_blocks(
             lambda block: reducer(block[selected]), vectors, height=len(selected)
         )
+
+    def weights_objection(self) -> str | None:
+        return "it selects one vector at a time; use multi-krum"
 
 
 def _scores(distances: Floats, count: int) -> Floats:

@@ -8,7 +8,6 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from numbers import Integral
 from typing import Any, NoReturn, cast
 
 import numpy as np
@@ -23,7 +22,6 @@ from comlad.algorithms.aggregation._blocks import (
     map_column_blocks,
 )
 from comlad.algorithms.aggregation._columns import MAX_DISTINCT_ROWS, SortedColumns
-from comlad.algorithms.aggregation._coordinate_wise import Phocas, TrimmedMean
 from comlad.algorithms.aggregation._copies import select_weights, total_weight
 from comlad.algorithms.aggregation._device_states import updated_states
 from comlad.algorithms.aggregation._distances import is_tall
@@ -38,6 +36,7 @@ from comlad.algorithms.aggregation._interface import (
     HasColumnCoefficients,
     PreAggregator,
     PreAggregatorCapabilities,
+    RefusesWeights,
     RemovesOutliers,
     Report,
     SharedCapabilities,
@@ -45,10 +44,8 @@ from comlad.algorithms.aggregation._interface import (
     UsesTrustedDevice,
     require_enough,
 )
-from comlad.algorithms.aggregation._krum import Bulyan, MultiKrum
-from comlad.algorithms.aggregation._preaggregators import Bucketing, Mixing
+from comlad.algorithms.aggregation._preaggregators import Mixing
 from comlad.algorithms.aggregation._reference import MERGED_VECTORS_MESSAGE
-from comlad.algorithms.aggregation._subsets import MDA, SMEA
 from comlad.config import (
     error_context,
     invalid_value_error,
@@ -236,6 +233,16 @@ class Aggregation:
             if reason is not None:
                 message = f"{component!r} does not support sample weights: {reason}"
                 raise ConfigError(message, code="conflict")
+
+    @property
+    def is_plain_mean(self) -> bool:
+        """True if the result is the mean of the unchanged vectors."""
+        return not self.before and AggregatorCapabilities.of(self.rule).plain_mean
+
+    @property
+    def only_averages(self) -> bool:
+        """True if a single vector can move the result arbitrarily far, by every declaration."""
+        return all(capabilities.averages for capabilities in self._all_capabilities)
 
     @property
     def uses_f(self) -> bool:
@@ -537,17 +544,8 @@ def non_finite_rows(vectors: Vectors) -> list[int]:
 
 def _weights_objection(component: object, capabilities: SharedCapabilities) -> str | None:
     """Explain why a component cannot use weights, and how to fix that; None if it can."""
-    match component:
-        case MultiKrum(select=Integral()):
-            return "select counts vectors, not samples; remove it"
-        case TrimmedMean(trim=Integral()) | Phocas(trim=Integral()):
-            return "an integer trim counts vectors, not samples; use a fraction or remove it"
-        case Bulyan():
-            return "it selects one vector at a time; use multi-krum"
-        case MDA(exact=True) | SMEA():
-            return "it selects a subset of whole devices; use caf, or mda with exact = false"
-        case Bucketing():
-            return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
+    if isinstance(component, RefusesWeights) and (objection := component.weights_objection()):
+        return objection
 
     fix = "its class must use context.weights, and declare uses_weights=True in its capabilities"
     return None if capabilities.uses_weights else fix

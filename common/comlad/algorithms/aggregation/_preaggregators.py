@@ -50,7 +50,12 @@ class NearestNeighborMixing(Component):
     """
 
     capabilities = PreAggregatorCapabilities(
-        uses_weights=True, ignores_zero_columns=True, blockwise=True
+        uses_weights=True,
+        ignores_zero_columns=True,
+        blockwise=True,
+        averages=True,
+        mixes_neighbors=True,
+        tolerates_rounding=True,
     )
 
     def shortfall(self, n: int, f: int) -> str | None:
@@ -179,7 +184,9 @@ class Bucketing(Component):
 
     size: PositiveInt = 2
 
-    capabilities = PreAggregatorCapabilities(ignores_zero_columns=True, blockwise=True)
+    capabilities = PreAggregatorCapabilities(
+        ignores_zero_columns=True, blockwise=True, averages=True, tolerates_rounding=True
+    )
 
     def shortfall(self, n: int, f: int) -> str | None:
         buckets, byzantine = self.output_counts(n, f)
@@ -219,6 +226,9 @@ class Bucketing(Component):
             return means
 
         return bucket_means
+
+    def weights_objection(self) -> str | None:
+        return "a small Byzantine device would corrupt the bucket of a large one; use nnm"
 
 
 def _averaging_matrix(buckets: list[NDArray[np.intp]], n: int) -> Floats:
@@ -279,7 +289,9 @@ class Clipping(_Clipper):
 
     limit: float | Literal["median"]
 
-    capabilities = PreAggregatorCapabilities(ignores_zero_columns=True, blockwise=True, sparse=True)
+    capabilities = PreAggregatorCapabilities(
+        ignores_zero_columns=True, blockwise=True, sparse=True, clips=True, tolerates_rounding=True
+    )
 
     def __post_init__(self) -> None:
         is_positive = not isinstance(self.limit, str) and 0 < self.limit < math.inf
@@ -298,7 +310,9 @@ class AdaptiveRobustClipping(NeedsHonestMajority, _Clipper):
     clipped vectors is k = ⌊2f(n − f)/n⌋. Requires n > 2f.
     """
 
-    capabilities = PreAggregatorCapabilities(ignores_zero_columns=True, blockwise=True, sparse=True)
+    capabilities = PreAggregatorCapabilities(
+        ignores_zero_columns=True, blockwise=True, sparse=True, clips=True, tolerates_rounding=True
+    )
 
     def kappa_before(self, kappa: float, n: int, f: int) -> float:
         """Return the combined coefficient κ + k/(n − f − k), which is at most κ + 2f/(n − 2f).

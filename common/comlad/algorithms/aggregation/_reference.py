@@ -48,7 +48,9 @@ class MoNNA(NeedsHonestMajority):
 
     trusted: DeviceId
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         # Proof of the bound, where x_t is the trusted vector:
@@ -92,7 +94,9 @@ class NormThresholding(Component):
 
     beta: MomentumFactor | None = None
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def removed_count(self, n: int, f: int) -> int:
         if self.beta is None:
@@ -139,7 +143,9 @@ class FLTrust(Component):
 
     trusted: DeviceId
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)

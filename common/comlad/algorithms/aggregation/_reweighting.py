@@ -71,7 +71,9 @@ class GeometricMedian(NeedsHonestMajority):
     smoothing: PositiveFloat | None = None
     start: Literal["median", "zero"] = "median"
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 4(1 + f/(n − 2f))² (Allouah et al., AISTATS 2023).
@@ -154,7 +156,9 @@ class MaximumCorrentropy(NeedsHonestMajority):
     bandwidth: PositiveFloat | None = None
     iterations: PositiveInt = 50
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         self._checked_count(vectors, context)
@@ -213,7 +217,9 @@ class CenteredClipping(NeedsHonestMajority):
     radius: _Radius | None = None
     iterations: PositiveInt = 3
 
-    capabilities = AggregatorCapabilities(uses_previous=True, uses_weights=True)
+    capabilities = AggregatorCapabilities(
+        uses_previous=True, uses_weights=True, tolerates_rounding=True
+    )
 
     def __call__(self, vectors: Vectors, context: Context) -> Floats:
         n = self._checked_count(vectors, context)
@@ -246,7 +252,9 @@ class FABA(NeedsHonestMajority):
     Requires n > 2f.
     """
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = (f(1 + 2ρ) + √f)² / (n − f), where ρ = f/(n − 2f).
@@ -302,7 +310,9 @@ class CAF(NeedsHonestMajority):
     Requires n > 2f. Vectors whose squared norm overflows start with weight 0.
     """
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def kappa(self, n: int, f: int) -> float:
         """Return κ = 2f/(n − 3f) · (1 + √(2(1 + ρ)))² with ρ = f/(n − 2f); infinite if n ≤ 3f.

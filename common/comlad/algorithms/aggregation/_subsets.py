@@ -34,6 +34,7 @@ _MAX_BATCH_ENTRIES = 1_000_000
 _TIE_TOLERANCE = 1e-12
 # The relative margin for rounding errors when a lower bound rules out a subset.
 _PRUNING_MARGIN = 1e-9
+_SELECTS_DEVICES = "it selects a subset of whole devices; use caf, or mda with exact = false"
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +55,9 @@ class MDA(NeedsHonestMajority):
 
     exact: bool = True
 
-    capabilities = AggregatorCapabilities(uses_weights=True, ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(
+        uses_weights=True, ignores_zero_columns=True, tolerates_rounding=True
+    )
 
     def shortfall(self, n: int, f: int) -> str | None:
         if self.exact and f > _MAX_EXACT_MDA_F:
@@ -103,6 +106,9 @@ class MDA(NeedsHonestMajority):
 
         subset = _subset_with_smallest_diameter(ranks, size, ball=nearest_first[:size])
         return context.mean_of_first(vectors, order[subset], count=size)
+
+    def weights_objection(self) -> str | None:
+        return _SELECTS_DEVICES if self.exact else None
 
 
 def _distance_ranks(distances: Floats) -> NDArray[np.intp]:
@@ -265,7 +271,7 @@ class SMEA(NeedsHonestMajority):
     to 9 for 20 vectors and to 2 for 100 vectors.
     """
 
-    capabilities = AggregatorCapabilities(ignores_zero_columns=True)
+    capabilities = AggregatorCapabilities(ignores_zero_columns=True, tolerates_rounding=True)
 
     def shortfall(self, n: int, f: int) -> str | None:
         reason = NeedsHonestMajority.shortfall(self, n, f)
@@ -300,6 +306,9 @@ class SMEA(NeedsHonestMajority):
         size = min(n - context.f, len(rows))
         chosen = rows[_subset_with_smallest_top_eigenvalue(np.asarray(gram), size)]
         return context.mean_of_first(vectors, chosen, count=len(chosen))
+
+    def weights_objection(self) -> str | None:
+        return _SELECTS_DEVICES
 
 
 def _can_search_all_subsets(n: int, f: int) -> bool:

@@ -58,7 +58,11 @@ class ValidatedWeights(NeedsHonestMajority):
     memory: MomentumFactor = 0.95
 
     capabilities = AggregatorCapabilities(
-        uses_state=True, uses_validation=True, uses_weights=True, ignores_zero_columns=True
+        uses_state=True,
+        uses_validation=True,
+        uses_weights=True,
+        ignores_zero_columns=True,
+        tolerates_rounding=True,
     )
 
     def __call__(self, vectors: Vectors, context: Context) -> tuple[Floats, NewStates]:

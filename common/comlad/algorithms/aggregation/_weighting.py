@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.aggregation._coordinate_wise import Mean
 from comlad.algorithms.aggregation._copies import Weights, tolerated_count
 from comlad.algorithms.aggregation._interface import RemovesOutliers
 from comlad.algorithms.aggregation._pipeline import Aggregation
@@ -239,7 +238,7 @@ class Weighting:
         cap_warnings = self.distortion_warnings() or _truncated(self._cap_warnings())
         limit_warnings = _truncated(overstated) + cap_warnings
         # The plain mean promises no robustness, so there is no point in warning about its limits.
-        if aggregation == Aggregation(Mean()) or not self.weights:
+        if aggregation.is_plain_mean or not self.weights:
             return limit_warnings
 
         general = []

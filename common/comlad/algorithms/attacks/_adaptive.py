@@ -8,7 +8,7 @@ Skoglund and Xiao (arXiv 2603.28780).
 
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,7 +17,7 @@ from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._interface import AttackCapabilities, Gain, Vector, View
 from comlad.algorithms.attacks._poisoning import LabelFlip, without_local_steps
 from comlad.algorithms.compression import (
-    ChunkQuantization,
+    CompressorCapabilities,
     Draws,
     HasScales,
     Payload,
@@ -25,6 +25,8 @@ from comlad.algorithms.compression import (
     TopK,
     chain_compressors,
     chain_stages,
+    first_stage_capabilities,
+    mask_scope,
 )
 from comlad.algorithms.estimators import StateVectors
 from comlad.config import (
@@ -74,11 +76,14 @@ class _NormBounded(Validated):
         # then repeats the direction.
         vector = np.resize(direction, len(view.honest))
 
-        sparsifier, *later_stages = chain_stages(view.compressor)
-        if not (isinstance(sparsifier, RandomSparsification) and sparsifier.index == "auto"):
+        first_stage, *later_stages = chain_stages(view.compressor)
+        declared = CompressorCapabilities.of(first_stage)
+        draws_indices = declared.keeps_random and mask_scope(first_stage) == "none"
+        if not (draws_indices and declared.sends_floats):
             return _with_norm(vector, norm)
 
         # The device draws its own coordinates, so it can send the largest ones instead.
+        sparsifier = cast("RandomSparsification", first_stage)
         count = sparsifier.kept_count(len(vector))
         largest_first = np.argsort(-np.abs(vector), kind="stable")
         vector[largest_first[count:]] = 0
@@ -251,7 +256,7 @@ class Lone(Validated):
         is_sent, honest_norm = _sent_coordinates_and_median_norm(view)
         vector = -self.next_state(view)[_DIRECTION]
 
-        chooses_coordinates = isinstance(chain_stages(view.compressor)[0], TopK)
+        chooses_coordinates = first_stage_capabilities(view.compressor).keeps_largest
         # If top-k leaves coordinates that no honest device sends, attack those. Otherwise, attack
         # the largest `share` of the coordinates that the honest devices do send.
         if chooses_coordinates and not is_sent.all():
@@ -313,7 +318,7 @@ class QuantizerRange(Validated):
 
     def __call__(self, view: View) -> Vector | Payload:
         quantizer = chain_stages(view.compressor)[-1]
-        if isinstance(quantizer, ChunkQuantization):  # its codes do not depend on the norm
+        if CompressorCapabilities.of(quantizer).scales_chunks:  # the codes ignore the norm
             return view.compress(self.factor * view.honest)
 
         scale_count = quantizer.scale_count if isinstance(quantizer, HasScales) else 0

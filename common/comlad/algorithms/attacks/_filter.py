@@ -7,11 +7,11 @@ import shlex
 import struct
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import MISSING, dataclass, fields, replace
 from functools import cached_property
 from os.path import isfile
 from pathlib import Path, PurePath
-from typing import Annotated, Self, TypeGuard
+from typing import Annotated, Any, Self, TypeGuard
 
 import numpy as np
 
@@ -125,6 +125,12 @@ class Filter(Validated):
 def runs_program(attack: object) -> TypeGuard[Filter]:
     """Return True if the attack starts a program. It then has the members of `Filter`."""
     return AttackCapabilities.of(attack).runs_program
+
+
+def needs_command(attack_class: type[Any]) -> bool:
+    """Return True if a class of attacks has no default program, so that users must name one."""
+    defaults = {field.name: field.default for field in fields(attack_class)}
+    return defaults.get("command") is MISSING
 
 
 @contextmanager

@@ -10,6 +10,7 @@ Read `_interface.py` first for the interfaces, then `_cyclic.py` for the simples
 
 from comlad.algorithms.coding._cyclic import (
     Cyclic,
+    cyclic_load,
     draw_round,
     is_coded,
     possible_subsets,
@@ -37,6 +38,7 @@ __all__ = [
     "DracoRepetition",
     "ReceivedVectors",
     "coded_dtype",
+    "cyclic_load",
     "draw_round",
     "is_coded",
     "possible_subsets",

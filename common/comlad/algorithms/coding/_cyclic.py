@@ -7,7 +7,7 @@ Communication-Efficient Distributed Training: Compressive and Cyclic Gradient Co
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, cast
 
 import numpy as np
 from numpy.random import Generator
@@ -42,7 +42,9 @@ class Cyclic(Validated):
             otherwise "redrawn").
     """
 
-    capabilities = CodingCapabilities(coordinate_wise=True, cyclic_subsets=True)
+    capabilities = CodingCapabilities(
+        coordinate_wise=True, has_task_mode=True, cyclic_subsets=True, averages=True
+    )
 
     load: PositiveInt = 1
     tasks: TaskMode | None = None
@@ -119,22 +121,29 @@ def draw_round(
     """
     # Draw even if the result is replaced, so that rotating and redrawn tasks share the later draws.
     drawn = coding.draw(count, rng)
-    if not (isinstance(coding, Cyclic) and coding.tasks == "rotating"):
+    if task_mode(coding) != "rotating":
         return drawn
 
     first_tasks, permutation = coding.draw(count, first_rng())
-    shift = round * coding.load % count
+    shift = round * cast("Cyclic", coding).load % count
     return (first_tasks + shift) % count, permutation
 
 
 def is_coded(coding: Coding) -> bool:
     """False if device k trains only on subset k, which is then its own data."""
-    return coding != Cyclic(load=1, tasks="fixed")
+    return cyclic_load(coding) != 1 or task_mode(coding) != "fixed"
+
+
+def cyclic_load(coding: Coding) -> int | None:
+    """The `load` of a code that assigns and averages subsets as `Cyclic` does; otherwise None."""
+    capabilities = CodingCapabilities.of(coding)
+    is_cyclic = capabilities.cyclic_subsets and capabilities.averages
+    return cast("Cyclic", coding).load if is_cyclic else None
 
 
 def task_mode(coding: Coding) -> TaskMode | None:
-    """The `tasks` setting of a cyclic code; None for any other code."""
-    return coding.tasks if isinstance(coding, Cyclic) else None
+    """The `tasks` setting of a code that declares `has_task_mode`; otherwise None."""
+    return cast("Cyclic", coding).tasks if CodingCapabilities.of(coding).has_task_mode else None
 
 
 def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indices:
@@ -146,10 +155,11 @@ def possible_subsets(coding: Coding, devices: Sequence[int], count: int) -> Indi
         count: N, the number of devices and of subsets in the run.
     """
     is_cyclic = CodingCapabilities.of(coding).cyclic_subsets
-    if is_cyclic and isinstance(coding, Cyclic) and coding.tasks == "fixed":
+    if is_cyclic and task_mode(coding) == "fixed":
         # The server calls this for every join, so the time must not depend on N.
+        load = cast("Cyclic", coding).load
         subsets: set[int] = set()
         for device in devices:
-            subsets.update((device + offset) % count for offset in range(coding.load))
+            subsets.update((device + offset) % count for offset in range(load))
         return np.array(sorted(subsets), np.intp)
     return np.arange(count)

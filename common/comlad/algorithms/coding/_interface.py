@@ -13,7 +13,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import Capabilities, promise, shortcut
+from comlad.config import Capabilities, need, promise, shortcut
 
 Indices = NDArray[np.intp]
 
@@ -25,12 +25,18 @@ class CodingCapabilities(Capabilities):
     Attributes:
         coordinate_wise: Each coded coordinate depends, bit for bit, only on the same coordinate of
             the gradients. `encode` then receives only the coordinates that are sent.
-        cyclic_subsets: The code is a `Cyclic` that draws and assigns the subsets as that class
-            does. With fixed tasks, a device then receives only the data of its own subsets.
+        has_task_mode: `load` and `tasks` mean the same as in `Cyclic`. With rotating tasks, the
+            server advances the tasks of round 0 instead of using each round's draw.
+        cyclic_subsets: In addition, the code draws and assigns the subsets as `Cyclic` does. With
+            fixed tasks, a device then receives only the data of its own subsets.
+        averages: `encode` returns the mean of a task's gradients. Together with `cyclic_subsets`,
+            this allows training scripts, and with a fixed load of 1 also private data.
     """
 
     coordinate_wise: bool = shortcut(bypasses=["encode"])
-    cyclic_subsets: bool = promise()
+    has_task_mode: bool = need(requires=["load", "tasks"])
+    cyclic_subsets: bool = promise(requires=["load", "tasks"])
+    averages: bool = promise()
 
 
 class Coding(Protocol):

@@ -17,13 +17,18 @@ from comlad.algorithms.compression._chain import (
     chain_compressors,
     chain_stages,
     expected_size,
+    first_stage_capabilities,
     keep_for_bits,
     stages_with_integer_keep,
+    with_default_dtype,
 )
 from comlad.algorithms.compression._chunk_quantization import ChunkQuantization
+from comlad.algorithms.compression._declarations import check_declarations
 from comlad.algorithms.compression._float_types import Identity, Natural
 from comlad.algorithms.compression._interface import (
+    MASK_KEY_BYTES,
     NO_ATTACHMENTS,
+    RUN_KEY_BYTES,
     SAMPLES_BYTES,
     Attachments,
     Buffer,
@@ -31,17 +36,21 @@ from comlad.algorithms.compression._interface import (
     CompressorCapabilities,
     Draws,
     HasErrorBounds,
+    HasMaskKeys,
     HasScales,
     Payload,
     Sparsifier,
     SupportsMask,
     compress_all,
+    is_identity,
     mask_for,
     mask_scope,
     matches_its_bytes,
     preserved_structure,
     read_all,
+    round_mask_key,
 )
+from comlad.algorithms.compression._intervals import ChecksIndices, ChecksValues
 from comlad.algorithms.compression._lazy import compressor_input, lazy_decoded
 from comlad.algorithms.compression._overlap import stage_overlaps
 from comlad.algorithms.compression._quantizers import (
@@ -58,19 +67,25 @@ from comlad.algorithms.compression._rice import (
     mean_index_bytes,
 )
 from comlad.algorithms.compression._sparsity import TopK
+from comlad.algorithms.compression._tolerance import could_produce
 from comlad.config import Registry
 
 __all__ = [
     "COMPRESSORS",
+    "MASK_KEY_BYTES",
     "NO_ATTACHMENTS",
+    "RUN_KEY_BYTES",
     "SAMPLES_BYTES",
     "Attachments",
     "Buffer",
+    "ChecksIndices",
+    "ChecksValues",
     "ChunkQuantization",
     "Compressor",
     "CompressorCapabilities",
     "Draws",
     "HasErrorBounds",
+    "HasMaskKeys",
     "HasScales",
     "Identity",
     "Payload",
@@ -86,13 +101,17 @@ __all__ = [
     "TopK",
     "chain_compressors",
     "chain_stages",
+    "check_declarations",
     "compress_all",
     "compressor_input",
+    "could_produce",
     "decode_indices",
     "decodes_in_blocks",
     "encode_blocks",
     "encode_indices",
     "expected_size",
+    "first_stage_capabilities",
+    "is_identity",
     "keep_for_bits",
     "lazy_decoded",
     "mask_for",
@@ -103,8 +122,10 @@ __all__ = [
     "preserved_structure",
     "read_all",
     "read_encoded",
+    "round_mask_key",
     "stage_overlaps",
     "stages_with_integer_keep",
+    "with_default_dtype",
 ]
 
 COMPRESSORS: Registry[Compressor] = Registry(

@@ -6,7 +6,7 @@ valid payload for that block alone. The bytes and the numbers are the same as fo
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -128,11 +128,13 @@ def encode_blocks(
 
 def _unit(quantizer: Compressor) -> int:
     """The number of values that share their scales, and that no block may split."""
-    return quantizer.chunk if isinstance(quantizer, ChunkQuantization) else 1
+    if CompressorCapabilities.of(quantizer).scales_chunks:
+        return cast("ChunkQuantization", quantizer).chunk
+    return 1
 
 
 def _byte_ranges(quantizer: Compressor, length: int, block: slice) -> list[slice]:
     """The parts of a payload of `length` values that together form the payload of a block."""
-    if isinstance(quantizer, ChunkQuantization):
-        return quantizer.byte_ranges(length, block)
+    if CompressorCapabilities.of(quantizer).scales_chunks:
+        return cast("ChunkQuantization", quantizer).byte_ranges(length, block)
     return [slice(quantizer.max_bytes(block.start), quantizer.max_bytes(block.stop))]

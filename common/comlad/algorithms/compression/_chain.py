@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression._float_types import TWO_BYTE_TYPES, Identity
+from comlad.algorithms.compression._float_types import TWO_BYTE_TYPES, Identity, ValueType
 from comlad.algorithms.compression._interface import (
     Buffer,
     Compressor,
@@ -186,9 +186,10 @@ def chain_compressors(stages: Sequence[Compressor]) -> Compressor:
     if isinstance(second, Sparsifier):
         hint = "use a quantizer such as qsgd"
         raise _conflict(f"stage 2 cannot be the sparsifier {_kind_of(second)}; {hint}", "kind")
-    if isinstance(first, BaseSparsifier) and first.dtype in TWO_BYTE_TYPES:
+    dtype = float_type(first)
+    if dtype in TWO_BYTE_TYPES:
         hint = "use float32 or float64, because stage 2 encodes the values"
-        raise _conflict(f"stage 1 cannot have the dtype {first.dtype}; {hint}", "dtype")
+        raise _conflict(f"stage 1 cannot have the dtype {dtype}; {hint}", "dtype")
     return Chain(first, second)
 
 
@@ -197,6 +198,24 @@ def chain_stages(compressor: Compressor) -> tuple[Compressor, ...]:
     if isinstance(compressor, Chain):
         return compressor.first, compressor.second
     return (compressor,)
+
+
+def first_stage_capabilities(compressor: Compressor) -> CompressorCapabilities:
+    """The declaration of the stage that chooses the coordinates."""
+    return CompressorCapabilities.of(chain_stages(compressor)[0])
+
+
+def float_type(stage: Compressor) -> ValueType | None:
+    """The `dtype` of a stage that declares `sends_floats`; None for any other stage."""
+    return cast("Any", stage).dtype if CompressorCapabilities.of(stage).sends_floats else None
+
+
+def with_default_dtype(compressor: Compressor, dtype: ValueType) -> Compressor:
+    """Set the float type of the last stage, if it declares `sends_floats` and has none."""
+    *leading, last = chain_stages(compressor)
+    if not CompressorCapabilities.of(last).sends_floats or float_type(last) is not None:
+        return compressor
+    return chain_compressors([*leading, replace(cast("Any", last), dtype=dtype)])
 
 
 def stages_with_integer_keep(compressor: Compressor, dimension: int) -> list[Compressor]:
@@ -231,7 +250,7 @@ def expected_size(compressor: Compressor, dimension: int) -> PayloadSize:
 
     index_bytes = first.max_index_bytes(dimension)
     value_bytes = max_bytes - index_bytes
-    if index_bytes and isinstance(first, BaseSparsifier):
+    if index_bytes and CompressorCapabilities.of(first).sends_floats:
         index_bytes = mean_index_bytes(dimension, first.kept_count(dimension))
     return PayloadSize(value_bytes, index_bytes)
 
@@ -242,20 +261,20 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     Args:
         bits: The budget in bits per coordinate, averaged over kept and dropped coordinates. It
             covers the values, their scales, and the Rice code of random indices.
-        compressor: A compressor whose first stage is a built-in sparsifier. Its current `keep` is
-            ignored.
+        compressor: A compressor whose first stage is a sparsifier with `sends_floats`. Its current
+            `keep` is ignored.
 
     Returns:
         A positive fraction of at most 1.
 
     Raises:
-        ConfigError: `bits` is not positive, or the first stage is not a built-in sparsifier.
+        ConfigError: `bits` is not positive, or the first stage is not such a sparsifier.
     """
     require(0 < bits < inf, "bits", bits, "must be a positive number")
     first, *later_stages = chain_stages(compressor)
-    if not isinstance(first, BaseSparsifier):
+    if not (isinstance(first, Sparsifier) and CompressorCapabilities.of(first).sends_floats):
         raise invalid_value_error("kind", _kind_of(first), "must be a sparsifier")
-    value_stage = later_stages[0] if later_stages else Identity(first.dtype)
+    value_stage = later_stages[0] if later_stages else Identity(float_type(first))
     # Without a mask from the server, the device chooses the coordinates and must send them.
     sends_indices = mask_scope(compressor) == "none"
 

@@ -23,6 +23,14 @@ from comlad.algorithms.compression._interface import (
     malformed,
     not_finite,
 )
+from comlad.algorithms.compression._intervals import (
+    OUTWARD,
+    ROUNDING_ULPS,
+    FreshDraws,
+    Intervals,
+    magnitude_intervals,
+    within,
+)
 from comlad.algorithms.compression._quantizers import Quantizer, ceil_div, require_zero_padding
 from comlad.arrays.memory import recycled
 from comlad.config import require
@@ -38,6 +46,9 @@ _INFINITY_CODE = 0x7F80
 _SCALE_ROUNDING = 0.98
 # Below this root mean square, the squares of a chunk's values can underflow in float32.
 _MIN_FLOAT32_RMS = 1e-18
+_FLOAT32_EPS = 2.0**-23
+# Truncating a scale to bfloat16 multiplies it by a factor in this interval.
+_BFLOAT16_TRUNCATION = np.array([[1 - 2.0**-7], [1]])
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +81,10 @@ class ChunkQuantization(Quantizer):
     bits: int = 2
     chunk: int = 256
 
-    capabilities = CompressorCapabilities(lazy_input=True, separable=True)
+    # No tolerance: near zero, a tiny change flips a sign, and with it the offset of the chunk.
+    capabilities = CompressorCapabilities(
+        lazy_input=True, separable=True, scales_chunks=True, checks_intervals=True
+    )
 
     def __post_init__(self) -> None:
         require(self.bits in (1, 2, 4, 8), "bits", self.bits, "must be 1, 2, 4 or 8")
@@ -114,6 +128,57 @@ class ChunkQuantization(Quantizer):
         if self.bits <= 2:
             return _SCALE_ROUNDING / chunk
         return _SCALE_ROUNDING / (1 + (chunk - 1) / (2 * self._top_level) ** 2)
+
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        """Check the signs, the scales of each chunk, and the resulting magnitudes."""
+        # The quantizer computes in float32. The absolute term covers underflow.
+        relative_error = (self.chunk + ROUNDING_ULPS) * _FLOAT32_EPS
+        intervals = intervals + OUTWARD * (relative_error * np.abs(intervals) + 2.0**-120)
+
+        lower, upper = intervals
+        is_wrongly_positive = (sent.values > 0) & (upper < 0)
+        is_wrongly_negative = (sent.values < 0) & (lower > 0)
+        if is_wrongly_positive.any() or is_wrongly_negative.any():
+            return False
+
+        count = intervals.shape[1]
+        magnitudes = magnitude_intervals(intervals)
+        sent_magnitudes = np.abs(sent.values)
+        chunk_of = np.arange(count) // self.chunk
+        # Each chunk has an offset, which is the magnitude of level 0. With more than one bit, it
+        # also has a step between levels.
+        chunk_scales = self.scales(sent.value_bytes, count)  # shape (chunks, 1 or 2)
+        scales = chunk_scales[chunk_of].T.astype(np.float64)  # shape (1 or 2, count)
+        offset = scales[0]
+
+        if self.bits <= 2:
+            # With 1 bit, each magnitude is sent as the mean magnitude of its chunk. With 2 bits,
+            # the chunk is first split at its root mean square, and each group has its own mean.
+            is_large = sent_magnitudes > offset
+            if self.bits == 2:
+                lowest_magnitude, highest_magnitude = magnitudes
+                lowest_threshold, highest_threshold = np.sqrt(_group_means(magnitudes**2, chunk_of))
+                could_be_large = highest_magnitude >= lowest_threshold
+                could_be_small = lowest_magnitude <= highest_threshold
+                if not np.where(is_large, could_be_large, could_be_small).all():
+                    return False
+            groups = 2 * chunk_of + is_large  # a small and a large group per chunk
+            return within(sent_magnitudes, _BFLOAT16_TRUNCATION * _group_means(magnitudes, groups))
+
+        step = scales[1]
+        top_level = 2 ** (self.bits - 1) - 1
+        starts = np.arange(0, count, self.chunk)
+        smallest = np.minimum.reduceat(magnitudes, starts, axis=1)[:, chunk_of]
+        largest = np.maximum.reduceat(magnitudes, starts, axis=1)[:, chunk_of]
+        divisor = np.where(step > 0, step, 1)
+        levels = np.rint((magnitudes - offset) / divisor).clip(0, top_level)
+        return (
+            within(offset, _BFLOAT16_TRUNCATION * smallest)
+            and within(step, _BFLOAT16_TRUNCATION * (largest - offset) / top_level)
+            and within(sent_magnitudes, (offset + levels * step).astype(np.float32))
+        )
 
     def scales(self, values: Buffer, dimension: int) -> _Floats:
         """Decode the scales from the value bytes of a valid payload, with one row per chunk.
@@ -244,6 +309,13 @@ def _two_means(magnitudes: _Floats) -> tuple[NDArray[np.bool_], _Floats, _Floats
     small_count = length - large_count
     small_mean = np.einsum("ij,ij->i", weights, magnitudes) / np.maximum(small_count, 1)
     return is_large, small_mean, np.maximum(small_mean, large_mean)
+
+
+def _group_means(intervals: Intervals, groups: NDArray[Any]) -> Intervals:
+    """For each coordinate, bound the mean over the coordinates in the same group; shape (2, k)."""
+    sizes = np.bincount(groups)[groups]
+    means = [np.bincount(groups, weights=end)[groups] / sizes for end in intervals]
+    return np.array(means)
 
 
 def _write_scale(scale: _Floats, out: NDArray[np.uint16]) -> _Floats:

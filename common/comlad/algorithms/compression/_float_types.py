@@ -10,7 +10,7 @@ Each wire format has one class here, with the same members: `size` gives the num
 number of values, `write` encodes a vector, and `read` checks and decodes the bytes.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import frexp, isfinite, ldexp
 from typing import Any, Literal
 
@@ -27,6 +27,13 @@ from comlad.algorithms.compression._interface import (
     malformed,
     not_finite,
 )
+from comlad.algorithms.compression._intervals import (
+    OUTWARD,
+    FreshDraws,
+    Intervals,
+    compressed_ends,
+    within,
+)
 from comlad.algorithms.compression._quantizers import (
     Quantizer,
     largest_magnitude,
@@ -40,11 +47,16 @@ TWO_BYTE_TYPES: tuple[ValueType, ...] = ("float16", "bfloat16")
 
 # Up to this size, copying the bytes is faster than creating a view.
 _MAX_BYTES_TO_COPY = 2**12
+# Scaled float16 values are spaced by at most 2^-38 of the largest value near zero. That largest
+# value may differ between hosts, so this bound has a safety factor of 4.
+_FLOAT16_SPACING = 2.0**-36
 
 
 # Constants, because the server reads the capabilities for every reply.
-_SEPARABLE = CompressorCapabilities(separable=True)
-_NOT_SEPARABLE = CompressorCapabilities(separable=False)
+_NOT_SEPARABLE = CompressorCapabilities(
+    separable=False, sends_floats=True, checks_intervals=True, tolerates_rounding=True
+)
+_SEPARABLE = replace(_NOT_SEPARABLE, separable=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +93,14 @@ class Identity(Quantizer):
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
         return self._format.read(data)
 
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        possible_values = compressed_ends(self, intervals, draws)
+        if self.dtype == "float16":  # the spacing of its smallest values depends on the largest
+            possible_values += OUTWARD * _FLOAT16_SPACING * np.abs(intervals).max()
+        return within(sent.values, possible_values)
+
     def _bits(self, dimension: int) -> int:
         return 8 * self._format.size(dimension)
 
@@ -112,6 +132,8 @@ class Natural(Quantizer):
     """
 
     dtype: Literal["float32", "float64"] = "float32"
+
+    capabilities = CompressorCapabilities(checks_intervals=True, tolerates_rounding=True)
 
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         min_exponent = np.finfo(self.dtype).minexp
@@ -147,6 +169,11 @@ class Natural(Quantizer):
         mantissa_bits = 8 * itemsize - self._width
         bit_patterns = codes.astype(f"u{itemsize}") << mantissa_bits
         return np.asarray(bit_patterns.view(self.dtype))
+
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        return within(sent.values, compressed_ends(self, intervals, draws))
 
     def _bits(self, dimension: int) -> int:
         return dimension * self._width

@@ -14,8 +14,8 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.config import Capabilities, promise, shortcut
-from comlad.errors import MessageError
+from comlad.config import Capabilities, need, promise, shortcut
+from comlad.errors import ConfigError, MessageError
 
 # Bytes, or a byte view of an array.
 Buffer = bytes | memoryview
@@ -30,6 +30,10 @@ MaskScope = Literal["none", "device", "round"]
 # The structure that compression preserves within a round. "equality" means that equal vectors give
 # equal payloads. "linearity" means that C is the same linear map, in float64, for all devices.
 Preserved = Literal["nothing", "equality", "linearity"]
+
+MASK_KEY_BYTES = 16
+# A derivable mask key consists of this many bytes that are fixed for the run, and then the round.
+RUN_KEY_BYTES = 12
 
 # At most this many coordinates are compressed at once, so that temporaries stay small.
 _BATCH_COORDINATES = 2**16
@@ -192,6 +196,23 @@ class CompressorCapabilities(Capabilities):
         lazy_input: The compressor only indexes and slices its input, which may be a `LazyVector`.
         separable: The value bytes of a block of coordinates form a valid payload for that block, so
             the server may keep a large reply encoded.
+        cyclic_mask: The mask that all devices share visits the coordinates in turn. The server
+            takes its key from `mask_key(seed, round)` instead of drawing it, and aggregates only
+            the coordinates of the mask.
+        derivable_keys: `mask_key` returns the `round_mask_key` of 12 bytes that are fixed for the
+            run. The server then sends those bytes once, instead of a key in every round.
+        keeps_largest: The sparsifier keeps the largest magnitudes. Warnings and attacks use this.
+        keeps_random: The sparsifier keeps k uniformly random coordinates, and multiplies them by
+            Q/k if `scaled` is true. Warnings and attacks use this.
+        sends_floats: The values are sent as floats of the type `dtype`, and any indices as the
+            result of `encode_indices`. A `dtype` of None becomes the type of the gradients.
+        scales_chunks: Every `chunk` values have their own scales, and the codes do not depend on
+            the norm. `byte_ranges(dimension, block)` locates the bytes of a block of whole chunks.
+        checks_intervals: The compressor can tell whether a payload may come from a vector that is
+            known only up to rounding. It is a `ChecksValues`, or as a sparsifier a `ChecksIndices`.
+        tolerates_rounding: In addition, audits may grant devices a tolerance, because a tiny change
+            of the input cannot give an attacker control over typical values. Otherwise, a reply
+            must have exactly the bytes that the server computes.
     """
 
     compresses_batches: bool = shortcut(bypasses=["compress"], requires=["compress_batch"])
@@ -201,6 +222,20 @@ class CompressorCapabilities(Capabilities):
     data_independent: bool = shortcut(bypasses=["compress", "compress_batch", "_select"])
     lazy_input: bool = promise()
     separable: bool = promise()
+    cyclic_mask: bool = need(requires=["mask_key", "mask", "kept_count"])
+    derivable_keys: bool = shortcut(bypasses=["mask_key"])
+    keeps_largest: bool = need()
+    keeps_random: bool = need(requires=["scaled"])
+    sends_floats: bool = need(requires=["dtype"])
+    scales_chunks: bool = need(requires=["chunk", "byte_ranges"])
+    checks_intervals: bool = promise()
+    tolerates_rounding: bool = promise()
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.tolerates_rounding and not self.checks_intervals:
+            message = "tolerates_rounding=True requires checks_intervals=True; declare both or none"
+            raise ConfigError(message, code="missing")
 
 
 class Compressor(Protocol):
@@ -293,6 +328,13 @@ class SupportsMask(Protocol):
         """The indices that a mask key selects, ascending."""
 
 
+class HasMaskKeys(Protocol):
+    """A sparsifier that declares `cyclic_mask`."""
+
+    def mask_key(self, seed: int, round: int) -> bytes:
+        """The 16-byte key of the shared mask in one round of the run with this seed."""
+
+
 @runtime_checkable
 class Sparsifier(Compressor, Protocol):
     """A compressor that keeps a fixed number of coordinates; it can be stage 1 of a chain."""
@@ -354,6 +396,19 @@ def mask_scope(compressor: Compressor) -> MaskScope:
     """The scope of the compressor's mask; "none" if it does not use one."""
     # `isinstance(compressor, SupportsMask)` would be too slow to call in every round.
     return getattr(compressor, "mask_scope", "none")
+
+
+def round_mask_key(run_key: bytes, round: int) -> bytes:
+    """A derivable mask key: the 12 bytes of the run, and then the round, little-endian."""
+    return run_key + round.to_bytes(MASK_KEY_BYTES - RUN_KEY_BYTES, "little")
+
+
+def is_identity(compressor: Compressor, dtype: str) -> bool:
+    """Return True if the compressor sends every value as a float of this type, or of no type."""
+    if not CompressorCapabilities.of(compressor).sends_floats:
+        return False
+    has_type = cast("Any", compressor).dtype in (None, dtype)
+    return has_type and not isinstance(compressor, Sparsifier)
 
 
 def mask_for(compressor: Compressor, dimension: int, key: bytes) -> Indices | None:

@@ -5,20 +5,16 @@ from typing import Any, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.compression._chain import chain_stages
-from comlad.algorithms.compression._interface import Compressor, CompressorCapabilities, Payload
+from comlad.algorithms.compression._chain import first_stage_capabilities
+from comlad.algorithms.compression._interface import Compressor, Payload
 from comlad.arrays.lazy import LazyVector, indices_within
 
 
 def compressor_input(compressor: Compressor, vector: NDArray[Any] | LazyVector) -> NDArray[Any]:
     """Convert a lazy vector to an array, unless the compressor only indexes its input."""
-    if isinstance(vector, LazyVector) and not _only_indexes(compressor):
+    if isinstance(vector, LazyVector) and not first_stage_capabilities(compressor).lazy_input:
         return vector.to_array()
     return cast("NDArray[Any]", vector)
-
-
-def _only_indexes(compressor: Compressor) -> bool:
-    return CompressorCapabilities.of(chain_stages(compressor)[0]).lazy_input
 
 
 def lazy_decoded(payload: Payload, dimension: int, dtype: np.dtype[Any]) -> LazyVector:

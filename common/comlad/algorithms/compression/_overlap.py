@@ -10,11 +10,16 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.algorithms.compression._chain import chain_stages
-from comlad.algorithms.compression._interface import Compressor, Draws, Sparsifier, mask_scope
+from comlad.algorithms.compression._interface import (
+    MASK_KEY_BYTES,
+    Compressor,
+    Draws,
+    Sparsifier,
+    mask_scope,
+)
 
 # A compressor that declares nothing is tested on vectors with at most this many coordinates.
 _MAX_TEST_DIMENSION = 2**14
-_MASK_KEY_BYTES = 16
 
 
 @runtime_checkable
@@ -56,7 +61,7 @@ def _measured_overlap(compressor: Compressor, dimension: int, rng: Generator) ->
     rows = np.zeros((2, dimension))
     try:
         for row in rows:
-            draws = Draws(lambda: rng, mask_key=rng.bytes(_MASK_KEY_BYTES))
+            draws = Draws(lambda: rng, mask_key=rng.bytes(MASK_KEY_BYTES))
             compressor.compress(rng.laplace(size=dimension), draws).write_to(row)
     except Exception:  # it may need the real dimension; the run itself reports any other failure
         return 1.0

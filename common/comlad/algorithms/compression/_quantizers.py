@@ -38,6 +38,13 @@ from comlad.algorithms.compression._interface import (
     not_finite,
     wrong_size,
 )
+from comlad.algorithms.compression._intervals import (
+    OUTWARD,
+    FreshDraws,
+    Intervals,
+    magnitude_intervals,
+    within,
+)
 from comlad.config import Validated, require
 from comlad.errors import Notice, log_notice
 
@@ -137,6 +144,8 @@ class Qsgd(Quantizer):
 
     levels: _Levels
 
+    capabilities = CompressorCapabilities(checks_intervals=True, tolerates_rounding=True)
+
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         largest = float(magnitudes.max())
@@ -177,6 +186,21 @@ class Qsgd(Quantizer):
         multiples = np.where(int_codes < sign_bit, int_codes, sign_bit - int_codes)
         return norm * (multiples / self.levels)
 
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        [norm] = np.frombuffer(sent.value_bytes, "<f8", self.scale_count)
+        magnitudes = magnitude_intervals(intervals)
+        # Dividing by the largest magnitude keeps the squares from overflowing.
+        largest = magnitudes[1].max()
+        sums_of_squares = np.square(magnitudes / (largest or 1)).sum(axis=1)
+        possible_norms = largest * np.sqrt(sums_of_squares)
+
+        fractions, multiples = np.modf(np.abs(intervals) / (norm or 1) * self.levels)
+        multiples += draws().rng.random(intervals.shape[1]) < fractions  # rounds up at random
+        possible_values = np.sign(intervals) * norm * (multiples / self.levels)
+        return within(norm, possible_norms) and within(sent.values, possible_values)
+
     def _bits(self, dimension: int) -> int:
         return _SCALE_BITS + dimension * self._width
 
@@ -214,6 +238,8 @@ class TernGrad(Quantizer):
 
     scale_count: ClassVar[int] = 1
 
+    capabilities = CompressorCapabilities(checks_intervals=True, tolerates_rounding=True)
+
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         scale = float(magnitudes.max())
@@ -243,6 +269,15 @@ class TernGrad(Quantizer):
             _require_zeros(digits, "the scale is 0")
         return np.take([0, scale, -scale], digits[:dimension])
 
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        [scale] = np.frombuffer(sent.value_bytes, "<f8", self.scale_count)
+        possible_scales = magnitude_intervals(intervals).max(axis=1)
+        is_kept = draws().rng.random(intervals.shape[1]) < np.abs(intervals) / scale
+        possible_values = np.sign(intervals) * scale * is_kept
+        return within(scale, possible_scales) and within(sent.values, possible_values)
+
     def _bits(self, dimension: int) -> int:
         return _SCALE_BITS + 8 * ceil_div(dimension, 5)
 
@@ -267,6 +302,9 @@ class ScaledSign(Quantizer):
     scale_count: ClassVar[int] = 1
     preserves: ClassVar[Preserved] = "equality"
 
+    # No tolerance: near zero, a tiny change flips a sign, which is as large as any other value.
+    capabilities = CompressorCapabilities(checks_intervals=True)
+
     def compress(self, vector: NDArray[np.float64], draws: Draws) -> Payload:
         magnitudes = np.abs(vector)
         scale = float(magnitudes.max())
@@ -286,6 +324,14 @@ class ScaledSign(Quantizer):
         if scale == 0:
             _require_zeros(is_negative, "the scale is 0")
         return np.take([scale, -scale], is_negative)
+
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        [scale] = np.frombuffer(sent.value_bytes, "<f8", self.scale_count)
+        possible_scales = magnitude_intervals(intervals).mean(axis=1)
+        possible_values = np.where(intervals < 0, -scale, scale)
+        return within(scale, possible_scales) and within(sent.values, possible_values)
 
     def _bits(self, dimension: int) -> int:
         return _SCALE_BITS + dimension
@@ -313,6 +359,8 @@ class StochasticQuantization(Quantizer):
     scale_count: ClassVar[int] = 2
 
     range: Literal["data"] | tuple[float, ...] = "data"
+
+    capabilities = CompressorCapabilities(checks_intervals=True, tolerates_rounding=True)
 
     def __post_init__(self) -> None:
         if self.range == "data":
@@ -365,6 +413,22 @@ class StochasticQuantization(Quantizer):
         if low == high:
             _require_zeros(is_upper, "both levels are equal")
         return np.take([low, high], is_upper)
+
+    def could_produce(
+        self, intervals: Intervals, sent: Payload, draws: FreshDraws, rounding: float
+    ) -> bool:
+        # `compress` subtracts the lower level, so its errors scale with the largest value.
+        intervals = intervals + OUTWARD * rounding * np.abs(intervals).max()
+        levels = np.frombuffer(sent.value_bytes, "<f8", self.scale_count)
+        if self.range == "data":
+            possible_levels = np.column_stack([intervals.min(axis=1), intervals.max(axis=1)])
+        else:
+            possible_levels = np.array([self.range, self.range])
+
+        low, high = levels
+        is_upper = draws().rng.random(intervals.shape[1]) < (intervals - low) / (high - low)
+        possible_values = np.where(is_upper, high, low)
+        return within(levels, possible_levels) and within(sent.values, possible_values)
 
     def _bits(self, dimension: int) -> int:
         return 2 * _SCALE_BITS + dimension

@@ -17,23 +17,23 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.compression._float_types import FLOAT_TYPES, ValueType
 from comlad.algorithms.compression._interface import (
+    RUN_KEY_BYTES,
     CompressorCapabilities,
     Draws,
     Indices,
     MaskScope,
     Preserved,
     alpha_from_delta,
+    round_mask_key,
     scaled_floor,
 )
+from comlad.algorithms.compression._intervals import Intervals
 from comlad.algorithms.compression._quantizers import ceil_div
 from comlad.algorithms.compression._sparsity import BaseSparsifier, Vectors
 from comlad.config import PositiveInt, require
 from comlad.rng import RandomStream, keyed_numbers, server_generator
 
 _MASK_SCOPES: dict[str, MaskScope] = {"auto": "none", "seeded": "device", "common": "round"}
-# A round-robin mask key consists of bytes that are fixed for the run, and then the round number.
-_RUN_KEY_BYTES = 12
-_ROUND_BYTES = 4
 # A round-robin mask is computed this many cells at a time, so that temporaries stay in the cache.
 _BLOCK_CELLS = 2**15
 # Up to this dimension, the fastest way to choose coordinates is to draw one number for each.
@@ -104,7 +104,12 @@ class RandomSparsification(DataIndependentSparsifier):
     scaled: bool = True
 
     capabilities = CompressorCapabilities(
-        draws_batches=True, data_independent=True, lazy_input=True
+        draws_batches=True,
+        data_independent=True,
+        lazy_input=True,
+        keeps_random=True,
+        checks_intervals=True,
+        tolerates_rounding=True,
     )
 
     def __post_init__(self) -> None:
@@ -147,6 +152,14 @@ class RandomSparsification(DataIndependentSparsifier):
     def _scale(self, dimension: int) -> float | None:
         return dimension / self.kept_count(dimension) if self.scaled else None
 
+    def kept_intervals(
+        self, intervals: Intervals, indices: Indices, draws: Draws
+    ) -> Intervals | None:
+        dimension = intervals.shape[1]
+        if not np.array_equal(indices, self.draw_indices(dimension, draws)):
+            return None
+        return intervals[:, indices] * (self._scale(dimension) or 1)
+
     def delta(self, dimension: int) -> float | None:
         if not self.scaled:
             return None
@@ -181,27 +194,29 @@ class RoundRobin(DataIndependentSparsifier):
 
     mask_scope: ClassVar[MaskScope] = "round"
 
-    capabilities = CompressorCapabilities(lazy_input=True)
+    capabilities = CompressorCapabilities(
+        lazy_input=True,
+        cyclic_mask=True,
+        derivable_keys=True,
+        checks_intervals=True,
+        tolerates_rounding=True,
+    )
 
     def mask_key(self, seed: int, round: int) -> bytes:
         """The mask key for one round of the run with this seed."""
-        return self.round_key(self.run_key(seed), round)
-
-    @staticmethod
-    def run_key(seed: int) -> bytes:
-        """The 12 bytes that the mask keys of all rounds have in common."""
-        return server_generator(seed, RandomStream.ROUND_ROBIN).bytes(_RUN_KEY_BYTES)
-
-    @staticmethod
-    def round_key(run_key: bytes, round: int) -> bytes:
-        """The mask key for one round of the run with this `run_key`."""
-        return run_key + round.to_bytes(_ROUND_BYTES, "little")
+        run_key = server_generator(seed, RandomStream.ROUND_ROBIN).bytes(RUN_KEY_BYTES)
+        return round_mask_key(run_key, round)
 
     def mask(self, dimension: int, key: bytes) -> Indices:
         return _round_mask(key, dimension, self.kept_count(dimension))
 
     def draw_indices(self, dimension: int, draws: Draws) -> Indices:
         return self.mask(dimension, draws.mask_key)
+
+    def kept_intervals(
+        self, intervals: Intervals, indices: Indices, draws: Draws
+    ) -> Intervals | None:
+        return intervals[:, indices]  # the server chose the indices
 
     def alpha(self, dimension: int) -> float:
         longest_cell = ceil_div(dimension, self.kept_count(dimension))
@@ -214,10 +229,10 @@ def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
 
     The result is ascending and read-only. docs/reference/protocol.md specifies the computation.
     """
-    round = np.uint32(int.from_bytes(key[_RUN_KEY_BYTES:], "little"))
-    run_key = key[:_RUN_KEY_BYTES] + bytes(_ROUND_BYTES)
+    round = np.uint32(int.from_bytes(key[RUN_KEY_BYTES:], "little"))
+    first_key = round_mask_key(key[:RUN_KEY_BYTES], round=0)
     # Each 64-bit random number provides 32 bits for each of two cells.
-    numbers = keyed_numbers(run_key, ceil_div(count, 2))
+    numbers = keyed_numbers(first_key, ceil_div(count, 2))
     cell_numbers = numbers.astype("<u8", copy=False).view("<u4")
 
     mask = np.empty(count, np.int64)

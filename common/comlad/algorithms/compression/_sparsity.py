@@ -9,7 +9,7 @@ batch method with a batch of one, and subclasses can override either.
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import lgamma, log
 from typing import Any, cast
 
@@ -33,6 +33,7 @@ from comlad.algorithms.compression._interface import (
     scaled_floor,
     wrong_size,
 )
+from comlad.algorithms.compression._intervals import Intervals, magnitude_intervals
 from comlad.algorithms.compression._rice import decode_rows, encode_rows, max_index_bytes
 from comlad.config import PositiveInt, Validated, require
 from comlad.errors import MessageError
@@ -54,7 +55,7 @@ class BaseSparsifier(Validated, ABC):
     parts: int = 1
 
     capabilities = CompressorCapabilities(
-        compresses_batches=True, reads_batches=True, reads_index_batches=True
+        compresses_batches=True, reads_batches=True, reads_index_batches=True, sends_floats=True
     )
 
     def __post_init__(self) -> None:
@@ -193,8 +194,10 @@ class BaseSparsifier(Validated, ABC):
 
 
 # Constants, because the server reads the capabilities for every reply.
-_WHOLE_TOP_K = CompressorCapabilities(reads_index_batches=True)
-_CHUNKED_TOP_K = CompressorCapabilities(reads_index_batches=True, lazy_input=True)
+_WHOLE_TOP_K = CompressorCapabilities(
+    reads_index_batches=True, keeps_largest=True, checks_intervals=True, tolerates_rounding=True
+)
+_CHUNKED_TOP_K = replace(_WHOLE_TOP_K, lazy_input=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,6 +265,17 @@ class TopK(BaseSparsifier):
                 )
                 raise MessageError(message, key="indices")
         return rows
+
+    def kept_intervals(
+        self, intervals: Intervals, indices: Indices, draws: Draws
+    ) -> Intervals | None:
+        dimension = intervals.shape[1]
+        chunk = min(self.chunk or dimension, dimension)
+        lower, upper = magnitude_intervals(intervals)
+        lower[indices] = 0
+        largest_omitted = np.maximum.reduceat(lower, np.arange(0, dimension, chunk))
+        is_certainly_smaller = upper[indices] < largest_omitted[indices // chunk]
+        return None if is_certainly_smaller.any() else intervals[:, indices]
 
     def alpha(self, dimension: int) -> float:
         return self._smallest_kept_fraction(dimension) * (1 - FLOAT_TYPES[self.dtype].delta)

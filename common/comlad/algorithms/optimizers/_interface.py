@@ -10,7 +10,7 @@ from typing import Any, Protocol, Self, runtime_checkable
 
 from numpy.typing import NDArray
 
-from comlad.config import Capabilities, promise, shortcut
+from comlad.config import Capabilities, need, promise, shortcut
 
 Vector = NDArray[Any]  # with the model's dtype
 # The named arrays that a step keeps between rounds, such as its momentum.
@@ -27,11 +27,20 @@ class StepCapabilities(Capabilities):
         skips_zeros: In addition, the step has no state and treats each coordinate independently, so
             it may receive only the coordinates in which g_t is not zero.
         in_place: `__call__` accepts an array `out` for x_{t+1}, which may be the aggregate itself.
+        like_sgd: `learning_rate` and `momentum` mean the same as in SGD. Local steps then take
+            their default learning rate from the step, and implausible values get a warning.
+        steps_fragments: The step receives the model, the aggregate and its state only in the
+            coordinates of the round's cyclic mask. All other coordinates stay unchanged.
+        tolerates_rounding: A tiny change of g_t changes x_{t+1} only slightly, so audits may grant
+            devices a tolerance for rounding errors.
     """
 
     preserves_zeros: bool = shortcut(bypasses=["__call__"])
     skips_zeros: bool = promise()
     in_place: bool = promise()
+    like_sgd: bool = need(requires=["learning_rate", "momentum"])
+    steps_fragments: bool = need()
+    tolerates_rounding: bool = promise()
 
 
 class Step(Protocol):

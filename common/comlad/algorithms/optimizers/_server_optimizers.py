@@ -119,7 +119,13 @@ class Sgd(ScheduledStep):
     @property
     def capabilities(self) -> StepCapabilities:
         is_plain = not self.momentum and not self.weight_decay
-        return StepCapabilities(preserves_zeros=is_plain, skips_zeros=is_plain, in_place=True)
+        return StepCapabilities(
+            preserves_zeros=is_plain,
+            skips_zeros=is_plain,
+            in_place=True,
+            like_sgd=True,
+            tolerates_rounding=True,
+        )
 
     def __call__(
         self,
@@ -159,6 +165,8 @@ class StreamingSgd(Sgd):
     `round-robin` keeps in a round. There, the step is that of `sgd`. All other coordinates of the
     model and of the momentum stay unchanged, so the downlink needs to carry only the fragment.
     """
+
+    capabilities = StepCapabilities(steps_fragments=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,6 @@ from comlad.rounds.stages._local_update import (
     TrainedModel,
 )
 from comlad.rounds.stages._method import (
-    MASK_KEY_BYTES,
     DeviceMethod,
     StateLayout,
     device_method,
@@ -41,7 +40,6 @@ from comlad.rounds.stages._update_digests import compares_updates, is_distinctiv
 
 __all__ = [
     "COUNTER_NAMES",
-    "MASK_KEY_BYTES",
     "MAX_UPDATES",
     "DeviceMethod",
     "Downlink",

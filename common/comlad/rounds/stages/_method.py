@@ -14,6 +14,7 @@ from numpy.random import Generator
 
 from comlad.algorithms.coding import Coding, DecodableCoding, coded_dtype
 from comlad.algorithms.compression import (
+    MASK_KEY_BYTES,
     Compressor,
     Identity,
     chain_stages,
@@ -21,7 +22,7 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.estimators import Estimator, StateVectors, Vector, aggregates_messages
 from comlad.algorithms.optimizers import Optimizer
-from comlad.problems import Objective, ScriptObjective
+from comlad.problems import Objective, ObjectiveCapabilities
 from comlad.rounds.stages._local_steps import Local
 from comlad.rounds.stages._local_update import (
     GradientPairs,
@@ -33,8 +34,6 @@ from comlad.rounds.stages._local_update import (
 )
 from comlad.rounds.stages._start import GlobalStart, OverlappedStart
 from comlad.rounds.stages._tasks import Minibatches
-
-MASK_KEY_BYTES = 16
 
 
 class StateLayout(NamedTuple):
@@ -202,7 +201,7 @@ def device_method(
     )
 
     stage: LocalUpdate
-    if isinstance(objective, ScriptObjective):
+    if ObjectiveCapabilities.of(objective).runs_scripts:
         scripts = Scripts()
         stage = ScriptUpdate(
             objective, coding, device_count, estimator=estimator, scripts=scripts, evaluator=scripts

@@ -6,8 +6,11 @@ from typing import Any, cast
 
 from msgspec import structs
 
-from comlad.algorithms.aggregation import AdaptiveRobustClipping, Clipping, Mean, MeanOfSenders
-from comlad.algorithms.coding import CODINGS, Cyclic, DecodableCoding
+from comlad.algorithms.aggregation import (
+    AggregatorCapabilities,
+    PreAggregatorCapabilities,
+)
+from comlad.algorithms.coding import DecodableCoding, cyclic_load
 from comlad.config import error_context, require
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
@@ -52,15 +55,10 @@ class Audits(Feature):
     def method_warnings(self, method: Method) -> Iterator[Notice]:
         experiment = self.experiment
         aggregator = self.experiment.aggregator
-        has_clipping = any(
-            isinstance(step, AdaptiveRobustClipping | Clipping) for step in aggregator.before
-        )
+        is_mean = AggregatorCapabilities.of(aggregator.rule).averages
+        has_clipping = any(PreAggregatorCapabilities.of(step).clips for step in aggregator.before)
         has_decoder = isinstance(experiment.coding, DecodableCoding)
-        if (
-            isinstance(aggregator.rule, Mean | MeanOfSenders)
-            and not has_clipping
-            and not has_decoder
-        ):
+        if is_mean and not has_clipping and not has_decoder:
             yield Notice(
                 "audit-without-clipping",
                 "[audit] with an unclipped mean: one update with a large norm can ruin the "
@@ -162,7 +160,7 @@ def reassigns_subsets(experiment: Experiment) -> bool:
     audit = experiment.audit
     if audit is None or not audit.reassign:
         return False
-    if CODINGS.builtin_kind(coding) != "cyclic" or cast("Cyclic", coding).load > 1:
+    if cyclic_load(coding) != 1:
         return False
     # Reassignment is impossible in two cases. Sample weights belong to devices, not to subsets. And
     # with `permutation = "own"`, omniscient attackers could not tell which subsets were moved.

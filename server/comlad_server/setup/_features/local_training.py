@@ -2,12 +2,16 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
-from comlad.algorithms.aggregation import MeanOfSenders
-from comlad.algorithms.compression import TopK, chain_stages, mask_scope
-from comlad.algorithms.estimators import Ef14
-from comlad.algorithms.optimizers import Sgd, StreamingSgd
+from comlad.algorithms.aggregation import AggregatorCapabilities
+from comlad.algorithms.compression import first_stage_capabilities, mask_scope
+from comlad.algorithms.estimators import (
+    aggregates_messages,
+    keeps_own_model,
+    learns_from_messages,
+)
+from comlad.algorithms.optimizers import Sgd, StepCapabilities
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad_server.setup._loaded import Feature
@@ -19,11 +23,11 @@ USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
 class LocalSteps(Feature):
     def resolved(self) -> dict[str, Any]:
         local = self.experiment.local
-        step = self.experiment.step
+        step = _sgd_step(self.experiment)
         local.import_optimizer()
         if sends_model_changes(self.experiment) or local.learning_rate:
             return {}
-        if not isinstance(step, Sgd):
+        if step is None:
             message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
             raise ConfigError(message, key="local.learning_rate", code="missing")
         return {"local": replace(local, learning_rate=step.learning_rate)}
@@ -36,15 +40,16 @@ class LocalSteps(Feature):
 def _learning_rate_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn if the server's step is much longer or shorter than averaging the local models."""
     local = experiment.local
-    step = experiment.step
-    if not isinstance(step, Sgd):
+    step = _sgd_step(experiment)
+    if step is None:
         return
 
     # The server learning rate that averages the local models. Plain local steps send the model
     # difference divided by their learning rate, whereas an optimizer sends the difference itself.
     averaging_rate = local.learning_rate or 1.0
     factor = step.learning_rate / averaging_rate
-    averages_senders = isinstance(experiment.aggregator.rule, MeanOfSenders)
+    declared = AggregatorCapabilities.of(experiment.aggregator.rule)
+    averages_senders = declared.averages and not declared.plain_mean
     max_factor = 1.5 if averages_senders and _sends_top_k(experiment) else 5.0
     min_factor = 0.05 * (1 - step.momentum)
     if not min_factor <= factor <= max_factor:
@@ -58,11 +63,12 @@ def _learning_rate_warnings(experiment: Experiment) -> Iterator[Notice]:
 
 
 def _compression_warnings(experiment: Experiment) -> Iterator[Notice]:
-    step = experiment.step
+    step = _sgd_step(experiment)
     estimator = experiment.estimator
     has_mask = mask_scope(experiment.compressor) == "round"
     is_top_k = _sends_top_k(experiment)
-    if has_mask and isinstance(estimator, Ef14) and estimator.into == "update":
+    sends_its_error = learns_from_messages(estimator) and aggregates_messages(estimator)
+    if has_mask and sends_its_error and not keeps_own_model(estimator):
         yield Notice(
             "error-feedback-with-common-mask",
             "[estimator] ef14 with local steps and a common mask accumulates the same change "
@@ -70,8 +76,8 @@ def _compression_warnings(experiment: Experiment) -> Iterator[Notice]:
         )
     if not sends_model_changes(experiment):
         return
-    is_streaming = isinstance(step, StreamingSgd)
-    if isinstance(step, Sgd) and step.momentum and not is_streaming and (has_mask or is_top_k):
+    is_streaming = StepCapabilities.of(experiment.step).steps_fragments
+    if step is not None and step.momentum and not is_streaming and (has_mask or is_top_k):
         yield Notice(
             "momentum-with-error-feedback",
             f"[step] momentum = {step.momentum} multiplies the learning rate by "
@@ -85,7 +91,13 @@ def sends_model_changes(experiment: Experiment) -> bool:
     return experiment.local.optimizer is not None or experiment.uses_scripts
 
 
+def _sgd_step(experiment: Experiment) -> Sgd | None:
+    """The server's step, if it has the learning rate and the momentum of SGD."""
+    step = experiment.step
+    return cast("Sgd", step) if StepCapabilities.of(step).like_sgd else None
+
+
 def _sends_top_k(experiment: Experiment) -> bool:
     """Return True if the aggregator receives top-k vectors instead of dense estimates."""
-    is_top_k = isinstance(chain_stages(experiment.compressor)[0], TopK)
+    is_top_k = first_stage_capabilities(experiment.compressor).keeps_largest
     return is_top_k and not experiment.estimator.state_size.server

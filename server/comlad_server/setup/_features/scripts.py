@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
-from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer, Identity
+from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer, is_identity
 from comlad.errors import ConfigError, MessageError
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
@@ -34,7 +34,7 @@ class TrainingScripts(Feature):
         compressor = self.experiment.compressor
         downlink = self.experiment.downlink
         savings = []
-        if isinstance(compressor, Identity) and compressor.dtype in (None, "float32"):
+        if is_identity(compressor, "float32"):
             savings.append('compressor.dtype = "bfloat16" halves the uploads')
         if downlink.bits == 32:
             savings.append("downlink.bits = 16 halves the downloads")

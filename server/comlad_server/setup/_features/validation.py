@@ -10,7 +10,7 @@ import numpy as np
 from comlad.algorithms.estimators import Vector
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
-from comlad.problems import HELD_OUT_LOSS, NeuralNetwork, Problem, ScriptObjective
+from comlad.problems import HELD_OUT_LOSS, NeuralNetwork, Problem, ScriptObjective, runs_scripts
 from comlad.problems.datasets import SampleData, evaluation_data
 from comlad_server.setup._loaded import Feature, LoadedRun
 from comlad_server.stages import ValidationLoss
@@ -34,8 +34,8 @@ class Validation(Feature):
 
 def validation_loss_of(run: LoadedRun) -> ValidationLoss:
     """Build the loss of a run that has [problem] validation. It excludes any regularizer."""
-    if isinstance(run.objective, ScriptObjective):
-        return run.objective.validation_loss
+    if runs_scripts(run.experiment.problem):
+        return cast("ScriptObjective", run.objective).validation_loss
 
     problem = cast("SampleData", run.experiment.problem)
     if isinstance(problem, NeuralNetwork):  # its metric may be slow, or fail on a bad candidate

@@ -7,11 +7,16 @@ import pytest
 from support.expected_errors import raises
 from support.samples import draws, fresh_rng
 
-from comlad.algorithms.compression import ChunkQuantization, RoundRobin, TopK, keep_for_bits
+from comlad.algorithms.compression import (
+    ChunkQuantization,
+    RoundRobin,
+    TopK,
+    could_produce,
+    keep_for_bits,
+)
 from comlad.algorithms.compression._chain import Chain
 from comlad.algorithms.compression._quantizers import unpack_codes
 from comlad.errors import ErrorCode, MessageError
-from comlad_server.audit._comparison import could_produce
 
 every_width = pytest.mark.parametrize("bits", [1, 2, 4, 8])
 
