@@ -1,7 +1,6 @@
 """Start the devices' training scripts on this machine, and decide what their failures mean."""
 
 import logging
-import os
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -13,16 +12,14 @@ from comlad.algorithms.estimators import Vector
 from comlad.errors import Notice, RoundError, log_notice
 from comlad.experiment import Experiment
 from comlad.rng import device_key
-from comlad.rounds import Devices
 from comlad.rounds.stages import ScriptResult, ScriptUpdate
-from comlad.system.filters import program_search_path
 from comlad.system.watchdog import watchdog
+from comlad_deploy.local import script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script import ScriptFacts, ScriptNotes
 from comlad_server.events import event_notice
 from comlad_server.records import ScriptPeriod, describe_versions
 from comlad_server.setup import PreparedRun
-from comlad_server.side_process import process_environment
 from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
@@ -30,20 +27,6 @@ logger = logging.getLogger(__name__)
 # Scripts print to this file descriptor, because standard output is reserved for the results.
 STDERR = 2
 _JOIN_WARNING_S = 60.0
-
-
-def script_environment(devices: Devices, device: int) -> dict[str, str]:
-    """The environment of a script on a machine that runs all devices."""
-    environment = process_environment()
-    if "WORLD_SIZE" in environment:  # the scripts are not ranks of the job that runs comlad
-        environment |= {"WORLD_SIZE": "1", "RANK": "0"}
-    return environment | {
-        "COMLAD_DEVICE": str(device),
-        "COMLAD_DEVICE_COUNT": str(devices.count),
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # as with torchrun
-        "PATH": program_search_path(),
-        "PYTHONUNBUFFERED": "1",
-    }
 
 
 class ScriptFailures:
@@ -192,7 +175,7 @@ class _Script(ScriptProcess):
         devices = prepared.experiment.devices
         super().__init__(
             devices.command or (),
-            script_environment(devices, device) | watchdog_variables,
+            script_environment(prepared.experiment, device) | watchdog_variables,
             stdin=subprocess.DEVNULL,
             stdout=STDERR,
             cwd=devices.directory,

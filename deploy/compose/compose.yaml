@@ -29,12 +29,6 @@ x-device: &device
   restart: on-failure:5
   stop_grace_period: 2m  # time for a training script to save
   mem_limit: ${DEVICE_MEMORY:-1024m}
-  environment:
-    # Docker passes the host's proxy on to containers, but the proxy cannot resolve this name.
-    no_grpc_proxy: server
-    # This volume keeps the local optimizer's state and the dataset across container restarts.
-    XDG_STATE_HOME: /state
-    COMLAD_CACHE: /state/datasets
 
 services:
   # Checks the settings, and saves them in the volume `plan` for all other containers. Creates

@@ -125,6 +125,7 @@ run_check() {
   docker run --rm --init --network none --entrypoint cluster \
     --volume "$EXPERIMENT_ROOT:/experiment:ro" \
     --env={EXPERIMENT,EXPERIMENT_ROOT,DEVICES,BYZANTINE,ROUNDS,DATA,SPLIT,TABLE} \
+    --env={DEVICE_MEMORY,SERVER_MEMORY} \
     --env={ATTACK,ATTACK_PARAMETERS,ATTACKER_IMAGE,ATTACKER_CONFIG} "$@"
 }
 

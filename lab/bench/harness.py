@@ -25,7 +25,8 @@ import numpy as np
 import psutil
 
 from comlad.experiment import read_experiment
-from comlad_deploy.processes import run_processes, server_command
+from comlad_deploy.local import server_command
+from comlad_deploy.processes import run_processes
 from comlad_lab.output.tables import Table
 from comlad_server.setup import prepare
 from comlad_server.storage.result_files import write_experiment_file

@@ -369,6 +369,13 @@ COMMANDS = (
             dest="server_files",
             type=Path,
         ),
+        repeated(
+            "--limit",
+            "NAME=SIZE",
+            "memory of the server, device or byzantine pods, or size of the results volume, such "
+            "as device=2Gi (default: derived from the model)",
+            dest="limits",
+        ),
         option("--out", "DIR", "output directory", type=Path, default=Path("kubernetes")),
         settings=None,
     ),

@@ -15,6 +15,7 @@ from support.expected_errors import raises
 from support.notices import codes
 
 from comlad_deploy.compose import AttackerServices, compose_file, write_compose
+from comlad_deploy.launch import DeviceLaunch
 
 DEPLOY = Path(__file__).parent.parent.parent / "deploy"
 COMPOSE = DEPLOY / "compose"
@@ -61,11 +62,12 @@ def test_only_this_host_can_open_the_dashboard() -> None:
     assert network == min(server["networks"]) != "default"
 
 
+EXTERNAL = DeviceLaunch((1,), None, ("attack", "$HOME"), variables={"COMLAD_DEVICE": "1"})
 ATTACKERS = {
     "unchecked": None,
     "built-in": AttackerServices([1]),
     "filter": AttackerServices([1], "mine"),
-    "external": AttackerServices([1], "mine", ["attack", "$HOME"], "/attack"),
+    "external": AttackerServices([1], "mine", {1: EXTERNAL}, "/attack"),
 }
 DEVICES = ["device-0", "device-1", "device-2"]
 
@@ -181,7 +183,6 @@ class TestIsolation:
                 "setup": {"condition": "service_completed_successfully"}
             }
             assert device["restart"].startswith("on-failure")
-            assert device["environment"]["XDG_STATE_HOME"] == "/state"
 
 
 def test_the_image_runs_as_the_owner_of_the_keys() -> None:
@@ -200,9 +201,7 @@ def test_grafana_has_no_login_with_its_default_password() -> None:
 def test_an_external_attacker_gets_its_id_and_its_literal_command() -> None:
     attacker = services_of("external", False)["device-1"]
 
-    assert attacker["environment"]["COMLAD_DEVICE"] == "1"
-    assert attacker["environment"]["COMLAD_SERVER"] == "server:5757"
-    assert attacker["environment"]["COMLAD_KEYS"] == "/keys"
+    assert attacker["environment"] == {"COMLAD_DEVICE": "1", "HOME": "/tmp"}
     assert attacker["entrypoint"] == ["attack", "$$HOME"]  # not a variable of the host
     assert attacker["working_dir"] == "/attack"
     assert attacker["depends_on"] == {"listening": {"condition": "service_completed_successfully"}}

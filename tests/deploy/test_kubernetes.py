@@ -70,7 +70,10 @@ def scripts(value: object) -> Iterator[str]:
     if isinstance(value, dict):
         if "command" in value:
             words = [*value["command"], *value.get("args", [])]
-            yield words[-1] if words[0] == "sh" and words[1].endswith("c") else shlex.join(words)
+            if words[:2] == ["sh", "-euc"]:  # a script, and the program that it starts, if any
+                yield words[2]
+                words = words[3:]
+            yield shlex.join(words)
         for part in value.values():
             yield from scripts(part)
     elif isinstance(value, list):
@@ -80,7 +83,7 @@ def scripts(value: object) -> Iterator[str]:
 
 def words_of(pod: dict[str, Any]) -> list[str]:
     main = pod["spec"]["containers"][0]
-    (command,) = commands_in(shlex.join([*main["command"], *main["args"]]))
+    (command,) = commands_in(shlex.join([main["command"][-1], *main["args"]]))
     return command
 
 
@@ -170,7 +173,13 @@ def test_a_pod_gets_only_the_key_of_its_index(job: dict[str, Any], tmp_path: Pat
         )
 
         device = IDS[job["metadata"]["name"]][index]
-        assert {file.name for file in own.iterdir()} == {"ca.pem", "cert.pem", "key.pem"}
+        assert {file.name for file in own.iterdir()} == {
+            "ca.pem",
+            "cert.pem",
+            "key.pem",
+            "device-id",
+        }
+        assert (own / "device-id").read_text() == f"{device}\n"
         assert (own / "key.pem").read_text() == f"{device} key.pem"
         assert (own / "key.pem").stat().st_mode & 0o777 == 0o600
 

@@ -9,7 +9,8 @@ from support.samples import tables
 
 from comlad.experiment import read_experiment
 from comlad_deploy import processes
-from comlad_deploy.processes import _Cluster, _DeviceCommand
+from comlad_deploy.launch import DeviceLaunch
+from comlad_deploy.processes import _Cluster
 from comlad_deploy.scripts import ScriptFailures
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_server.records import Finding
@@ -35,8 +36,7 @@ def ends_run(
         fork_server=None,
     )
     cluster._has_started = has_started
-    script = experiment.devices if has_script else None
-    device = _DeviceCommand(ids, [], program="comlad-byzantine", script=script)
+    device = DeviceLaunch(ids, "comlad-byzantine", command=(), variables={}, has_script=has_script)
     process = Mock(returncode=status, wait=AsyncMock(return_value=status))
     process.stderr.at_eof.return_value = True
     return asyncio.run(cluster._device_failure(device, process)) is not None

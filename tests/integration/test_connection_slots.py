@@ -15,7 +15,7 @@ from support.cluster import PATIENCE_S, SMALL, Server, serving, wait_until
 from support.http2 import PREFACE, _frame, _request
 
 from comlad.config import split_address
-from comlad_deploy.processes import server_command
+from comlad_deploy.local import server_command
 from comlad_server.security.slots import SPARE_CONNECTIONS
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]

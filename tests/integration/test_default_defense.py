@@ -13,7 +13,7 @@ from support.study_samples import run_study
 import comlad
 from comlad.experiment import read_experiment_file
 from comlad_deploy.kubernetes import Deployment, write_manifests
-from comlad_deploy.processes import module_command
+from comlad_deploy.local import module_command
 from comlad_lab.bandwidth.measurement import bandwidth_study
 from comlad_lab.check._setup import read_setup
 

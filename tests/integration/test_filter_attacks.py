@@ -35,7 +35,7 @@ from support.samples import tables
 from support.study_samples import run_study, study_of, written
 
 import comlad
-from comlad_deploy.processes import module_command
+from comlad_deploy.local import module_command
 from comlad_lab.cli import main
 
 pytestmark = [pytest.mark.long, pytest.mark.integration]

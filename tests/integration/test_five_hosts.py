@@ -27,8 +27,8 @@ from tools.audit_trials import WITHOUT_AVX
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad_deploy.emulation import Emulator, emulate
+from comlad_deploy.local import module_command, server_command
 from comlad_deploy.namespaces import check_requirements, run_ip
-from comlad_deploy.processes import module_command, server_command
 from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]

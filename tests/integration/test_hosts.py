@@ -20,8 +20,8 @@ from support.cluster import (
 
 from comlad.errors import ConfigError
 from comlad_deploy.emulation import Emulator, emulate
+from comlad_deploy.local import module_command, server_command
 from comlad_deploy.namespaces import check_requirements
-from comlad_deploy.processes import module_command, server_command
 
 try:
     check_requirements()

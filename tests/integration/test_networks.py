@@ -19,8 +19,9 @@ from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import read_experiment
 from comlad_deploy.emulation import Emulator, emulate
+from comlad_deploy.launch import device_processes
 from comlad_deploy.namespaces import check_requirements, command_in, create_namespace
-from comlad_deploy.processes import device_processes, run_processes
+from comlad_deploy.processes import run_processes
 from comlad_lab import cli
 from comlad_lab.engines.inprocess import Timeline
 from comlad_lab.engines.run import RunSettings, run_inprocess

@@ -23,7 +23,7 @@ from support.cluster import (
     write_experiment_file,
 )
 
-from comlad_deploy.processes import module_command
+from comlad_deploy.local import module_command
 from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
 from comlad_lab.cli import main as deploy

@@ -22,7 +22,7 @@ from support.cluster import (
     write_experiment_file,
 )
 
-from comlad_deploy.processes import server_command
+from comlad_deploy.local import server_command
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 

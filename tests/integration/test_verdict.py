@@ -27,7 +27,7 @@ from support.notices import codes
 
 import comlad
 from comlad.errors import ConfigError, RoundError
-from comlad_deploy.processes import module_command
+from comlad_deploy.local import module_command
 from comlad_lab.cli import main
 from comlad_server.records import RunReader, RunState
 

@@ -7,7 +7,7 @@ they were at that moment, whatever the cleanup code of the killed process writes
 import asyncio
 import shutil
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
@@ -394,7 +394,7 @@ class _Launcher(ScriptLauncher):
         self._site = site
         self._oracles = oracles
 
-    def start(self) -> ScriptProcess:
+    def start(self, identity: Mapping[str, str] = {}) -> ScriptProcess:
         return _Script(self._site, self._oracles.scenario.dimension, self._oracles)
 
 

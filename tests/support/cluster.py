@@ -15,7 +15,7 @@ import psutil
 import tomli_w
 
 from comlad.system.locks import lock
-from comlad_deploy.processes import module_command, server_command
+from comlad_deploy.local import module_command, server_command
 from comlad_server.side_process import process_environment
 from support.forks import Fork, can_fork
 

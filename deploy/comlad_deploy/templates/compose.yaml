@@ -35,13 +35,7 @@ x-device: &device
     setup: {condition: service_completed_successfully}
   restart: on-failure:5
   stop_grace_period: 2m  # time for a training script to save
-  mem_limit: ${DEVICE_MEMORY:-1024m}
-  environment:
-    # Docker passes the host's proxy on to containers, but the proxy cannot resolve this name.
-    no_grpc_proxy: server
-    # This volume keeps the local optimizer's state and the dataset across container restarts.
-    XDG_STATE_HOME: /state
-    COMLAD_CACHE: /state/datasets
+  mem_limit: ${DEVICE_MEMORY:-{{ memory.device }}m}
 
 services:
   # Checks the settings, and saves them in the volume `plan` for all other containers. Creates
@@ -63,7 +57,7 @@ services:
     user: "0:0"
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
     network_mode: none
-    mem_limit: ${SERVER_MEMORY:-2048m}
+    mem_limit: ${SERVER_MEMORY:-{{ memory.server }}m}
     # A variable without a value is passed on only if it is set.
     environment:
       EXPERIMENT:
@@ -106,7 +100,7 @@ services:
       setup: {condition: service_completed_successfully}
     command: [cluster, server]
     restart: on-failure:5
-    mem_limit: ${SERVER_MEMORY:-2048m}
+    mem_limit: ${SERVER_MEMORY:-{{ memory.server }}m}
     stop_grace_period: 30s
     environment:
       TABLE:
@@ -143,7 +137,7 @@ services:
     user: "0:0"
     cap_add: [SETUID, SETGID]
     network_mode: none
-    mem_limit: ${SERVER_MEMORY:-2048m}
+    mem_limit: ${SERVER_MEMORY:-{{ memory.report }}m}
     volumes:
       - *experiment
       - experiment-copy:/copies/experiment:ro
@@ -153,7 +147,7 @@ services:
       {% for owner in data_owners %}
       - data-{{ owner }}:/data/{{ owner }}:ro
       {% endfor %}
-{% if attackers.command %}
+{% if attackers.launches %}
 
   # Ends once the server accepts connections, because an external device may not retry.
   listening:
@@ -209,16 +203,15 @@ services:
     image: {{ literal(attackers.image) }}
     user: "10001:10001"  # the owner of the key
     {% endif %}
-    {% if is_attacker and attackers.command %}
-    entrypoint: {{ literal(attackers.command) }}
+    {% if device in attackers.launches %}
+    entrypoint: {{ literal(attackers.launches[device].command) }}
     working_dir: {{ literal(attackers.directory) }}
     depends_on:
       listening: {condition: service_completed_successfully}
     environment:
-      COMLAD_SERVER: server:5757
-      COMLAD_DEVICE: "{{ device }}"
-      COMLAD_KEYS: /keys
-      no_grpc_proxy: server
+      {% for name, value in attackers.launches[device].variables.items() %}
+      {{ name }}: {{ literal(value) }}
+      {% endfor %}
       HOME: /tmp
     {% else %}
     entrypoint: [sh, /plan/device-{{ device }}.sh]

@@ -2,7 +2,7 @@
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from comlad.algorithms.attacks import runs_program
@@ -47,7 +47,7 @@ class ProcessState:
     def __init__(
         self,
         options: ClientOptions,
-        start_script: Callable[[], ScriptProcess] | None,
+        start_script: Callable[[Mapping[str, str]], ScriptProcess] | None,
         *,
         has_script: bool,
     ) -> None:

@@ -21,7 +21,13 @@ from comlad.config import split_address
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.addresses import is_accidental_loopback, wildcard_for
 from comlad.system.tcp import normalize_address
-from comlad.system.tls import EXPIRY_WARNING_S, SERVER_NAME, TlsCredentials, read_keys
+from comlad.system.tls import (
+    EXPIRY_WARNING_S,
+    SERVER_NAME,
+    TlsCredentials,
+    parse_identity,
+    read_keys,
+)
 from comlad_device.connection._proxy import Proxy
 
 logger = logging.getLogger(__name__)
@@ -90,6 +96,21 @@ async def warn_before_expiry(directory: Path) -> None:
                 )
                 log_notice(logger, notice)
         await asyncio.sleep(_DAY_S)
+
+
+def certified_device(directory: Path) -> int | None:
+    """The ID in the certificate of a --keys directory; None unless it names exactly one device."""
+    from cryptography import x509  # slow to import, and unnecessary without TLS
+
+    # A faulty certificate is reported when the process connects.
+    with suppress(ConfigError, ValueError, x509.ExtensionNotFound):
+        certificate = x509.load_pem_x509_certificate(read_keys(directory).certificate)
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
+        identity = parse_identity(uri)
+        if identity.count == 1:
+            return identity.ranges[0].start
+    return None
 
 
 def _try_addresses(server: str, keys: TlsCredentials | None, proxy: Proxy | None) -> Failure | None:

@@ -8,9 +8,15 @@ from functools import partial
 from threading import Lock
 from typing import Any
 
+from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad.rounds.stages import Failure
 from comlad_device.launcher.process import ScriptError, ScriptProcess
+
+
+def identity_variables(devices: Sequence[int], device_count: int) -> dict[str, str]:
+    """The environment variables that tell a program which devices of a run it is."""
+    return {"COMLAD_DEVICE": format_ids(devices), "COMLAD_DEVICE_COUNT": str(device_count)}
 
 
 class ScriptLauncher:
@@ -56,8 +62,11 @@ class ScriptLauncher:
             message = f"cannot start the script: {self._command[0]!r} is not an executable program"
             raise ConfigError(message, key="COMMAND", code="unavailable")
 
-    def start(self) -> ScriptProcess:
+    def start(self, identity: Mapping[str, str] = {}) -> ScriptProcess:
         """End the current script, start a new one, and wait until it calls `comlad.join`.
+
+        Args:
+            identity: The `identity_variables`, if a server has already admitted the device.
 
         Raises:
             ConfigError: The command cannot be started.
@@ -67,7 +76,8 @@ class ScriptLauncher:
         with self._starting:
             if self.is_closed:
                 raise ScriptError("the device is stopping")
-            script = ScriptProcess(self._command, self._variables, **self._options)
+            variables = {**self._variables, **identity}
+            script = ScriptProcess(self._command, variables, **self._options)
             self.current = script
         self._watched = script
         script.failure.add_done_callback(partial(self._report_failure, script))

@@ -26,7 +26,7 @@ from comlad.rounds import (
 )
 from comlad.wire import Welcome
 from comlad_device.script import ScriptNotes
-from comlad_device.storage._needs import resource_warnings
+from comlad_device.storage.needs import resource_warnings
 from comlad_device.storage.state_files import (
     StateFiles,
     needs_files,

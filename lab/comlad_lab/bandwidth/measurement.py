@@ -19,7 +19,7 @@ from comlad.experiment import (
 )
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
-from comlad_deploy.processes import check_can_run
+from comlad_deploy.local import check_can_run
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
 from comlad_lab.study import (
     Best,

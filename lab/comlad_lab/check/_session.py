@@ -17,7 +17,8 @@ from comlad.errors import Notice, log_notice
 from comlad.rng import device_key
 from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
-from comlad_deploy.scripts import STDERR, script_environment
+from comlad_deploy.local import script_environment
+from comlad_deploy.scripts import STDERR
 from comlad_device.launcher.process import ScriptError, ScriptProcess
 from comlad_device.script import LoggedWarning, Message, ScriptFacts, TensorEntry
 from comlad_lab.check._setup import Setup
@@ -157,7 +158,7 @@ def started_script(setup: Setup, *, verbose: bool) -> Iterator[InspectedScript]:
 
 
 def _environment(setup: Setup) -> dict[str, str]:
-    environment = script_environment(setup.experiment.devices, setup.device)
+    environment = script_environment(setup.experiment, setup.device)
     # The script is alone on this machine, and is timed with the threads that it would have.
     for name in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS"):
         del environment[name]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack
-from comlad_deploy.processes import device_processes
+from comlad_deploy.launch import device_processes
 from comlad_device.storage.state_files import has_saved_checkpoint
 from comlad_lab.engines.replay import attackers_have_state
 from comlad_server.setup import PreparedRun

@@ -8,13 +8,9 @@ from pathlib import Path
 
 from comlad.errors import Notice
 from comlad.system.resources import disk_warnings, memory_warnings
+from comlad_device.storage.needs import simulation_bytes
 from comlad_server.setup import PreparedRun
 from comlad_server.setup.needs import ServerNeeds, estimate_needs
-
-# The versions of a device's state in memory: those before and after a round.
-_STATE_VERSIONS = 2
-# A device's update, and the vector that it compresses.
-_WORKING_VECTORS = 2
 
 
 def resource_warnings(prepared: PreparedRun, out: Path, *, saves_checkpoints: bool) -> list[Notice]:
@@ -34,8 +30,8 @@ def _with_devices(server: ServerNeeds, prepared: PreparedRun) -> ServerNeeds:
     method = prepared.method
     model = method.width * method.dtype.itemsize
     states = method.device_count * method.state.vector_count * model
-    working = prepared.experiment.devices.participants * _WORKING_VECTORS * model
+    participants = prepared.experiment.devices.participants
     return server._replace(
-        memory=server.memory + _STATE_VERSIONS * states + working,
+        memory=server.memory + simulation_bytes(method, participants),
         checkpoint=server.checkpoint + states,
     )

@@ -15,7 +15,8 @@ from comlad.algorithms.attacks import closing_attack
 from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import process_groups
 from comlad_deploy.fork_server import ForkServer
-from comlad_deploy.processes import Watch, check_per_process, run_processes
+from comlad_deploy.local import check_per_process
+from comlad_deploy.processes import Watch, run_processes
 from comlad_deploy.scripts import running_scripts
 from comlad_lab.engines.device_states import networked_resume, state_directory, warn_of_lost_states
 from comlad_lab.engines.inprocess import Simulation

@@ -9,10 +9,11 @@ from types import SimpleNamespace
 import psutil
 import pytest
 from support.cluster import wait_until
+from support.samples import tables
 
 from comlad.errors import ComladError, ConfigError
-from comlad.rounds import Devices
-from comlad_deploy.scripts import script_environment
+from comlad.experiment import read_experiment
+from comlad_deploy.local import script_environment
 from comlad_device.launcher import process
 from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script._channel import INVITATION, listen
@@ -60,7 +61,7 @@ def test_refuses_a_rank_that_lightning_has_started(monkeypatch: pytest.MonkeyPat
 def test_scripts_are_not_ranks_of_the_job_that_runs_comlad(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torch.distributed", UNINITIALIZED)
     monkeypatch.setattr(os, "environ", TORCHRUN)
-    monkeypatch.setattr(os, "environ", script_environment(Devices(count=2), 1))
+    monkeypatch.setattr(os, "environ", script_environment(read_experiment(tables()), 1))
 
     assert type(find_communicator({})) is Communicator
 

@@ -7,7 +7,7 @@ import pytest
 
 import comlad
 from comlad.experiment import read_experiment
-from comlad_device.storage._needs import estimate_needs
+from comlad_device.storage.needs import estimate_needs
 from comlad_server.setup import prepare
 
 PARAMETERS = 2**16

@@ -22,7 +22,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, LastAccepted, StateHistory, device_messages
 from comlad_device.storage import state_files
-from comlad_device.storage._needs import estimate_needs
+from comlad_device.storage.needs import estimate_needs
 from comlad_device.storage.state_files import StateFiles
 from comlad_server.setup import prepare
 

@@ -11,7 +11,7 @@ from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
-from comlad_deploy.processes import _device_commands
+from comlad_deploy.local import LocalDevices, check_can_run
 from comlad_device.training.pacing import Slowdown, within_budget
 from comlad_server.setup import prepare
 
@@ -46,10 +46,12 @@ def test_shares_the_budget_among_devices_and_subsets(
     ]
 
 
-def arguments(*assignments: str) -> list[list[str]]:
+def arguments(*assignments: str) -> list[tuple[str, ...]]:
     tables = with_assignments(BASE, ["step.learning_rate=1e-6", *assignments])
-    commands = _device_commands(prepare(read_experiment(tables)), 1, Path(), None, None)
-    return [command.arguments for command in commands]
+    prepared = prepare(read_experiment(tables))
+    check_can_run(prepared)
+    devices = LocalDevices(prepared, Path())
+    return [devices.launch([device], server="127.0.0.1:1").command for device in (0, 1)]
 
 
 @pytest.mark.parametrize(("seconds", "expected"), [(1.0, [5.0]), (7.0, [])])

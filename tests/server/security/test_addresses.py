@@ -14,8 +14,8 @@ from support.system_hosts import Host, resolve_names
 
 from comlad.errors import ConfigError
 from comlad_deploy.emulation import emulate
+from comlad_deploy.local import module_command
 from comlad_deploy.namespaces import check_requirements, run_ip
-from comlad_deploy.processes import module_command
 from comlad_lab.study._federation import WaitingDevices
 from comlad_server.dashboard import Dashboard
 from comlad_server.security.listener import choose_transport

@@ -8,7 +8,7 @@ from support.samples import small
 
 from comlad import save_initial
 from comlad.experiment import read_experiment
-from comlad_device.storage import _needs as device_needs
+from comlad_device.storage import needs as device_needs
 from comlad_lab.engines import needs as engine_needs
 from comlad_server._options import ServerOptions
 from comlad_server.setup import PreparedRun, prepare

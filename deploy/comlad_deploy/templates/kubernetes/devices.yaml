@@ -1,19 +1,18 @@
-{% for name, ids in jobs.items() %}
+{% for name, job in jobs.items() %}
 {# Only attackers get the experiment's seed and data, which omniscient attacks need. #}
 {% set attacks = name == "byzantine" %}
-{% set program = "comlad-byzantine" if attacks else "comlad-device" %}
 {% if not loop.first %}
 ---
 {% endif %}
-# One pod per device, running {{ program }}.
+# One pod per device, running {{ job.program }}.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: comlad-{{ name }}
 spec:
   completionMode: Indexed
-  completions: {{ ids | length }}
-  parallelism: {{ ids | length }}  # all at once, because the run starts when every device has connected
+  completions: {{ job.ids | length }}
+  parallelism: {{ job.ids | length }}  # all at once, because the run starts when every device has connected
   backoffLimitPerIndex: 20
   podFailurePolicy:
     rules:
@@ -63,9 +62,10 @@ spec:
           args:
             - |
               umask 077
-              set -- {{ ids | join(" ") }}
+              set -- {{ job.ids | join(" ") }}
               shift "$JOB_COMPLETION_INDEX"
               device=$1
+              echo "$device" >/keys/device-id
               cp "/all/ca.pem" /keys/ca.pem
               cp "/all/device-$device.cert.pem" /keys/cert.pem
               cp "/all/device-$device.key.pem" /keys/key.pem
@@ -101,34 +101,31 @@ spec:
         - name: device
           image: {{ image | tojson }}
           imagePullPolicy: IfNotPresent
-          command: [{{ program }}]
+          # The shell adds the pod's device ID, and then replaces itself with the program.
+          command:
+            - sh
+            - -euc
+            - |
+              read -r COMLAD_DEVICE </keys/device-id
+              export COMLAD_DEVICE
+              exec "$0" --device="$COMLAD_DEVICE" "$@"
+            - {{ job.program }}
           args:
-            - --server=comlad-server:5757
-            - --keys=/keys       # the certificate contains the device ID
-            - --code=/etc/comlad
-            - --log-format=json
-            {% if attacks %}
-            - --experiment=/etc/comlad/experiment.toml
-            {% endif %}
-            {# A script reads its data itself. #}
-            {% if data and not script %}
-            - {{ ("--data=/own/" ~ data) | tojson }}
-            {% endif %}
-            {% for word in ["--", "cluster-script", "/etc/comlad"] + script if script %}
+            {% for word in job.arguments %}
             - {{ word | tojson }}
             {% endfor %}
           env:
-            - name: XDG_STATE_HOME  # the local optimizer's state; it is lost with the pod
-              value: /state
-            - name: COMLAD_CACHE  # the downloaded dataset
-              value: /state/datasets
+            {% for variable, value in job.variables.items() %}
+            - name: {{ variable }}
+              value: {{ value | tojson }}
+            {% endfor %}
           resources:
             requests:
               cpu: 50m
-              memory: {{ "512Mi" if uses_torch else "96Mi" }}
+              memory: {{ job.memory.request }}
             limits:
               cpu: "1"
-              memory: {{ "1Gi" if uses_torch else "256Mi" }}
+              memory: {{ job.memory.limit }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -162,9 +159,13 @@ spec:
             name: {{ "comlad-experiment" if attacks else "comlad-code" }}
             defaultMode: 0555  # a filter or a training script may be a program
         - name: tmp
+          {% if has_script %}
+          emptyDir: {}  # a training script may write temporary files of any size
+          {% else %}
           emptyDir:
             sizeLimit: 16Mi
-        - name: state
+          {% endif %}
+        - name: state  # the device's state and its dataset; they are lost with the pod
           emptyDir: {}
         - name: all-keys
           secret:

@@ -30,6 +30,6 @@ devices() { # NAME ID...
 
 secret comlad-server "--from-file=$keys/server"
 secret comlad-watcher "--from-file=$keys/watcher"
-{% for name, ids in jobs.items() %}
-devices comlad-{{ name }} {{ ids | join(" ") }}
+{% for name, job in jobs.items() %}
+devices comlad-{{ name }} {{ job.ids | join(" ") }}
 {% endfor %}

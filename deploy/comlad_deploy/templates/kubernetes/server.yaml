@@ -92,10 +92,10 @@ spec:
           resources:
             requests:
               cpu: 500m
-              memory: {{ "1Gi" if uses_torch else "256Mi" }}
+              memory: {{ server_memory.request }}
             limits:
               cpu: "2"
-              memory: {{ "4Gi" if uses_torch else "1Gi" }}
+              memory: {{ server_memory.limit }}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -156,4 +156,4 @@ spec:
   accessModes: [ReadWriteOnce]
   resources:
     requests:
-      storage: 1Gi
+      storage: {{ results_size }}

@@ -50,6 +50,11 @@ def join_ranks(options: Mapping[str, Any]) -> Communicator:
 
 
 def _are_separate_devices(identities: Sequence[_Identity]) -> bool:
+    # A process that names no ID takes it from its keys, so other users of these keys are its ranks.
+    keys = [identity.keys for identity in identities]
+    if any(each.device is None and keys.count(each.keys) > 1 for each in identities):
+        return False
+
     devices = {(identity.device, identity.keys) for identity in identities} - {(None, None)}
     invitations = [identity.invitation for identity in identities if identity.invitation]
     return len(devices) == len(identities) and len(set(invitations)) == len(invitations)

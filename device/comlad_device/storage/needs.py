@@ -23,6 +23,10 @@ _TRAINING_MODELS = 4
 # The versions of a device's state: three rounds, three checkpoints, and the one being written,
 # whose file is the spare in between. The server announces each checkpoint with the two before it.
 _SAVED_STATES = 7
+# The versions of a simulated device's state: those before and after a round.
+_STATE_VERSIONS = 2
+# A simulated device's update, and the vector that it compresses.
+_WORKING_VECTORS = 2
 
 
 class DeviceNeeds(NamedTuple):
@@ -67,3 +71,10 @@ def estimate_needs(
     if defers_saving or not saves_states:
         memory += _SAVED_STATES * states
     return DeviceNeeds(memory=memory + replies, disk=disk)
+
+
+def simulation_bytes(method: DeviceMethod, participants: int) -> int:
+    """The memory for simulating all devices of a run, of which `participants` reply in a round."""
+    model = method.width * method.dtype.itemsize
+    states = method.device_count * method.state.vector_count * model
+    return _STATE_VERSIONS * states + participants * _WORKING_VECTORS * model
