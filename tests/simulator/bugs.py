@@ -155,17 +155,6 @@ def _first_count_stays() -> _Patch:
     return patch.object(MutableRoster, "set_samples", set_samples)
 
 
-def _retired_update_stays_cached() -> _Patch:
-    original = Coordinator._usable_cache
-
-    def usable_cache(coordinator: Coordinator, cache: Any, round: int) -> Any:
-        usable = original(coordinator, cache, round)
-        retired = cache.rounds.keys() & coordinator.devices.retired
-        return usable._replace(rounds={**usable.rounds, **dict.fromkeys(retired, round)})
-
-    return patch.object(Coordinator, "_usable_cache", usable_cache)
-
-
 def _start_of_older_round() -> _Patch:
     """With overlap, a device uses its saved start even if it has missed rounds since."""
     original = OverlappedStart.add_to
@@ -191,7 +180,6 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "slow-site-dropped": _slow_site_dropped,
     "decline-ends-wait": _decline_ends_wait,
     "first-count-stays": _first_count_stays,
-    "retired-update-stays-cached": _retired_update_stays_cached,
     "state-not-restored": _state_not_restored,
     "never-undo-not-saved": _never_undo_not_saved,
     "result-of-older-settings": _result_of_older_settings,

@@ -20,7 +20,6 @@ class MemberOracle:
 
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._violate = violate
-        self._is_synchronous = "max_staleness" not in scenario.devices
         self._first_count = scenario.devices["count"]
         self._sites = {device: site for site in scenario.sites for device in site.devices}
         self._retired: set[int] = set()
@@ -39,14 +38,14 @@ class MemberOracle:
             return not self._retired.isdisjoint(site.devices)
         return "does not exist" in str(error) and site.devices[0] >= self._first_count
 
-    def skips_any(self, device: int, rounds: range) -> bool:
-        """Return True if a device's script calls `round.skip()` in one of these rounds."""
-        return any(round in rounds for round in self._sites[device].skips)
+    def skips(self, device: int, round: int) -> bool:
+        """Return True if a device's script calls `round.skip()` in this round."""
+        return round in self._sites[device].skips
 
     def stepped(self, round: int, tally: Tally) -> None:
         if retired := self._retired.intersection(tally.devices):
             self._violate(f"the retired devices {sorted(retired)} count in round {round}")
-        if tally.weights is None or not self._is_synchronous:
+        if tally.weights is None:
             return
 
         weights = dict(zip(tally.devices, tally.weights.tolist(), strict=True))

@@ -94,7 +94,7 @@ def _with_preset(rng: Random, tables: Tables) -> Iterator[Tables]:
 
     # Streaming switches on overlap, which excludes audits and some ways to choose devices.
     simple = _without(variant, "audit", "coding")
-    simple["devices"] = _without(tables["devices"], "per_round", "max_staleness", "overlap")
+    simple["devices"] = _without(tables["devices"], "per_round", "grace", "overlap")
     for each in (variant, simple):
         yield each | {"problem": problem}
         yield each | {"problem": validated}

@@ -2,7 +2,7 @@
 
 The checks compare the server's behavior with facts that only the simulator has: who attacks, which
 model each update was computed from, and when the faults ended. They do not trust the coordinator's
-view of who is faulty, absent or stale.
+view of who is faulty, absent or late.
 
 Safety (promises 1 to 4) is checked throughout. Progress (5 and 6) is checked in calm rounds, which
 open after the last fault was repaired and the honest sites had time to reconnect.
@@ -65,6 +65,7 @@ class _Round:
     is_calm: bool
     has_lagging_attacker: bool  # an attacker still owed its reply to an earlier round
     tally: Tally | None = None
+    sent: set[int] = field(default_factory=set)  # the devices that were sent this round
     replies: dict[int, bytes] = field(default_factory=dict)  # the accepted values, by device id
     honest_replied_at: float = 0.0  # the time of the last accepted honest reply
     feigned_at: float = -math.inf  # when an attacker last claimed to be computing
@@ -105,7 +106,6 @@ class Oracles:
         # The history of the run. A resumed server overwrites the rounds that it repeats.
         self._models: dict[int, bytes] = {}  # the model that each round started from
         self._has_stepped: dict[int, bool] = {}
-        self._counted: dict[int, dict[int, bytes]] = {}  # `_Round.replies` of each round
         self._last_model = b""
         # The round, the device, its subsets and its mask key, as any server has planned them.
         self._tasks: set[tuple[int, int, tuple[int, ...], bytes]] = set()
@@ -333,7 +333,11 @@ class Oracles:
                 self.subsets.accepted(device, bytes(values))
                 self._round.honest_replied_at = now()
 
-    def _handled(self, _: Any, coordinator: Coordinator, event: Any, *__: Any) -> None:
+    def _handled(self, actions: Any, coordinator: Coordinator, event: Any, *_: Any) -> None:
+        for action in actions:
+            if isinstance(action, events.Send):
+                assert self._round is not None
+                self._round.sent.update(*action.processes)
         is_feigned = isinstance(event, events.Working) and event.process[0] in self._attackers
         if is_feigned and self._round is not None:
             self._round.feigned_at = now()
@@ -357,16 +361,14 @@ class Oracles:
         self._progressed_at = now()
         self._last_model = closed.state.model.tobytes()
         self._has_stepped[round.number] = not skipped
-        self._counted[round.number] = round.replies
-        # An asynchronous round caches its updates even if it makes no step.
-        keeps_updates = not skipped or self._devices.max_staleness > 0
-        self.states.closed(round.number, round.replies if keeps_updates else {}, self._last_model)
-        self._starts.closed(round.number, {} if skipped else round.replies)
+        counted = {} if skipped else round.replies
+        self.states.closed(round.number, counted, self._last_model)
+        self._starts.closed(round.number, counted)
         if not skipped:
             assert round.tally is not None
             self._check_honest_majority(round.tally)
             self.members.stepped(round.number, round.tally)
-            self._check_base_models(round.number, round.tally)
+            self._check_base_models(round, round.tally)
         self._check_nobody_was_left_out(round, closed.opened.plan.participants, skipped)
         if round.is_calm and self._must_progress:
             self._check_step(round, skipped)
@@ -394,39 +396,30 @@ class Oracles:
         if actual > tally.f and not is_unlucky_draw:
             self._violate("promise 1", f"attackers hold {actual}, but the aggregator expects less")
 
-    def _check_base_models(self, number: int, tally: Tally) -> None:
-        """Promise 2: each honest update was computed from a model that this round allows."""
-        rounds = range(max(number - self._devices.max_staleness, 0), number + 1)
-        allowed = {self._models[round] for round in rounds}
+    def _check_base_models(self, round: _Round, tally: Tally) -> None:
+        """Promise 2: every reply that counts belongs to the open round, and to its model."""
+        if unsent := set(tally.devices) - round.sent:
+            self._violate("promise 2", f"devices {sorted(unsent)} count, but never got this round")
         for device in sorted(self._honest.intersection(tally.devices)):
-            updates = [
-                self._counted[each][device] for each in rounds if device in self._counted[each]
-            ]
-            if not updates:
-                self._violate("promise 2", f"device {device} counts without a recent update")
-            elif self.scenario.overlaps:
-                bases = self._bases[device, updates[-1]]
-                self._starts.check(number, device, bases, self._models)
-            elif allowed.isdisjoint(self._bases[device, updates[-1]]):
+            if device not in round.replies:
+                self._violate("promise 2", f"device {device} counts without a reply in this round")
+                continue
+            bases = self._bases[device, round.replies[device]]
+            if self.scenario.overlaps:
+                self._starts.check(round.number, device, bases, self._models)
+            elif self._models[round.number] not in bases:
                 self._violate("promise 2", f"device {device}'s update is from a different model")
 
     def _check_training_took_place(self, summary: Mapping[str, Any]) -> None:
         """Promise 4: exit status 0 means that the model was trained, and names skipped rounds."""
         rounds = range(max(self.scenario.tables["rounds"], summary["rounds"]))
         skipped = sum(not self._has_stepped.get(round) for round in rounds)
-        if skipped - self._warm_up_count(rounds) > self._devices.max_skipped * len(rounds):
+        if skipped > self._devices.max_skipped * len(rounds):
             self._violate("promise 4", f"exit status 0 after {skipped} of {len(rounds)} skips")
         if skipped and "skipped-rounds" not in codes(summary):
             self._violate("promise 4", f"no warning mentions the {skipped} skipped rounds")
         if np.load(self._directory / "model.npy").tobytes() != self._last_model:
             self._violate("promise 4", "model.npy is not the model after the last round")
-
-    def _warm_up_count(self, rounds: range) -> int:
-        """The number of rounds before the first step that may have filled the cache."""
-        if not self._devices.per_round or not self._devices.max_staleness:
-            return 0
-        first_step = next((round for round in rounds if self._has_stepped.get(round)), 0)
-        return min(first_step, self._devices.count)
 
     # Progress.
 
@@ -507,11 +500,9 @@ class Oracles:
 
     def _check_step(self, round: _Round, skipped: str | None) -> None:
         """Promise 5: attackers cannot make the server skip a round."""
-        devices = self._devices
         if not skipped or self._needs_skipped_update(round):
             return
-        lacks_cache = devices.per_round and "have a cached update" in skipped
-        if not lacks_cache and not self._may_give_up_slow_site(round):
+        if not self._may_give_up_slow_site(round):
             self._violate("promise 5", f"a round was skipped without a fault: {skipped}")
 
     def _check_delay(self, round: _Round) -> None:
@@ -577,13 +568,12 @@ class Oracles:
             self._violate("promise 5", f"the run ended {seconds:.0f} s after its last round")
 
     def _is_declined(self, round: _Round) -> bool:
-        """Return True if an honest script has skipped a round whose update this one could use."""
+        """Return True if an honest script has skipped this round."""
         return bool(self._skipping(round))
 
     def _skipping(self, round: _Round) -> set[int]:
-        """The honest devices that have skipped a round whose update this one could use."""
-        rounds = range(round.number - self._devices.max_staleness, round.number + 1)
-        return {device for device in self._honest if self.members.skips_any(device, rounds)}
+        """The honest devices whose scripts skip this round."""
+        return {device for device in self._honest if self.members.skips(device, round.number)}
 
     def _notify(self) -> None:
         self._changed.set()
@@ -634,13 +624,12 @@ def _broken_invariant(coordinator: Coordinator) -> str | None:
     if cohort is None:
         return None
 
-    drawn = cohort.devices if cohort.participants is None else cohort.participants
     states = [device for status in _STATUSES for device in cohort.with_status(status)]
-    if len(states) != len(set(states)) or not set(states).issuperset(drawn):
+    if len(states) != len(set(states)) or not set(states).issuperset(cohort.devices):
         return f"not every device has exactly one state: {sorted(states)}"
     if unexpected := coordinator.awaited - cohort.expected:
         return f"the round awaits devices {sorted(unexpected)}, whose update would not count"
-    if excluded := cohort.counted & coordinator.roster.banned.keys():
+    if excluded := cohort.accepted & coordinator.roster.banned.keys():
         return f"the updates of the banned devices {sorted(excluded)} count"
     return None
 

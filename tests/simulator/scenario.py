@@ -122,7 +122,7 @@ def draw_scenario(seed: int) -> Scenario:
     if uses_scripts:
         tables |= _draw_script_method(rng)
     else:
-        tables |= _draw_built_in_method(rng, devices, dimension)
+        tables |= _draw_built_in_method(rng, dimension)
 
     _draw_overlap(Random(f"overlap {seed}"), tables)
     _draw_script_coding(Random(f"script coding {seed}"), tables)
@@ -165,7 +165,7 @@ def _draw_devices(rng: Random) -> _Table:
     if count > 3 * f + 1 and rng.random() < 0.35:
         devices["per_round"] = rng.randint(3 * f + 1, count - 1)
     if rng.random() < 0.25:
-        devices["max_staleness"] = rng.randint(1, 3)
+        devices["grace"] = float(rng.randint(1, 3))
     if rng.random() < 0.2:
         devices["quorum"] = rng.randint(1, devices.get("per_round", count) - f)
     if rng.random() < 0.35:
@@ -207,7 +207,7 @@ def _draw_script_method(rng: Random) -> _Table:
     }
 
 
-def _draw_built_in_method(rng: Random, devices: _Table, dimension: int) -> _Table:
+def _draw_built_in_method(rng: Random, dimension: int) -> _Table:
     estimator = rng.choice(["plain", "plain", "momentum", "ef21", "byz-dm21"])
     tables: _Table = {
         "problem": {"kind": "linear-regression", "dimension": dimension},
@@ -215,8 +215,7 @@ def _draw_built_in_method(rng: Random, devices: _Table, dimension: int) -> _Tabl
         "estimator": {"kind": estimator},
         "step": {"learning_rate": 1e-4 / dimension},
     }
-    can_audit = "max_staleness" not in devices or estimator in ("plain", "ef21")
-    if can_audit and rng.random() < 0.4:
+    if rng.random() < 0.4:
         tables["audit"] = {"per_round": 1, "closing": rng.randint(0, 2)}
     return tables
 
@@ -224,7 +223,7 @@ def _draw_built_in_method(rng: Random, devices: _Table, dimension: int) -> _Tabl
 def _draw_overlap(rng: Random, tables: _Table) -> None:
     """Switch on overlap in some of the experiments that allow it."""
     devices = tables["devices"]
-    conflicts = "audit" in tables or "per_round" in devices or "max_staleness" in devices
+    conflicts = "audit" in tables or "per_round" in devices or "grace" in devices
     if conflicts or rng.random() >= 0.35:
         return
     devices["overlap"] = True
@@ -245,8 +244,7 @@ def _draw_script_coding(rng: Random, tables: _Table) -> None:
 
 def _draw_validation(rng: Random, tables: _Table) -> None:
     """Use validated weights in some of the experiments with scripts, whose step then pauses."""
-    is_possible = tables["problem"]["kind"] == "script" and "max_staleness" not in tables["devices"]
-    if is_possible and rng.random() < 0.25:
+    if tables["problem"]["kind"] == "script" and rng.random() < 0.25:
         tables["aggregator"] = {"kind": "validated-weights"}
         tables["problem"]["validation"] = VALIDATION_LOSS
 
@@ -269,10 +267,7 @@ def _draw_rotation(rng: Random, tables: _Table) -> None:
 
 def _draw_shared_mask(rng: Random, tables: _Table) -> None:
     """In some experiments, send changes of the model whose coordinates a device must know."""
-    is_possible = (
-        tables["estimator"]["kind"] in ("plain", "momentum")
-        and "max_staleness" not in tables["devices"]
-    )
+    is_possible = tables["estimator"]["kind"] in ("plain", "momentum")
     if not is_possible or rng.random() >= 0.5:
         return
     common = {"kind": "random-sparsification", "index": "common"}

@@ -21,7 +21,6 @@ _FIRST_SEEDS = {
     "result-of-older-model": 485,
     "result-of-older-settings": 84,
     "resume-waits-for-everybody": 208,
-    "retired-update-stays-cached": 304,
     "script-enters-next-run": 29,
     "slow-site-dropped": 97,
     "unnoticed-skips": 683,

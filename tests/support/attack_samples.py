@@ -54,7 +54,6 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "ipm"},
     {"kind": "foe"},
     {"kind": "mimic"},
-    {"kind": "oldest"},
     {"kind": "mimic", "warmup": 1},
     {"kind": "min-max"},
     {"kind": "min-max", "direction": "unit", "start": 10.0},

@@ -10,7 +10,6 @@ from collections.abc import Collection, Mapping, Sequence, Set
 from typing import Any, TypeVar
 
 from comlad.errors import ErrorCode
-from comlad.rounds import CacheView
 from comlad_server.coordinator import Action, Cohort, Process, Tally, TooFew, events
 from support.samples import small
 
@@ -145,12 +144,9 @@ class Driver:
 
     # The rounds.
 
-    def open(
-        self, cached: Mapping[int, int] | None = None, distrusted: Collection[int] = ()
-    ) -> "Driver":
-        """Open and send the next round. `cached` has the round of each cached update."""
-        cache = CacheView(cached or {}, frozenset(distrusted))
-        self.cohort = self.coordinator.open(self.round, cache)
+    def open(self) -> "Driver":
+        """Open and send the next round."""
+        self.cohort = self.coordinator.open(self.round)
         self.handle(events.Planned())
         return self
 

@@ -120,106 +120,20 @@ class TestBusyProcess:
         assert driver.cohort.too_late == too_late
 
     def test_may_reply_between_rounds(self) -> None:
-        driver = without_device_4(max_staleness=2)
+        driver = without_device_4()
 
         assert driver.handle(events.Replied([(0,), (4,)])) == []
         assert driver.open().cohort.sent == {0, 1, 2, 3, 4}
-        assert not driver.cohort.earlier_rounds
 
-
-class TestAsynchronousReply:
-    def test_counts_in_a_later_round(self) -> None:
-        driver = without_device_4(max_staleness=1)
-        assert driver.coordinator.pending == driver.cohort.pending == {4: 0}
-
-        cohort = driver.open().cohort
-
-        assert driver.reply(4) == []
-        assert (cohort.accepted, cohort.arrived, cohort.too_late) == ({4}, {4}, {})
-        assert (cohort.round_of(4), cohort.round_of(3)) == (0, 1)
-
-    def test_expires_after_max_staleness_rounds(self) -> None:
-        driver = without_device_4(max_staleness=1)
-        driver.open().reply(0, 1, 2, 3)
-        driver.close()
-        assert not driver.coordinator.pending
-
-        driver.open().reply(4)
-
-        assert (driver.cohort.accepted, driver.cohort.too_late) == (set(), {4: 0})
-
-    def test_that_is_empty_is_followed_by_the_open_round(self) -> None:
-        driver = without_device_4(max_staleness=1).open()
-
-        assert driver.handle(events.Replied([(4,)])) == [events.Send([(4,)])]
-        assert driver.cohort.round_of(4) == 1
-
-    @pytest.mark.parametrize(
-        "event", [events.RolledBack(), events.ReplyLost((4,)), events.StalenessChanged(0)]
-    )
-    def test_may_lose_its_value_between_rounds(self, event: events.Event) -> None:
-        driver = without_device_4(max_staleness=3)
-
-        driver.handle(event)
-
-        assert not driver.open().cohort.earlier_rounds
-        assert driver.coordinator.owed[(4,)].is_expired
-
-    def test_is_not_expected_from_a_process_that_has_restarted(self) -> None:
-        driver = without_device_4(max_staleness=3)
-
-        assert driver.join(4) == [events.Abandon((4,))]
-        assert not driver.coordinator.pending
-
-    def test_keeps_its_device_out_of_the_draw(self) -> None:
-        driver = without_device_4(max_staleness=1, per_round=5).open()
-        assert driver.cohort.participants == (0, 1, 2, 3)
-        assert driver.cohort.devices == (0, 1, 2, 3, 4)
-        assert driver.cohort.uncounted == {0, 1, 2, 3}
-        driver.reply(0, 1, 2, 3)
-        driver.close()
-
-        assert driver.open().cohort.devices == (0, 1, 2, 3)
-
-    @pytest.mark.parametrize("event", [events.Replied([(4,)]), events.Joined((4,))])
-    def test_that_will_not_come_releases_a_device_that_was_not_drawn(
-        self, event: events.Event
+    @pytest.mark.parametrize("keys", [{}, {"grace": 2.0}])
+    def test_has_no_update_in_the_round_in_which_its_late_reply_arrives(
+        self, keys: dict[str, Any]
     ) -> None:
-        driver = without_device_4(max_staleness=1, per_round=5).open()
-        assert 4 in driver.coordinator.awaited
+        driver = without_device_4(**keys).open()
 
-        driver.handle(event)
+        driver.reply(0, 1, 2, 3, 4)
 
-        assert driver.cohort.status(4) is ReplyStatus.IDLE
-        assert driver.coordinator.awaited == driver.cohort.missing == {0, 1, 2, 3}
-
-
-class TestCachedUpdate:
-    def test_expires_after_max_staleness_rounds(self) -> None:
-        driver = Driver(max_staleness=2)
-        driver.round = 5
-
-        assert driver.open(cached={0: 2, 1: 3, 2: 4}).cohort.cached == {1: 3, 2: 4}
-
-    def test_is_evicted_from_the_given_round_only(self) -> None:
-        driver = Driver(max_staleness=2)
-        cached = dict.fromkeys(range(3), 0)
-        driver.open(cached)
-
-        driver.handle(events.Evicted(0, round=0))
-        driver.handle(events.Evicted(1, round=1))
-
-        assert driver.cohort.counted == {1, 2}
-        driver.close()
-        assert driver.open(cached).cohort.counted == {0, 2}
-
-    @pytest.mark.parametrize("event", [events.Suspended(1), events.Excluded(1, "wrong")])
-    def test_of_a_suspended_or_excluded_device_is_dropped(self, event: events.Event) -> None:
-        driver = Driver(max_staleness=2).open(cached={0: 0, 1: 0})
-
-        driver.handle(event)
-
-        assert driver.cohort.cached == {0: 0}
+        assert driver.close() == Tally((0, 1, 2, 3), f=1)
 
 
 class TestReturningProcess:
@@ -298,16 +212,6 @@ class TestVerdicts:
 
         assert (driver.cohort.accepted, driver.cohort.rejected) == ({0}, {1: "fault of 1"})
 
-    def test_a_retracted_update_is_validated_again(self) -> None:
-        driver = Driver().open()
-        driver.reply(0, 1)
-
-        driver.handle(events.Retracted([0, 1]))
-        driver.handle(events.Accepted([0]))
-
-        assert driver.cohort.expected == {1, 2, 3, 4}
-        assert driver.close() == Tally((0,), 0)
-
     def test_a_discarded_update_is_missing_and_no_longer_awaited(self) -> None:
         driver = Driver(tolerate=1).open()
         driver.reply(1, 2, 3, 4)
@@ -328,9 +232,7 @@ class TestVerdicts:
         assert (driver.cohort.steps, driver.cohort.recovered) == ({1: 3}, {2})
 
 
-@pytest.mark.parametrize(
-    "keys", [{}, {"max_staleness": 3}, {"deadline_s": 4.0}, {"wait_budget": 0.5}, {"grace": 3.0}]
-)
+@pytest.mark.parametrize("keys", [{}, {"deadline_s": 4.0}, {"wait_budget": 0.5}, {"grace": 3.0}])
 def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[str, Any]) -> None:
     def run(*, restarts: bool) -> list[object]:
         driver = Driver(7, tolerate=2, **keys)
@@ -346,7 +248,7 @@ def test_a_restored_coordinator_continues_as_if_it_had_never_stopped(keys: dict[
 
 
 def test_a_restored_exchange_keeps_its_progress() -> None:
-    driver = without_device_4(max_staleness=3).open()
+    driver = without_device_4().open()
     driver.work(4, 20, rate=2000, computes=True)
     driver.leave(4)
     driver.close()

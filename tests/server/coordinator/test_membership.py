@@ -31,9 +31,7 @@ def test_a_retired_device_is_neither_awaited_nor_missing() -> None:
     assert driver.coordinator.absent() == []
 
 
-@pytest.mark.parametrize(
-    "devices", [{}, {"tolerate": 0.2}, {"missing": "fault"}, {"per_round": 4}, {"max_staleness": 2}]
-)
+@pytest.mark.parametrize("devices", [{}, {"tolerate": 0.2}, {"missing": "fault"}, {"per_round": 4}])
 def test_retiring_does_not_lower_f(devices: dict[str, Any]) -> None:
     driver = without_device_2(**devices)
 
@@ -49,15 +47,6 @@ def test_revoking_the_certificate_of_a_retired_device_does_not_lower_f() -> None
     driver.open().reply(*MEMBERS)
 
     assert driver.tally().f == 1
-
-
-@pytest.mark.parametrize("cache", [{"cached": {2: 0}}, {"distrusted": [2]}])
-def test_the_cache_forgets_a_retired_device(cache: dict[str, Any]) -> None:
-    driver = without_device_2(max_staleness=2)
-
-    driver.open(**cache).reply(*MEMBERS)
-
-    assert driver.tally()[:2] == (MEMBERS, 1)
 
 
 @pytest.mark.parametrize(("tolerate", "byzantine_weight"), [(0.2, 200), (1, 100)])

@@ -185,7 +185,7 @@ class TestSuspension:
     def test_lasts_until_the_reply_to_an_earlier_round_has_arrived(
         self, is_reinstated_in_the_round: bool
     ) -> None:
-        driver = Driver(tolerate=1, max_staleness=2).open()
+        driver = Driver(tolerate=1, grace=1.5).open()
         driver.handle(events.Suspended(2))
         driver.reply(0, 1, 3, 4)
         driver.close()
@@ -201,7 +201,7 @@ class TestSuspension:
         driver.reply(2)
         driver.wait(0)
         assert driver.cohort.status(2) is ReplyStatus.BUSY
-        assert driver.cohort.round_of(2) == 1
+        assert driver.coordinator.owed[(2,)].round == 1
 
     def test_continues_if_it_is_renewed_before_the_next_tick(self) -> None:
         driver = Driver(tolerate=1).open()

@@ -211,7 +211,7 @@ class TestWithoutToleratedAttackers:
         assert len(driver.cohort.accepted) == 5
 
     def test_does_not_apply_before_a_grace_period_is_known(self) -> None:
-        driver = Driver(2, tolerate=0, max_staleness=5)
+        driver = Driver(2, tolerate=0, grace=1.5)
 
         assert driver.play([math.inf, 1]) == SILENCE_S
 

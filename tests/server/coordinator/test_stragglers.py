@@ -43,7 +43,7 @@ class TestGracePeriod:
         assert Driver(tolerate=1, grace=1.0, quorum=4).play([1, 1, 1, 9, 50]) == 9
 
     def test_is_not_spent_on_devices_that_are_busy_with_an_earlier_round(self) -> None:
-        driver = Driver(tolerate=1, max_staleness=5)
+        driver = Driver(tolerate=1, grace=1.5)
 
         assert [driver.play([2, 2, 2, 2, 50]) for _ in range(2)] == [3, 2]
 

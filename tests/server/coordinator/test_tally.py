@@ -194,84 +194,6 @@ class TestShortfall:
         assert replied(five(quorum=4, too_few=action), 0).close() == TooFew("no device replied")
 
 
-class TestCachedUpdates:
-    """Round 3 of an asynchronous run with seven devices and f = 2."""
-
-    def opened(
-        self, cached: Iterable[int], distrusted: tuple[int, ...] = (), **keys: Any
-    ) -> Driver:
-        driver = Driver(7, tolerate=2, max_staleness=2, **keys)
-        driver.round = 3
-        return driver.open(dict.fromkeys(cached, 2), distrusted)
-
-    def test_count_toward_the_majority(self) -> None:
-        driver = self.opened(cached=[5, 6])
-        driver.reply(0, 1, 2)
-
-        assert driver.proceeds_at() < 100
-        assert driver.close() == Tally((0, 1, 2, 5, 6), f=2)
-
-    def test_do_not_count_toward_the_quorum(self) -> None:
-        driver = self.opened(cached=range(7))
-        driver.reply(0, 1)
-
-        # The default quorum of an asynchronous run is f + 1.
-        assert "the quorum is 3" in str(shortfall(driver))
-
-    def test_must_have_an_honest_majority(self) -> None:
-        driver = self.opened(cached=[6])
-        driver.reply(0, 1, 2)
-
-        reason = str(shortfall(driver))
-
-        assert "only 4 of 7 devices have a cached update" in reason
-        assert "per_round" not in reason
-
-    def test_are_not_awaited_from_devices_that_were_not_drawn(self) -> None:
-        driver = self.opened(cached=[], per_round=3, deadline_s=5.0, grace=1.0)
-        driver.reply(*driver.cohort.devices[:2])
-
-        assert driver.proceeds_at() == 0
-        assert "increase [devices] per_round" in driver.too_few().reason
-
-    @pytest.mark.parametrize(("updates", "is_skipped"), [(4, True), (5, False)])
-    def test_must_exceed_2f_with_client_sampling(self, updates: int, is_skipped: bool) -> None:
-        driver = self.opened(cached=range(updates), per_round=3, connected=range(3))
-        driver.reply(0, 1, 2)
-
-        assert driver.proceeds_at() == 0
-        assert isinstance(driver.close(), TooFew) == is_skipped
-
-    def test_are_dropped_after_a_rejected_reply(self) -> None:
-        driver = self.opened(cached=range(7))
-        driver.reply(0, 1, 2)
-        driver.reject(3)
-
-        # Device 3 is known to be faulty, so one of the two attackers remains.
-        assert driver.close() == Tally((0, 1, 2, 4, 5, 6), f=1)
-
-    @pytest.mark.parametrize(("replying", "f"), [((0, 1, 2), 1), ((0, 1, 6), 2)])
-    def test_lower_f_from_a_rejected_reply_until_the_next_accepted_one(
-        self, replying: tuple[int, ...], f: int
-    ) -> None:
-        driver = self.opened(cached=range(6), distrusted=(6,))
-        driver.reply(*replying)
-
-        assert driver.tally().f == f
-
-    @pytest.mark.parametrize(
-        ("cached", "distrusted", "f"), [(7, (), 2), (6, (), 1), (6, (6,), 1), (5, (6,), 0)]
-    )
-    def test_that_are_missing_lower_f_on_request(
-        self, cached: int, distrusted: tuple[int, ...], f: int
-    ) -> None:
-        driver = self.opened(range(cached), distrusted, missing="fault")
-        driver.reply(0, 1, 2)
-
-        # f = 2, minus the devices without a cached update. A distrusted device counts only once.
-        assert driver.tally().f == f
-
-
 SAMPLES = (30, 25, 20, 15, 10)
 
 
@@ -338,14 +260,6 @@ class TestWeights:
     def test_of_a_rejected_device_lower_f(self) -> None:
         # f = 30 - 10: the largest weight, minus the weight of the rejected device.
         assert f_and_weights(replied(weighted(), 4, 1)) == (20, [30, 25, 20, 15])
-
-    @pytest.mark.parametrize(("accepted", "f"), [(4, 20), (5, 30)])
-    def test_of_a_distrusted_device_lower_f(self, accepted: int, f: int) -> None:
-        driver = weighted(max_staleness=2).open(distrusted=[4])
-        driver.reply(*range(accepted))
-
-        # f = 30 - 10 until device 4, whose weight is 10, has an accepted reply again.
-        assert driver.tally().f == f
 
     def test_leave_no_attacker_after_a_ban(self) -> None:
         driver = weighted()

@@ -24,11 +24,6 @@ from comlad_server.records import RoundRecord
 from comlad_server.setup import PreparedRun
 
 B = 6
-ASYNCHRONOUS = (
-    "devices.max_staleness=4",
-    "network={compute_s=[1, 1, 1, 1, 1, 3, 4]}",
-    'estimator={kind="momentum"}',
-)
 
 
 class RunningMean(SoftmaxObjective):
@@ -196,24 +191,14 @@ def test_count_as_payload_in_both_directions() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("settings", [(), ASYNCHRONOUS])
-def test_a_resumed_run_has_the_same_buffers(settings: tuple[str, ...]) -> None:
-    prepared = buffered("rounds=8", *settings)
+def test_a_resumed_run_has_the_same_buffers() -> None:
+    prepared = buffered("rounds=8")
     run(first := Simulation(prepared), 4)
     snapshot = first.snapshot()
 
     resumed, _ = run(Simulation(prepared, snapshot=snapshot), 4)
 
-    assert any(path.startswith("busy/") for path in snapshot.arrays) == bool(settings)
     assert resumed.buffers.tobytes() == run(first, 4)[0].buffers.tobytes()
-
-
-def test_asynchronous_rounds_aggregate_the_cached_buffers() -> None:
-    state, record = run(Simulation(buffered("rounds=8", *ASYNCHRONOUS)), 6)
-
-    assert max(record.staleness.values()) > 0
-    cached = np.array([update.buffers for update in state.cache.updates.values()])
-    np.testing.assert_allclose(state.buffers, cached.mean(axis=0))
 
 
 @pytest.mark.parametrize("values", [[], [1.0] * (B + 1), [np.inf] * B])

@@ -14,7 +14,7 @@ from comlad.rounds import RoundPlan, ServerState
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.coordinator import Cohort, Coordinator, events
 from comlad_server.records import RoundRecord
-from comlad_server.rounds import HookState, Plans, RoundHook
+from comlad_server.rounds import HookState, RoundHook
 from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun
 
@@ -36,9 +36,7 @@ class Watchdog(RoundHook):
         self.coordinator.handle(events.Banned(device, "too far", first_round=3))
         self.rounds = 5
 
-    def opened(
-        self, plan: RoundPlan, state: ServerState, cohort: Cohort, earlier_plans: Plans
-    ) -> RoundPlan:
+    def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
         self.calls.append("opened")
         self.round = plan.round
         return replace(plan, plan_id=7)

@@ -145,8 +145,7 @@ def test_restores_every_field_of_the_servers_state(monkeypatch: pytest.MonkeyPat
         "buffers": np.array([5.0, 6.0]),
         "discarded": 7,
     }
-    # The tests of asynchronous rounds cover the cache.
-    assert values.keys() == {field.name for field in fields(ServerState)} - {"cache"}
+    assert values.keys() == {field.name for field in fields(ServerState)}
     state = ServerState(**values)
     method = small("downlink.bits=4").method
     monkeypatch.setattr(type(method), "initial_buffers", property(lambda _: np.zeros(2)))
