@@ -37,6 +37,33 @@ from comlad.algorithms.estimators import Plain
 @dataclass(frozen=True)
 class Mine(Plain): ...
 """
+# Each device moves the model toward the mean of its own samples.
+TRAINING_SCRIPT = """\
+import os
+import numpy as np
+import comlad
+
+device = int(os.environ["COMLAD_DEVICE"])
+samples = np.arange(40.0).reshape(20, 2)[device :: int(os.environ["COMLAD_DEVICE_COUNT"])] ** 2
+model = {"mean": np.zeros(2)}
+with comlad.join(model) as run:
+    assert run.device == device
+    for round in run:
+        model["mean"] += (samples.mean(axis=0) - model["mean"]) / 2
+        round.send(samples=len(samples))
+"""
+SCRIPT_EXPERIMENT = """\
+rounds = 5
+preset = "fedavg"
+devices = { count = 5, byzantine = [1], command = ["python", "train.py"] }
+problem = { kind = "script", initial = "initial.safetensors" }
+aggregator = { kind = "trimmed-mean" }
+attack = { kind = "sign-flip" }
+"""
+INITIAL = """\
+import comlad, numpy
+comlad.save_initial({"mean": numpy.zeros(2)}, "initial.safetensors")
+"""
 
 
 def run(script: str, directory: Path) -> str:
@@ -44,7 +71,9 @@ def run(script: str, directory: Path) -> str:
     script = script.replace(
         "comlad kubernetes", "comlad kubernetes --image comlad:test --namespace comlad"
     )
-    script = re.sub(r"(-n|namespace) (comlad|sites|script)\b", rf"\1 \2-test-{os.getpid()}", script)
+    script = re.sub(
+        r"(-n|namespace) (comlad|sites|script|shards)\b", rf"\1 \2-test-{os.getpid()}", script
+    )
     # The scheduler may take five minutes to return to a pod whose volume was not yet bound.
     script = script.replace("--timeout=1h", "--timeout=7m")
     done = subprocess.run(
@@ -66,7 +95,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     options += " --build-arg PIP_EXTRA_INDEX_URL --build-arg PIP_TRUSTED_HOST"
     run(f"{re.sub(r'comlad:[0-9.]+', options, BUILD)}$KUBERNETES_LOAD comlad:test", ROOT)
     yield tmp_path_factory.mktemp("kubernetes")
-    for name in ("comlad", "sites", "script"):
+    for name in ("comlad", "sites", "script", "shards"):
         run(f"kubectl delete namespace {name} --ignore-not-found --wait=false", ROOT)
 
 
@@ -141,6 +170,19 @@ def test_pods_run_a_training_script_and_a_filter(directory: Path) -> None:
     summary = results(example, "script")
     assert summary["experiment"]["attack"]["kind"] == "filter"
     assert summary["sites"]["metrics"]["accuracy"] > 0.9
+
+
+def test_a_script_that_picks_its_data_trains_the_model_of_a_local_run(directory: Path) -> None:
+    site = directory / "shards"
+    site.mkdir()
+    (site / "train.py").write_text(TRAINING_SCRIPT)
+    (site / "initial.py").write_text(INITIAL)
+    (site / "experiment.toml").write_text(SCRIPT_EXPERIMENT)
+
+    run(SCRIPT.replace("--namespace script", "--namespace shards --limit device=300Mi"), site)
+    run("comlad run experiment.toml --out local", site)
+
+    assert results(site, "shards")["model_sha256"] == summary_in(site / "local")["model_sha256"]
 
 
 def test_the_keys_of_a_thousand_devices_are_accepted(directory: Path, tmp_path: Path) -> None:
