@@ -1,14 +1,26 @@
 """Opacus's accountant and noise are refused in `state`, and never rewound in `never_undo`."""
 
 import sys
+import textwrap
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from support.cluster import run_comlad, summary_in
+from support.document_text import code_blocks, read_page
+from support.example_copies import copy_examples, run_script
 
 import comlad
 
+GUIDE = read_page("docs/guides/differential-privacy.md")
+# Records the accountant's steps after each round's training, and dies in the third round.
+_KILLED_ONCE = """
+print(sum(steps for _, _, steps in engine.accountant.history), file=open("steps", "a"), flush=True)
+if round.number == 2 and not os.path.exists("killed"):
+    open("killed", "w").close()
+    os.kill(os.getpid(), 9)
+"""
 _PRIVATE = """
 import torch, comlad
 from opacus import PrivacyEngine
@@ -65,3 +77,58 @@ def test_counts_every_step_and_never_repeats_its_noise(
     assert steps.tolist() == [2, 4, 6, 8, 10, 12, 14, 16]
     assert len(set(noise)) == 8
     assert "comlad: device" not in capfd.readouterr().err
+
+
+@pytest.mark.examples
+def test_the_commands_of_the_guide_print_its_epsilon(tmp_path: Path) -> None:
+    copy_examples(tmp_path)
+    (script,) = code_blocks(GUIDE, "sh")
+
+    printed = run_script(script, tmp_path)
+
+    assert "local/epsilon 2.348" in GUIDE
+    assert "local/epsilon 2.348" in printed
+
+
+def example_with(code: str, directory: Path) -> Path:
+    """Copy the example, insert `code` before it sends an update, and return its folder."""
+    folder = copy_examples(directory) / "opacus"
+    script = (folder / "train.py").read_text("utf-8")
+    send = "            round.send("
+    assert send in script
+    inserted = textwrap.indent(code, " " * 12)
+    (folder / "train.py").write_text(script.replace(send, inserted + send), "utf-8")
+    initial = {"weight": np.zeros((10, 64), np.float32), "bias": np.zeros(10, np.float32)}
+    comlad.save_initial(initial, folder / "initial.safetensors")
+    return folder
+
+
+@pytest.mark.examples
+def test_a_killed_example_counts_every_update_that_it_has_sent(tmp_path: Path) -> None:
+    folder = example_with(_KILLED_ONCE, tmp_path)
+    command = ["run", "experiment.toml", "--out=out", "--set=devices.count=1", "--set=rounds=3"]
+
+    assert run_comlad(*command, cwd=folder).returncode != 0
+    # Without checkpoints, the server repeats the two rounds whose updates it has already seen.
+    for checkpoint in folder.glob("out/checkpoints/round-*"):
+        checkpoint.unlink()
+    for result in [*folder.glob("out/model.*"), *folder.glob("out/summary.json")]:
+        result.unlink()
+    resumed = run_comlad(*command, "--resume", cwd=folder)
+
+    assert resumed.returncode == 0, resumed.stderr
+    # A round has 1500 / 50 = 30 steps. The killed round's update never left, so it is not counted.
+    assert np.loadtxt(folder / "steps").tolist() == [30, 60, 90, 90, 120, 150]
+
+
+@pytest.mark.examples
+def test_the_check_of_the_guide_sends_no_update_beyond_the_budget(tmp_path: Path) -> None:
+    (check,) = code_blocks(GUIDE, "python")
+    # With sampling rate 1/30 and noise multiplier 2, ε is 0.41 after one round and 0.56 after two.
+    folder = example_with(check.replace("3.0", "0.5"), tmp_path)
+
+    done = run_comlad("run", "experiment.toml", "--out=out", "--set=devices.count=1", cwd=folder)
+
+    assert done.returncode != 0
+    assert "the privacy budget is spent" in done.stderr
+    assert summary_in(folder / "out")["accepted"] == 1

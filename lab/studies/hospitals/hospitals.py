@@ -93,20 +93,3 @@ def claims(results: StudyResults) -> Iterator[Claim]:
                 f"{case}, the joint model beats the {which} honest hospital's local model",
                 Comparison("local − joint accuracy", local - joint, limit=0.0),
             )
-
-
-def private_claims(results: StudyResults) -> Iterator[Claim]:
-    """Compare the joint private model with the average honest hospital's noise-free local model."""
-    accuracy = results.each("accuracy")
-    alone = [accuracy[f"hospital {device} alone, no noise"] for device in range(_HOSPITALS)]
-    for epsilon in (8, 4, 2):
-        for label, case, honest in (
-            ("no attack", "", _HOSPITALS),
-            ("sign flip", " if one hospital flips signs", _HOSPITALS - 1),
-        ):
-            local = np.mean(alone[:honest], axis=0)
-            joint = accuracy[f"{label}, ε = {epsilon}"]
-            yield Claim(
-                f"ε = {epsilon}: joint training beats training alone{case}",
-                Comparison("local − joint accuracy", local - joint, limit=0.0),
-            )

@@ -382,11 +382,7 @@ def _check_settings(
     earlier: Mapping[str, Any], current: Mapping[str, Any], experiment: Experiment
 ) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
-    # `rounds` is checked last: it is a fixed setting only with [privacy], so adding or removing
-    # that table should be reported instead.
-    all_settings = {**current, **earlier}
-    names = sorted(all_settings, key=lambda name: name == "rounds")
-    for name in names:
+    for name in {**current, **earlier}:
         old = earlier.get(name)
         new = current.get(name)
         if old == new:
@@ -414,11 +410,6 @@ def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
         return (
             'the mean is no longer the default for f > 0, so set aggregator.kind = "mean" to '
             "continue without a defense, or choose a different --out"
-        )
-    if key == "rounds":
-        return (
-            "the privacy guarantee depends on the number of rounds, so start a new run with "
-            "start_from instead"
         )
     if key == "step.cosine" and old:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
