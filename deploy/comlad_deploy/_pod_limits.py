@@ -95,7 +95,7 @@ def pod_limits(
         message = f"--limit {name} has no effect, because all devices run in {other} pods"
         raise ConfigError(f"{message}; use --limit {other}=SIZE", key="--limit", code="conflict")
 
-    warnings = []
+    warnings: list[Notice] = []
     try:
         prepared = _prepare_here(experiment, local_copies)
     except ConfigError as error:  # the pods may have a file or a package that this machine lacks
