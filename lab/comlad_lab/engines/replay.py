@@ -1,7 +1,7 @@
 """Replay a recorded run in this process, with the same missing and rejected replies."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from pathlib import Path
@@ -153,7 +153,7 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     divergence = _describe_divergence(file, replayed.norms, prepared.experiment)
     limitation = ""
     if divergence or not equal:
-        limitation = _limitation(prepared.experiment, participation)
+        limitation = _limitation(prepared.experiment, file, totals.rounds)
     return ReplayResult(
         equal=equal,
         model_sha256=digest,
@@ -212,7 +212,7 @@ def _describe_divergence(
             text += f", for {noun} {format_ids(devices)}"
             if experiment.attack is not None and not ATTACKS.is_builtin(experiment.attack):
                 text += f"; {_CUSTOM_ATTACK_ASSUMPTION}"
-            if record.participation.was_networked:
+            if record.was_networked:
                 text += f"; {_ATTACK_ASSUMPTION}"
             return text
     return ""
@@ -243,12 +243,11 @@ def _devices_with_changed_data(
     return sorted(changed)
 
 
-def _limitation(experiment: Experiment, participation: Sequence[Participation]) -> str:
+def _limitation(experiment: Experiment, file: Path, rounds: int) -> str:
     """Explain why the recorded files may not suffice for an exact replay, or return ""."""
     if experiment.uses_scripts:
         return _SCRIPT_STATE_LIMITATION
-    was_networked = any(recorded.was_networked for recorded in participation)
-    if was_networked and attackers_have_state(experiment):
+    if attackers_have_state(experiment) and was_networked(file, rounds):
         return _ATTACKER_STATE_LIMITATION
     if runs_program(experiment.attack):
         return _FILTER_LIMITATION
@@ -317,9 +316,18 @@ def participation_in(file: Path, devices: int, rounds: int) -> tuple[Participati
 
 def undecoded_in(file: Path, rounds: int) -> list[int]:
     """The rounds in which decoding failed, among the first `rounds` lines of rounds.jsonl."""
+    return [record.round for record in _first_records(file, rounds) if record.decode_failed]
+
+
+def was_networked(file: Path, rounds: int) -> bool:
+    """Return True if any of the first `rounds` rounds in rounds.jsonl ran over a network."""
+    return any(record.was_networked for record in _first_records(file, rounds))
+
+
+def _first_records(file: Path, rounds: int) -> Iterator[RoundRecord]:
     with translate_read_errors(file), file.open(encoding="utf-8") as lines:
-        records = (RoundRecord.from_text(line) for line in islice(lines, rounds))
-        return [record.round for record in records if record.decode_failed]
+        for line in islice(lines, rounds):
+            yield RoundRecord.from_text(line, with_device_bytes=False)
 
 
 def describe_decoding(recorded: Sequence[int], replayed: Sequence[int]) -> str:

@@ -303,7 +303,7 @@ def run_inprocess(
         )
         del snapshot  # it would keep its models in memory
         session = simulation.session
-        notices.report(session.membership_notices())
+        notices.report(session.records.membership_notices())
         started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
@@ -368,7 +368,7 @@ def _publish_round(
         caught = {"event": "caught", "device": finding.device, "reason": finding.sentence}
         notices.report([event_notice(caught)])
     recorder.add_round(record)
-    notices.report_first(simulation.session.device_notices(record))
+    notices.report_first(simulation.session.records.device_notices(record))
     if simulation.session.method.state.has_script:
         for device in sorted(record.participation.recovered):
             notice = Notice(

@@ -175,7 +175,7 @@ class RecordQueue:
             if record.replies:  # the setup bytes rarely change, so measured rounds suffice
                 event["setup_bytes"] = total_setup_bytes(self._connections.totals.setup_bytes())
             self._connections.observe(event)
-            self._connections.notices.report_first(self._session.device_notices(record))
+            self._connections.notices.report_first(self._session.records.device_notices(record))
             if not self._session.is_resumable:
                 return
         self._save_if_due()

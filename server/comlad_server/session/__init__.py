@@ -1,13 +1,18 @@
 """The server's side of a whole run: its sequence of rounds, model selection and snapshots.
 
-A session has no clock, file or connection. Read `_session.py` first: both engines drive a
-`Session`. `_judgment.py` decides whether the run has trained its model.
+A session has no clock, file or connection. Read `_round.py` first: it opens and closes a round.
+Three observers see each closed round, and `_session.py`, which both engines drive, connects them:
+
+- `_record_observer.py` builds the lines of rounds.jsonl.
+- `_selection_observer.py` keeps the best model, and stops the run early.
+- `_verdict_observer.py` collects the evidence on whether the run has trained its model.
 """
 
 from comlad_server.session._best_model import Selection
 from comlad_server.session._device_notes import DeviceNotes
+from comlad_server.session._job import Job
 from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
-from comlad_server.session._session import Job, Session
+from comlad_server.session._session import Session
 from comlad_server.session._snapshot import Snapshot
 
 __all__ = [

@@ -7,14 +7,25 @@ from typing import Any
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 from support.run_events import CLAIMED, round_event
 from support.samples import small
 from support.summaries import session_summary
 
 from comlad.experiment import read_experiment
-from comlad.rounds import ServerState
-from comlad_server.records import RoundRecord, measure_replies
+from comlad.rounds import MetricReport, ServerState
+from comlad.rounds.stages import Failure, FailureReason
+from comlad.wire import Utilization
+from comlad_server.coordinator import Membership
+from comlad_server.records import (
+    AssignmentRecord,
+    AuditRecord,
+    Finding,
+    Participation,
+    RollbackRecord,
+    RoundRecord,
+    measure_replies,
+)
 from comlad_server.rounds import Outcome
 from comlad_server.session import ClosedRound, Session
 from comlad_server.setup import PreparedRun
@@ -44,6 +55,64 @@ class TestRoundRecord:
         line |= {"accuracy": 0.5, "replies": {"distance": [None, 0.5, None, None, None]}}
 
         assert RoundRecord.from_json(line).to_json() == line
+
+    def test_loses_no_field_on_its_way_through_a_line(self) -> None:
+        audit = AuditRecord(
+            audited=(0,),
+            findings=(Finding(device=0, round=2, kind="wrong", reason="it differs"),),
+            state_bytes=8,
+            model_sha256="ab",
+            replies_sha256=("cd",),
+            suspended=(1,),
+        )
+        participation = Participation(
+            missing=frozenset({1}),
+            rejected={2: "too long"},
+            recovered=frozenset({3}),
+            samples={0: 40},
+            held_out={0: 10},
+            participants=(0, 1, 2, 3),
+            excluded=frozenset({4}),
+            audit=audit,
+            rollback=RollbackRecord(round=2, devices=[0], recomputed=1, found=True),
+            steps={0: 5},
+            too_late={1: 1},
+            reports={0: MetricReport(2, {"loss": 0.5}, ("recall",))},
+            membership=Membership(count=5, retired=(4,)),
+        )
+        written = RoundRecord(
+            round=2,
+            update_norm=0.5,
+            participation=participation,
+            bytes={"up": {"payload": 8}},
+            device_bytes={"up": {"payload": [8, 0, 0, 0, 0]}},
+            metrics={"loss": 0.25, "recall": 0.75},
+            stream_bytes=[{"devices": [0, 1], "up": {"message": 10}, "down": {}}],
+            framing={"up": {"messages": 1}},
+            replies={"norm": [0.5, None]},
+            assignment=AssignmentRecord(tasks=[0, 1], permutation=[1, 0]),
+            skipped="too few replies",
+            decode_failed=True,
+            suspects=(3,),
+            stray=((2, "unexpected"),),
+            seconds=1.5,
+            phases={"close": 0.5},
+            sites={"loss": 0.5},
+            stops_early=True,
+            mismatched_builds={0: "numpy 1.26"},
+            simulated_seconds=2.5,
+            failures={1: Failure(FailureReason.SKIPPED, "no data")},
+            versions={0: "v2"},
+            weights={0: 40},
+            utilization={0: Utilization(1.0, 2.0)},
+            identical=[[0, 3]],
+            hooks={"drift": 0.125},
+        )
+
+        # A new field must be set above, or its default would hide that the line drops it.
+        for part in (audit, participation, written):
+            assert [name for name, value in asdict(part).items() if not value] == []
+        assert RoundRecord.from_text(written.to_text()) == written
 
     def test_keeps_values_that_strict_json_lacks(self) -> None:
         written = replace(record(), skipped="\udcff\u2028", simulated_seconds=math.inf)

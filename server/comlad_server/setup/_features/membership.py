@@ -52,5 +52,5 @@ class _MembershipRecorder(RoundHook):
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
-    def record(self) -> Mapping[str, Any]:
+    def participation(self) -> Mapping[str, Any]:
         return {"membership": Membership.of(self._coordinator.devices)}

@@ -81,5 +81,5 @@ class _SampleCounts(RoundHook):
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         self._recorded = self._coordinator.roster.samples
 
-    def record(self) -> Mapping[str, Any]:
+    def participation(self) -> Mapping[str, Any]:
         return {"samples": self._recorded}

@@ -1,0 +1,108 @@
+"""The interface between a session and the setup of a run, so that it needs no experiment."""
+
+from collections.abc import Mapping, Sequence, Set
+from typing import Protocol
+
+from comlad.algorithms.estimators import Vector
+from comlad.errors import Notice
+from comlad.experiment.network import Fleet
+from comlad.rounds import CommittedStates, DeviceGroup, Estimates, Evaluation, ServerState
+from comlad_server.coordinator import Coordinator
+from comlad_server.records import JobSummary, Metrics, Totals
+from comlad_server.rounds import HookState, RoundHook
+from comlad_server.stages import Method, ValidationLoss
+
+
+class Job(Protocol):
+    """The interface through which a session sees a run; `comlad_server.setup.prepare` makes one."""
+
+    @property
+    def method(self) -> Method:
+        """The stages of each round."""
+
+    @property
+    def rounds(self) -> int:
+        """T, the configured number of rounds."""
+
+    @property
+    def needs_metric_reports(self) -> bool:
+        """True if the run has no rounds, and its result is the devices' evaluation of the model."""
+
+    @property
+    def evaluation(self) -> Evaluation:
+        """The [evaluation] table."""
+
+    @property
+    def evaluates_on_server(self) -> bool:
+        """False if `evaluate` never returns a metric."""
+
+    @property
+    def samples(self) -> Mapping[int, int]:
+        """The sample count that each simulated device claims; empty if replies are unweighted."""
+
+    @property
+    def has_device_data(self) -> bool:
+        """True if each device brings its own data, which the server never sees."""
+
+    @property
+    def shares_initial_model(self) -> bool:
+        """True if devices can compute the initial model themselves."""
+
+    @property
+    def fleet(self) -> Fleet | None:
+        """The links and speeds of the devices; None if time is not simulated."""
+
+    @property
+    def validation_loss(self) -> ValidationLoss | None:
+        """The loss on the server's validation samples; None unless the aggregator uses it."""
+
+    @property
+    def starts_untrained(self) -> bool:
+        """False if the initial model may have been trained before."""
+
+    def remedies(self) -> str:
+        """The advice for a model that has become worse."""
+
+    def device_group(self) -> DeviceGroup:
+        """Create all N devices; raises ConfigError if they cannot run in this process."""
+
+    def committed_states(self) -> CommittedStates | None:
+        """Create the devices' store of the states that hooks may fetch; None if none may."""
+
+    def initial_model(self) -> Vector:
+        """Return the initial model x_0, shape (Q,), where Q is the number of parameters."""
+
+    def initial_buffers(self) -> Vector:
+        """Return the initial model's B untrained values, such as batch norm statistics."""
+
+    def coordinator(
+        self, samples: Mapping[int, int] | None = None, was_absent: Set[int] | None = None
+    ) -> Coordinator:
+        """Create the coordinator. A resumed run passes the values of its checkpoint."""
+
+    def hooks(
+        self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
+    ) -> Sequence[RoundHook]:
+        """Create the hooks, from their saved states if the run is resumed."""
+
+    def evaluate(
+        self, model: Vector, estimates: Estimates | None = None, buffers: Vector | None = None
+    ) -> Metrics:
+        """Evaluate a model with its buffers. This may run in a different thread."""
+
+    def summarize(
+        self,
+        state: ServerState,
+        samples: Mapping[int, int],
+        initial: Metrics,
+        totals: Totals,
+    ) -> JobSummary:
+        """The job's part of the summary."""
+
+    def result_warnings(
+        self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
+    ) -> list[Notice]:
+        """The warnings about stragglers and the final model, which has this recall by class."""
+
+    def short_run_warnings(self, rounds: int) -> list[Notice]:
+        """The warnings about the parameters that a run of this length never sends."""

@@ -1,0 +1,181 @@
+"""The observer that turns closed rounds into the lines of rounds.jsonl, and adds them up."""
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from msgspec import structs
+
+from comlad.errors import Notice
+from comlad.rounds import RoundPlan
+from comlad.rounds.stages import Failure, FailureReason, compares_updates
+from comlad_server.coordinator import Coordinator
+from comlad_server.records import (
+    AssignmentRecord,
+    Participation,
+    RoundRecord,
+    StreamBytes,
+    Totals,
+    describe_membership_change,
+    finite,
+    hook_numbers,
+    lasting_warnings,
+    measure_replies,
+)
+from comlad_server.rounds import RoundHook
+from comlad_server.session._device_evaluations import round_evaluation
+from comlad_server.session._device_notes import DeviceNotes, RoundNotes
+from comlad_server.session._job import Job
+from comlad_server.session._round_phases import (
+    ClosedRound,
+    DeviceIds,
+    Measurement,
+    OpenRound,
+    RoundObserver,
+)
+
+
+class RecordObserver(RoundObserver):
+    """Builds each round's record. A round must be recorded before the next one closes.
+
+    Attributes:
+        totals: The sums over the records that have been added.
+        device_notes: The devices' statements about themselves, which the engine passes on.
+    """
+
+    def __init__(self, job: Job, coordinator: Coordinator, totals: Totals) -> None:
+        self.totals = totals
+        self.device_notes = DeviceNotes(totals.by_device)
+        self._method = job.method
+        self._evaluation = job.evaluation
+        self._rounds = job.rounds
+        self._has_device_data = job.has_device_data
+        self._coordinator = coordinator
+        # The facts about the last closed round that the next round would overwrite.
+        self._notes = RoundNotes()
+        self._identical: Sequence[Sequence[int]] = []
+        self._sites: Mapping[str, float] = {}
+
+    def measurements(self, plan: RoundPlan) -> Measurement:
+        wanted = Measurement.NONE
+        measures_replies = self._evaluation.measures_replies(
+            plan.round + 1,
+            self._rounds,
+            dimension=self._method.local.objective.dimension,
+            devices=self._method.device_count,
+        )
+        if measures_replies:
+            wanted |= Measurement.REPLIES
+        # If the server splits the data itself, no device can have the wrong data or seed.
+        if self._has_device_data and compares_updates(plan.round):
+            wanted |= Measurement.IDENTICAL_UPDATES
+        return wanted
+
+    def after_round(self, closed: ClosedRound) -> None:
+        opened = closed.opened
+        lost_state = () if self._method.state.is_recoverable else opened.cohort.recovered
+        self._notes = self.device_notes.take(opened.cohort, self._coordinator, lost_state)
+        self._identical = opened.replies.identical_devices(self.device_notes.take_digests())
+
+        evaluation = round_evaluation(opened, self._coordinator.devices)
+        self._sites = {} if evaluation is None else evaluation.combined()
+
+    def new_record(
+        self,
+        closed: ClosedRound,
+        hooks: Sequence[RoundHook],
+        *,
+        seconds: float,
+        simulated_seconds: float | None,
+    ) -> RoundRecord:
+        """Create the record of the last closed round, without the server's metrics."""
+        opened = closed.opened
+        outcome = closed.outcome
+        byte_count = opened.byte_count
+        byte_totals = byte_count.totals()
+
+        measurements: Mapping[str, list[float | None]] = {}
+        assignment = None
+        if opened.is_measured:
+            assignment = AssignmentRecord.of_plan(opened.plan, self._method)
+            measurements = measure_replies(
+                self.totals.devices, opened.cohort.accepted, outcome, opened.reply_seconds
+            )
+
+        return RoundRecord(
+            round=closed.state.round - 1,
+            update_norm=finite(outcome.update_norm),
+            participation=_participation(opened, hooks),
+            bytes=byte_totals,
+            device_bytes=byte_count.by_device(),
+            stream_bytes=cast("list[StreamBytes]", byte_count.by_stream()),
+            framing=byte_count.framing() if "tcp" in byte_totals["up"] else {},
+            replies=measurements,
+            assignment=assignment,
+            skipped=outcome.skipped,
+            decode_failed=outcome.decode_failed,
+            suspects=outcome.suspects,
+            stray=tuple(opened.replies.stray),
+            seconds=seconds,
+            simulated_seconds=simulated_seconds,
+            sites=self._sites,
+            failures=self._notes.failures,
+            versions=self._notes.versions,
+            weights=self._notes.weights,
+            utilization=self._notes.utilization,
+            identical=self._identical,
+            hooks=hook_numbers(hooks),
+        )
+
+    def add_final_lost_states(self, devices: DeviceIds) -> None:
+        """Record that these devices have evaluated the final model without their state."""
+        self.totals.by_device.add_lost_states(devices)
+        self.device_notes.add_failures(dict.fromkeys(devices, Failure(FailureReason.LOST_STATE)))
+
+    def device_notices(self, record: RoundRecord) -> list[Notice]:
+        """The warnings about devices that the log should show as soon as `record` is added."""
+        if not record.identical and not record.failures:
+            return []
+        return lasting_warnings(self.totals.by_device, self._coordinator.devices)
+
+    def membership_notices(self) -> list[Notice]:
+        """Describe a change of membership that takes effect in the next round, for the log."""
+        changes = self.totals.membership_changes
+        if not changes or changes[-1].round != self.totals.rounds:
+            return []
+        change = changes[-1]
+        devices = self._coordinator.devices
+        remaining = f"the run has {devices.member_count} devices, and f = {devices.tolerated}"
+        notices = [
+            Notice("membership-changed", f"{describe_membership_change(change)}; {remaining}")
+        ]
+
+        earlier_count = devices.member_count - len(change.added) + len(change.retired)
+        if devices.quorum == earlier_count < devices.participants:
+            notices.append(
+                Notice(
+                    "quorum-no-longer-all",
+                    f"[devices] quorum = {devices.quorum} no longer requires every device; to "
+                    f"require all, set it to {devices.participants}",
+                )
+            )
+        return notices
+
+
+def _participation(opened: OpenRound, hooks: Sequence[RoundHook]) -> Participation:
+    """The record of what each device did, including the fields that hooks set."""
+    cohort = opened.cohort
+    participation = Participation(
+        missing=frozenset(cohort.missing),
+        rejected=dict(cohort.rejected),
+        recovered=frozenset(cohort.recovered),
+        participants=cohort.participants,
+        samples=opened.samples,
+        held_out=opened.held_out,
+        excluded=frozenset(cohort.excluded),
+        steps=cohort.steps,
+        too_late=cohort.too_late,
+        reports=opened.reports,
+    )
+    for hook in hooks:
+        participation = structs.replace(participation, **hook.participation())
+    return participation
