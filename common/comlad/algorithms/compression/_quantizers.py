@@ -427,7 +427,7 @@ class StochasticQuantization(Quantizer):
 
         low, high = levels
         is_upper = draws().rng.random(intervals.shape[1]) < (intervals - low) / (high - low)
-        possible_values = np.where(is_upper, high, low)
+        possible_values = np.asarray(np.where(is_upper, high, low))
         return within(levels, possible_levels) and within(sent.values, possible_values)
 
     def _bits(self, dimension: int) -> int:
