@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from scripts import training_script
-from support.cluster import PATIENCE_S, devices, read_rounds, serving, summary_in, wait_until
+from support.cluster import PATIENCE_S, devices, serving, summary_in, wait_until
 from support.expected_errors import raises
 from support.loopback import loopback_server
 
@@ -95,14 +95,14 @@ def test_the_schedule_continues_with_the_new_members() -> None:
             {"devices": {"per_round": 4}, "downlink": {"bits": 8}}, marks=pytest.mark.long
         ),
         pytest.param(
-            {"devices": {"max_staleness": 3}, "network": {"compute_s": 1.0, "compute_jitter": 0.9}},
+            {"devices": {"grace": 1.0}, "network": {"compute_s": 1.0, "compute_jitter": 0.9}},
             marks=pytest.mark.long,
         ),
         pytest.param(
             {"devices": {"byzantine": [2]}, "attack": {"kind": "sign-flip"}}, marks=pytest.mark.long
         ),
     ],
-    ids=["stateful", "sampled", "asynchronous", "attacked"],
+    ids=["stateful", "sampled", "stragglers", "attacked"],
 )
 def test_a_replay_and_a_report_follow_the_changes(changes: dict[str, Any]) -> None:
     resume(prepared(3, FIVE, **changes))
@@ -116,7 +116,6 @@ def test_a_replay_and_a_report_follow_the_changes(changes: dict[str, Any]) -> No
     assert sum(row["accepted"] for row in rows) == summary["accepted"]
     assert 0 < rows[5]["accepted"] <= 5
     assert rows[2]["last_round"] < 5
-    assert all("2" not in line.get("staleness", {}) for line in read_rounds(Path("simulated"))[5:])
     assert "retired device 2 before round 5" in Path("simulated/report.txt").read_text()
     assert replays_exactly("simulated")
 

@@ -104,22 +104,6 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
 
 
 @pytest.mark.long
-def test_drops_the_asynchronous_updates_of_discarded_rounds(tmp_path: Path) -> None:
-    tables = marked(devices=DEVICES | {"max_staleness": 20, "grace": 1.0})
-    tables |= {"estimator": {"kind": "ef21"}, "audit": {"per_round": 5}}
-    tables["attack"]["schedule"] = {"first": 4}
-    tables["rounds"] = 40
-
-    with loopback_server(tables, tmp_path) as server, server.devices([0], [2], [3], [4]):
-        server.connect([1])
-        (rollback,) = server.finish()["audit"]["rollbacks"]
-
-    assert rollback["restored"] >= 4
-    assert not np.load(server.out / "model.npy")[MARKED].any()
-    assert len([*verify(server.out, rounds=1)]) == 4
-
-
-@pytest.mark.long
 @pytest.mark.parametrize(("step", "every"), [(12, 4), (14, 5), (17, 5)])
 def test_survives_a_killed_server(tmp_path: Path, step: int, every: int) -> None:
     """Step 12 lies between the search and the restoration of the model."""

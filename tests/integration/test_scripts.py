@@ -332,7 +332,7 @@ def test_does_not_wait_for_a_child_that_outlives_its_script() -> None:
 
 @pytest.mark.long
 def test_ends_a_run_that_has_continued_without_a_blocked_script() -> None:
-    devices = {"max_staleness": 100, "final_wait_s": 5.0}
+    devices = {"grace": 1.5, "final_wait_s": 5.0}
 
     # The grace period begins only once a majority has replied, which takes three devices.
     done = run(experiment("wait:1:0", count=3, devices=devices), "processes")
@@ -448,8 +448,8 @@ def test_any_script_becomes_an_attacker_with_mutual_tls(tmp_path: Path, keys: Pa
 
 
 @pytest.mark.long
-def test_asynchronous_rounds_do_not_wait_for_a_blocked_script(tmp_path: Path) -> None:
-    tables = experiment(rounds=6, devices={"max_staleness": 100})
+def test_a_grace_period_does_not_wait_for_a_blocked_script(tmp_path: Path) -> None:
+    tables = experiment(rounds=6, devices={"grace": 1.5})
     with serving(tables, tmp_path) as server, ExitStack() as stack:
         sites = [stack.enter_context(site(server.address, i, "wait:2:0")) for i in range(3)]
         wait_until(lambda: server.rounds_closed() >= 5, "rounds without device 2")
@@ -581,11 +581,6 @@ def test_refuses_a_sample_count_in_ready(tmp_path: Path) -> None:
             with pytest.raises(grpc.RpcError, match=r"Ready\.samples must be empty"):
                 list(train_call(iter(requests), timeout=PATIENCE_S))
         server.stop()
-
-
-def test_refuses_to_tolerate_a_share_of_samples_that_are_only_partly_known() -> None:
-    with raises("conflict", "devices.tolerate"):
-        comlad.run(experiment(devices={"tolerate": 0.4, "max_staleness": 2}), progress=False)
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ import grpc.aio
 import numpy as np
 import pytest
 from support.clients import new_client
-from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
+from support.cluster import PATIENCE_S, wait_until, write_experiment_file
 from support.expected_errors import raises
 from support.loopback import loopback_server, run_on_loopback
 
@@ -109,25 +109,6 @@ def test_the_best_model_and_the_patience_survive_a_resume(
     assert resumed.best_model is not None
     assert whole.best_model is not None
     assert np.array_equal(resumed.best_model, whole.best_model)
-
-
-def test_asynchronous_rounds_combine_only_reports_on_the_same_model(
-    data: str, tmp_path: Path
-) -> None:
-    devices = {"count": 5, "byzantine": [1], "max_staleness": 20}
-    network = {"compute_s": 1.0, "groups": {"slow": {"devices": [4], "compute_s": 3.5}}}
-    experiment = tables(data, rounds=12, devices=devices, network=network)
-
-    comlad.run(experiment, data=data, report=True, out=tmp_path / "out")
-
-    late = 0
-    for line in read_rounds(tmp_path / "out"):
-        reports = line["claimed"]["reports"].values()
-        losses = sorted(x["metrics"]["loss"] for x in reports if x["round"] == line["round"])
-        late += len(reports) - len(losses)
-        expected = pytest.approx(np.mean(losses[1:-1])) if len(losses) >= 3 else None
-        assert line.get("sites", {}).get("loss") == expected
-    assert late
 
 
 def test_site_metrics_belong_to_the_round_of_their_model(data: str) -> None:

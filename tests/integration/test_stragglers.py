@@ -1,9 +1,7 @@
-"""Asynchronous rounds over gRPC: late replies count, attackers get one vote, replay is exact."""
+"""Stragglers over gRPC: late replies never count, attackers get one vote, replay is exact."""
 
 import asyncio
-import json
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -11,14 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 from scripts.stranger import Stranger, request
-from support.breaking_link import breaking_link
-from support.clients import new_client
 from support.cluster import wait_until
 from support.feature_pairs import BASE, FEATURES
 from support.long_cases import long_except
-from support.loopback import LoopbackServer, loopback_server, run_on_loopback
-from support.privacy_trials import private_tables, write_records
-from support.simulated_rounds import simulate
+from support.loopback import LoopbackServer, loopback_server
 
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment
@@ -26,23 +20,21 @@ from comlad.rounds import device_messages
 from comlad_device.client import _stream, _trainer
 from comlad_device.connection import pending_reply
 from comlad_device.connection.rpc import fetch_estimator_state
-from comlad_device.privacy.ledger import Ledger
 from comlad_lab.commands.verify import verify
 from comlad_lab.engines.replay import replay_run
-from comlad_server.records import RoundRecord, RunReader, model_sha256
+from comlad_server.records import RoundRecord, RunReader
 from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
-ENDLESS = "rounds=1000000", "devices.max_staleness=1000000", "evaluation.every=1000"
+ENDLESS = "rounds=1000000", "devices.grace=1.5", "evaluation.every=1000"
 DM21 = [*FEATURES["dm21"], *FEATURES["compressed-downlink"]]
 CASES = {
     "dm21": DM21,
     "seeded-mask": FEATURES["seeded-mask"],
     "omniscient": [*FEATURES["momentum"], *FEATURES["omniscient"]],
-    "sampled": [*FEATURES["vr-dm21"], "devices.per_round=4"],
+    "sampled": [*FEATURES["vr-dm21"], "devices.per_round=7"],
     "weights": [*FEATURES["weights"], *FEATURES["diloco"]],
-    "privacy": [*FEATURES["privacy"], "rounds=5000"],
 }
 OTHERS = (1, 2, 3), (4,), (5, 6, 7, 8)
 Q = 20
@@ -60,12 +52,8 @@ def is_replayed(server: LoopbackServer) -> bool:
 
 
 def late_replies(server: LoopbackServer, device: int) -> list[RoundRecord]:
-    return [
-        each
-        for each in server.rounds()
-        if each.participation.arrived.get(device, each.round) < each.round
-        and device in each.participation.accepted(9)
-    ]
+    """The rounds in which a reply of the device to a closed round has arrived."""
+    return [each for each in server.rounds() if device in each.participation.too_late]
 
 
 class Delays:
@@ -100,51 +88,21 @@ def delays(monkeypatch: pytest.MonkeyPatch) -> Iterator[Delays]:
     held.ended.set()
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("name", ["dm21", "omniscient"])
-def test_equals_the_synchronous_run_if_nobody_is_late(tmp_path: Path, name: str) -> None:
-    prepared = experiment(*CASES[name], "devices.max_staleness=50", "devices.grace=1e9")
-
-    summary = run_on_loopback(prepared, tmp_path, per_process=4)
-
-    *_, (state, _) = simulate(experiment(*CASES[name]))
-    assert summary["model_sha256"] == model_sha256(state.model)
-
-
 @pytest.mark.parametrize("name", long_except(CASES, "dm21"))
-def test_late_replies_count_and_are_replayed(tmp_path: Path, delays: Delays, name: str) -> None:
+def test_late_replies_do_not_count_and_are_replayed(
+    tmp_path: Path, delays: Delays, name: str
+) -> None:
     with loopback_server(experiment(*ENDLESS, *CASES[name]), tmp_path) as server:
-        delays.slow_down(server, {0: 3, 4: 2})
+        delays.slow_down(server, {0: 3})
         with server.devices((0,), *OTHERS):
-            wait_until(
-                lambda: min(len(late_replies(server, i)) for i in (0, 4)) > 2, "late replies"
-            )
-            summary = server.stop()
+            wait_until(lambda: len(late_replies(server, 0)) > 2, "late replies")
+            closed = server.rounds()  # the server's stop releases the straggler
+            server.stop()
 
-    assert summary["faults"]["by_device"] == {}
-    assert summary["staleness"]["0"]["mean"] >= 3
+    assert not any(0 in each.participation.accepted(9) for each in closed)
+    reasons = [reason for each in closed for device, reason in each.stray if device == 0]
+    assert any("increase [devices] deadline_s or grace" in reason for reason in reasons)
     assert is_replayed(server)
-
-
-@pytest.mark.long
-def test_replays_a_run_with_a_restarted_device_and_server(tmp_path: Path, delays: Delays) -> None:
-    prepared = experiment(*ENDLESS, *DM21)
-    with loopback_server(prepared, tmp_path) as first, first.devices(*OTHERS):
-        delays.slow_down(first, {0: 3})
-        with first.devices((0,)):
-            wait_until(lambda: len(late_replies(first, 0)) > 1, "late replies")
-        with first.devices((0,)):
-            wait_until(lambda: first.count("lost_state") > 0, "the restart")
-            first.wait_for_reply(0)
-            first.stop()
-            with loopback_server(prepared, tmp_path, listen=first.address, resume=True) as second:
-                delays.slow_down(second, {0: 3})
-                wait_until(lambda: len(late_replies(second, 0)) > 1, "late replies")
-                summary = second.stop()
-
-    assert summary["lost_states"] == {"0": 1}
-    assert second.rounds()[0].staleness[0] > 0  # from the checkpoint
-    assert is_replayed(second)
 
 
 @pytest.mark.long
@@ -178,53 +136,12 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("way", ["down", "up"])
-def test_a_late_transfer_continues_across_rounds_and_reconnects(tmp_path: Path, way: str) -> None:
-    size = 2_000_000
-    prepared = experiment(
-        *ENDLESS,
-        "devices={count=3, max_staleness=1000000}",
-        f'problem={{kind="quadratic", dimension={size // 8}}}',
-        "step.learning_rate=1e-3",
-    )
-    with (
-        loopback_server(prepared, tmp_path) as server,
-        server.devices((1, 2)),
-        breaking_link(server.address, {way: 700_000}) as link,
-    ):
-        device = server.connect((0,), address=link.address)
-        wait_until(lambda: bool(late_replies(server, 0)), "a late reply")
-        summary = server.stop()
-        device.cancel()
-
-    assert late_replies(server, 0)[0].participation.arrived[0] == 0
-    assert link.breaks >= 2
-    assert summary["faults"]["by_device"] == {}
-
-
-@pytest.mark.long
-def test_an_expired_reply_does_not_count_and_the_run_names_the_fix(
+def test_audits_ban_an_attacker_while_a_straggler_misses_rounds(
     tmp_path: Path, delays: Delays
 ) -> None:
-    with loopback_server(experiment(*ENDLESS, "devices.max_staleness=2"), tmp_path) as server:
-        delays.slow_down(server, {0: 5})
-        with server.devices((0,), *OTHERS):
-            wait_until(lambda: any(0 in r.participation.too_late for r in server.rounds()), "it")
-            summary = server.stop()
-
-    (warning,) = (each for each in summary["warnings"] if each.startswith("device"))
-    assert int(warning.rpartition("max_staleness = ")[2]) >= 11
-    assert all("max_staleness" in reason for each in server.rounds() for _, reason in each.stray)
-    assert server.count("warning") > len(summary["warnings"])  # also during the run
-    assert summary["staleness"]["0"] == {"replies": 0, "counted": 0.0, "mean": None}
-    assert is_replayed(server)
-
-
-@pytest.mark.long
-def test_audits_ban_a_slow_attacker_and_the_evidence_holds(tmp_path: Path, delays: Delays) -> None:
     prepared = experiment(*ENDLESS, *FEATURES["ef21"], "audit={per_round=0.5, keep_replies=true}")
     with loopback_server(prepared, tmp_path) as server:
-        delays.slow_down(server, {0: 3, 4: 4})
+        delays.slow_down(server, {0: 3})
         with server.devices((0,), (1, 2, 3), (5, 6, 7, 8)):
             server.connect((4,))  # it ends with an error
             wait_until(lambda: server.count("caught") > 0, "the catch")
@@ -233,7 +150,6 @@ def test_audits_ban_a_slow_attacker_and_the_evidence_holds(tmp_path: Path, delay
 
     (finding,) = summary["audit"]["caught"]
     assert finding["device"] == 4
-    assert not any(4 in each.staleness for each in server.rounds()[finding["round"] + 1 :])
     assert any(line.startswith("confirmed") for line in verify(server.out, rounds=3))
     assert is_replayed(server)
 
@@ -246,7 +162,7 @@ def reply(asked: Any, value: float) -> Any:
 @pytest.mark.long
 def test_a_thousand_replies_are_one_vote(tmp_path: Path) -> None:
     def model(out: str, replies: int) -> str:
-        devices = "devices={count=3, max_staleness=9, quorum=3}"
+        devices = "devices={count=3, quorum=3}"
         prepared = experiment(*QUADRATIC, devices, "rounds=1", 'aggregator={kind="mean"}')
         with (
             loopback_server(prepared, tmp_path / out) as server,
@@ -260,7 +176,7 @@ def test_a_thousand_replies_are_one_vote(tmp_path: Path) -> None:
             wait_until(lambda: server.count("cut_off") == (replies > 1), "the flood")
             slow.send(reply(slow.read_round(), 0.0))
             summary = server.finish()
-        assert summary["staleness"]["2"]["replies"] == 1
+        assert summary["accepted"] == 3
         return str(summary["model_sha256"])
 
     assert model("flood", 1000) == model("once", 1)
@@ -290,9 +206,7 @@ def test_the_model_stops_changing_when_all_honest_devices_freeze(
 
 @pytest.mark.long
 def test_a_silent_attacker_does_not_delay_rounds(tmp_path: Path) -> None:
-    prepared = experiment(
-        *QUADRATIC, "rounds=30", "devices.max_staleness=5", "devices.deadline_s=1e6"
-    )
+    prepared = experiment(*QUADRATIC, "rounds=30", "devices.grace=1.5", "devices.deadline_s=1e6")
     with (
         loopback_server(prepared, tmp_path) as server,
         Stranger(server.address, [4]),
@@ -300,47 +214,16 @@ def test_a_silent_attacker_does_not_delay_rounds(tmp_path: Path) -> None:
     ):
         summary = server.finish()
 
-    assert (summary["rounds"], summary["staleness"]["4"]["replies"]) == (30, 0)
-
-
-@pytest.mark.long
-def test_a_straggler_spends_privacy_only_on_the_rounds_that_it_computes(
-    tmp_path: Path, delays: Delays
-) -> None:
-    devices = "devices={count=3, max_staleness=50}"
-    tables = private_tables(devices, "rounds=40")
-    data = write_records(tmp_path, 3)
-    files = [tmp_path / f"{i}.jsonl" for i in range(3)]
-
-    def booked() -> int:
-        return int(json.loads(files[0].read_text())["rounds"])
-
-    with ExitStack() as stack:
-        ledgers = [stack.enter_context(closing(Ledger(file, 4, 1e-5))) for file in files]
-        server = stack.enter_context(loopback_server(tables, tmp_path))
-        delays.slow_down(server, {0: 4})
-        clients = [
-            server.run(new_client(server.address, (device,), data=data, ledger=ledger))
-            for device, ledger in enumerate(ledgers)
-        ]
-        summary = server.finish()
-        delays.ended.set()
-        clients[0].cancel()  # the ledger then releases the rounds that it had reserved
-        sent = sum(0 in each.participation.sent for each in server.rounds())
-        wait_until(lambda: booked() <= sent, "the ledger")
-
-    assert sent - 1 <= booked() <= sent <= 8  # the run may end before its last computation
-    assert summary["staleness"]["0"]["counted"] * 40 > sent
-    assert (summary["privacy"]["mode"], summary["privacy"]["epsilon"]) == ("protected", 2)
+    assert summary["rounds"] == summary["faults"]["by_device"]["4"]["missing"] == 30
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("estimator", [[], FEATURES["dm21"]])
 @pytest.mark.parametrize("attack", ['{kind="replay", delay=5}', '{kind="mimic"}'])
-def test_replays_a_stateful_attacker_whose_reply_expired(
+def test_replays_a_stateful_attacker_whose_reply_was_late(
     tmp_path: Path, delays: Delays, attack: str, estimator: list[str]
 ) -> None:
-    prepared = experiment(*ENDLESS, *estimator, "devices.max_staleness=1", f"attack={attack}")
+    prepared = experiment(*ENDLESS, *estimator, f"attack={attack}")
     with loopback_server(prepared, tmp_path) as server:
         delays.slow_down(server, {4: 3})
         is_slow = delays.holds

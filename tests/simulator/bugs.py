@@ -26,7 +26,7 @@ def _absence_lowers_f() -> _Patch:
     original = TallyPolicy._remaining_f
 
     def lowered(policy: TallyPolicy, counts: Any) -> int:
-        largest_minority = max(counts.counted - 1, 0) // 2
+        largest_minority = max(counts.accepted - 1, 0) // 2
         return min(original(policy, counts), largest_minority)
 
     return patch.object(TallyPolicy, "_remaining_f", lowered)

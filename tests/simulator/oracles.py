@@ -525,7 +525,7 @@ class Oracles:
         """Promise 6: a round waits for every device if f = 0, and otherwise for listed ones."""
         devices = self._devices
         awaited = set(devices.always_await)
-        asks_for_speed = devices.deadline_s or devices.grace_factor or devices.wait_budget
+        asks_for_speed = devices.deadline_s or devices.grace or devices.wait_budget
         if devices.tolerated == 0 and not asks_for_speed:
             awaited = self._honest
         if participants is not None:

@@ -32,14 +32,6 @@ def experiment_of(devices: int, rounds: int = 100) -> Experiment:
     return read_experiment(tables)
 
 
-# The keys of three asynchronous rounds. Device 1 replies only once, and device 2 never does.
-STALE_ROUNDS: list[dict[str, Any]] = [
-    {"max_staleness": 5, "arrived": {"0": 0}, "staleness": {"0": 0}},
-    {"max_staleness": 5, "arrived": {"0": 1, "1": 0}, "staleness": {"0": 0, "1": 1}},
-    {"max_staleness": 5, "arrived": {"0": 2}, "staleness": {"0": 0, "1": 2}},
-]
-
-
 def round_event(
     round: int,
     devices: int,
@@ -95,7 +87,7 @@ def metric_labels() -> dict[str, set[str]]:
     """The labels of each metric that a server can have."""
     audit = AuditRecord((1,), (Finding(1, 1, "wrong", "zeros"),), 0, "", ())
     tracker = tracker_after(
-        round_event(0, 3, accuracy=0.5, claimed=CLAIMED, sites={"loss": 0.25}, **STALE_ROUNDS[0]),
+        round_event(0, 3, accuracy=0.5, claimed=CLAIMED, sites={"loss": 0.25}),
         {
             "event": "round",
             "record": replace(

@@ -1,7 +1,6 @@
 """Reassemble large messages from chunks: rounds on a device, and replies on the server."""
 
 from collections import Counter
-from collections.abc import Set
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -125,7 +124,7 @@ def stray_reply_error(name: str, actual: int, expected: int) -> StrayError:
     """The error for a reply to a "round" or a "plan" other than the expected one."""
     message = f"the reply is for {name} {actual}, but {name} {expected} is open"
     if name == "plan" or actual < expected:
-        hint = "if it was too late, increase [devices] deadline_s, grace or max_staleness"
+        hint = "if it was too late, increase [devices] deadline_s or grace"
         message += f"; {hint}"
     return StrayError(message, Status.FAILED_PRECONDITION, key=name, code="unexpected")
 
@@ -137,14 +136,6 @@ class Uploads:
         self.dropped_bytes: Counter[_Stream] = Counter()
         self._assemblies: dict[_Stream, Assembly] = {}
         self._failed: set[_Stream] = set()
-
-    def take_over(self, previous: "Uploads", busy: Set[int]) -> None:
-        """Keep the incomplete replies of the `busy` devices, which work on an earlier round."""
-        self._assemblies = {
-            stream: assembly
-            for stream, assembly in previous._assemblies.items()
-            if not busy.isdisjoint(stream)
-        }
 
     def add(self, stream: _Stream, chunk: Chunk, plan_id: int, max_bytes: int) -> memoryview | None:
         """Add a stream's next chunk of its reply to a plan; return the message once it is complete.

@@ -138,7 +138,7 @@ class Exchange:
     sent_at: float
     progress: Progress
     is_owed: bool = True  # false once the process has replied, or can no longer continue
-    is_expired: bool = False  # the round is so old that the reply no longer counts
+    is_expired: bool = False  # a later round has opened, so the reply no longer counts
     has_timed_out: bool = False  # the progress timeout has passed, so rounds do not await the reply
     replied_at: float = math.inf  # infinite until the process replies
     reconnect_deadline: float | None = None  # None while the process is connected

@@ -152,7 +152,7 @@ class RoundWait:
         """Bring `wakeup` forward if the latest event may have closed the round or ended a pause."""
         only_stragglers_remain = len(self.awaited) <= self.max_stragglers
         delay_may_begin = only_stragglers_remain and self._delayed_since is None
-        has_grace = self._settings.grace_factor is not None
+        has_grace = self._settings.grace is not None
         may_close = not self.awaited or has_grace or now >= self._budget_end
         if may_close or delay_may_begin or self._is_paused:
             self.wakeup = now
@@ -230,10 +230,10 @@ class RoundWait:
             return not self.awaited and self._is_lost_to_declines
         if not self.awaited or now >= self._budget_end:
             return True
-        if self._settings.grace_factor is None:
+        if self._settings.grace is None:
             return False
         # The grace period does not wait for devices that are busy with an earlier round.
-        all_recipients_replied = cohort.with_status(ReplyStatus.BUSY).isdisjoint(cohort.sent)
+        all_recipients_replied = not cohort.with_status(ReplyStatus.BUSY)
         return now >= self._grace_end or all_recipients_replied
 
     def _note_delay(self, now: float) -> None:

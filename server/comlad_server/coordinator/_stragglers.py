@@ -44,7 +44,7 @@ class GracePeriod:
             self._asked.update(devices)
 
     def replied(self, devices: Iterable[int], seconds: float) -> None:
-        """Note the duration of a reply, even if it is too stale to count."""
+        """Note the duration of a reply, even if it is too late to count."""
         if self._factor is None:
             return
         self._reply_seconds.update(dict.fromkeys(devices, seconds))
@@ -196,7 +196,7 @@ class Stragglers:
     """The three policies of this module, for one run."""
 
     def __init__(self, settings: Devices) -> None:
-        self.grace = GracePeriod(settings.grace_factor)
+        self.grace = GracePeriod(settings.grace)
         self.excuses = Excuses(settings)
         self.delays = DelayAccount(settings.wait_budget)
 

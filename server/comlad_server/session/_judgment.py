@@ -241,7 +241,7 @@ def _describe_too_many_skips(run: RunFacts) -> str | None:
     if run.skipped.rounds == run.rounds:
         return f"every round was skipped, so the model is untrained: {cause}"
 
-    skipped = run.skipped.after_warm_up
+    skipped = run.skipped.rounds
     limit = run.devices.max_skipped
     if skipped <= limit * run.rounds:
         return None

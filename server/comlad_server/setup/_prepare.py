@@ -304,7 +304,7 @@ def _check_blockwise(experiment: Experiment) -> None:
     aggregation = experiment.aggregator
     devices = experiment.devices
     *counts_before, counts = aggregation.input_counts(
-        devices.aggregated, devices.tolerated_per_round
+        devices.participants, devices.tolerated_per_round
     )
     for component, (n, f) in zip(aggregation.before, counts_before, strict=True):
         if not PREAGGREGATORS.is_builtin(component):

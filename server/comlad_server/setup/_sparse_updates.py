@@ -62,7 +62,7 @@ def _discarding_warning(experiment: Experiment, width: int) -> Notice | None:
     if overlap >= _MAX_SPARSE_OVERLAP:
         return None
 
-    n = experiment.devices.aggregated
+    n = experiment.devices.participants
     f = experiment.devices.tolerated_per_round
     discarded_share = partial(_discarded_share, n=n, f=f, overlap=overlap)
     share = discarded_share(aggregation)

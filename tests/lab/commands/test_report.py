@@ -220,29 +220,6 @@ def test_refuses_other_directories(name: str, text: str | None, run: Path) -> No
         write_report(run)
 
 
-def test_names_the_stragglers_of_an_asynchronous_run(tmp_path: Path, report: Report) -> None:
-    tables = {
-        "name": "stragglers",
-        "rounds": 10,
-        "devices": {"count": 4, "max_staleness": 9},
-        "problem": {"kind": "quadratic"},
-        "step": {"learning_rate": 0.1},
-        "network": {"compute_s": [1, 1, 1, 4.2]},
-    }
-    file = write_experiment_file(tmp_path, tables)
-    out = tmp_path / "out"
-    comlad(["run", str(file), "--engine", "inprocess", "--out", str(out), "--json"])
-
-    printed = report(out)
-
-    text = (out / "report.txt").read_text()
-    slow = printed["staleness"]["3"]
-    assert 0 < printed["by_device"][3]["counted"] == slow["counted"] < 1
-    assert f"device 3 counted in {slow['counted']:.0%} of the rounds" in text
-    assert "the others were on time in every round" in text
-    assert "weight  counted  staleness" in text
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("per_process", [1, 5])
 def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path: Path) -> None:

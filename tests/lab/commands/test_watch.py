@@ -5,12 +5,12 @@ import pytest
 from msgspec import structs
 from rich.console import Console
 from support.expected_errors import raises
-from support.run_events import CLAIMED, STALE_ROUNDS, ready, round_event, tracker_after
+from support.run_events import CLAIMED, ready, round_event, tracker_after
 from support.viewing import watch
 
 from comlad.errors import Notice
 from comlad_lab.commands.watch import line_printer, status_line, status_table
-from comlad_server.records import RunStatus, device_table
+from comlad_server.records import RunStatus
 
 
 def status_after(devices: int, *events: dict[str, Any]) -> RunStatus:
@@ -90,24 +90,6 @@ def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
 def test_refuses_a_connection_to_another_machine_without_tls() -> None:
     with raises("missing", "--keys"):
         watch("10.0.0.1:5757")
-
-
-def test_shows_staleness_only_in_asynchronous_runs() -> None:
-    status = status_after(3, *(round_event(t, 3, **keys) for t, keys in enumerate(STALE_ROUNDS)))
-    synchronous = status_after(3, round_event(0, 3))
-
-    # In STALE_ROUNDS, device 1 counts in 2 of 3 rounds, with a staleness of 1 and then 2.
-    assert status_line(status).endswith(
-        "stale: device 1 by 2 (counted 67%); no cached update: device 2 (counted 0%)"
-    )
-    assert [line.split() for line in device_table(status, ["staleness", "mean_staleness"])[2:]] == [
-        ["0", "100%", "0", "0.0"],
-        ["1", "67%", "2", "1.5"],
-        ["2", "0%"],
-    ]
-    assert RunStatus.from_json(status.to_json()) == status
-    assert device_table(synchronous, ["staleness"]) == device_table(synchronous, [])
-    assert synchronous.to_json()["devices"][0]["counted"] is None
 
 
 def test_keeps_room_for_the_devices_if_there_are_long_warnings() -> None:

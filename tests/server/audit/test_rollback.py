@@ -196,8 +196,8 @@ def test_resets_the_states_of_devices_that_are_not_drawn() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("estimator", ["plain", "ef21"])
-def test_drops_the_cache_and_the_replies_in_transit(estimator: str) -> None:
-    settings = "devices.max_staleness=6", "devices.count=7", f"estimator.kind={estimator}"
+def test_removes_wrong_updates_while_stragglers_miss_rounds(estimator: str) -> None:
+    settings = "devices.grace=1.5", "devices.count=7", f"estimator.kind={estimator}"
     prepared = experiment([6, 7, 8, 9, 10, 11], *settings)
     simulation = Simulation(prepared, arrivals=Timetable([1.0, 2.5, 4.5, 1.0, 1.0, 1.0, 1.0]))
 
@@ -205,8 +205,7 @@ def test_drops_the_cache_and_the_replies_in_transit(estimator: str) -> None:
 
     (rollback,) = rollbacks(simulation)
     assert (rollback.restored or 0) >= 6
-    later = [record.participation for record in records[rollback.round + 1 :]]
-    assert min(sent for each in later for sent in each.arrived.values()) > rollback.round
+    assert any(record.participation.too_late for record in records[rollback.round + 1 :])
     assert not is_marked(simulation)
     replay = Simulation(prepared, participation=[record.participation for record in records])
     assert outcome(replay) == outcome(simulation)

@@ -21,7 +21,6 @@ from comlad_server.dashboard._coding import describe_round
 from comlad_server.dashboard._contents import RunContents
 from comlad_server.monitoring._tracker import StatusTracker
 from comlad_server.records import RoundRecord, RunReader, Summary
-from comlad_server.setup import PreparedRun
 
 Computed = dict[tuple[int, int], list[int]]  # the ascending subsets, by round and device
 
@@ -172,33 +171,6 @@ def test_names_a_round_that_was_rolled_back(tmp_path: Path) -> None:
 
     assert not before["rolled_back"]
     assert RunContents(tmp_path).view()["coding"]["rolled_back"]
-
-
-def asynchronous(*settings: str) -> PreparedRun:
-    network = {"compute_s": [1.0, 0.1, 30.0, 0.3, 3.0, 0.5]}
-    settings = ("rounds=12", "devices.max_staleness=6", "devices.quorum=3", *settings)
-    return small(*settings, network=network, **HONEST)
-
-
-def test_gives_no_new_task_to_a_busy_device(computed: Computed, tmp_path: Path) -> None:
-    run_simulated(asynchronous(), tmp_path)
-
-    assert check_rounds(tmp_path, computed) == {"accepted", "busy", "computing", "missing"}
-    for panel in drawn_rounds(tmp_path):
-        for row in panel["devices"]:
-            if row["outcome"] in ("busy", "missing"):  # the missing device still has an old task
-                assert not row["spans"]
-            assert row["outcome"] != "accepted" or row["staleness"] == 0
-
-
-def test_hides_secret_tasks_while_devices_may_work_on_them(tmp_path: Path) -> None:
-    run_simulated(asynchronous("downlink.permutation=own"), tmp_path)
-    finished = RunContents(tmp_path).view()
-
-    (tmp_path / "summary.json").unlink()
-
-    assert finished["coding"] is not None
-    assert RunContents(tmp_path).view()["coding"] is None
 
 
 def test_follows_a_resumed_run(computed: Computed, tmp_path: Path) -> None:

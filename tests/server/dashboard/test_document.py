@@ -13,7 +13,6 @@ from support.browser import Browser, needs_chromium, open_browser
 from support.cluster import wait_until
 from support.loopback import loopback_server
 from support.parity import run_simulated
-from support.run_events import STALE_ROUNDS
 from support.run_files import RunFiles
 from support.samples import small
 
@@ -339,22 +338,6 @@ def test_turns_to_the_next_run_of_a_study(run: RunFiles, browser: Browser) -> No
 
         browser.wait("figures[0].tables.length === 2")  # the curves of the first one stay
         assert before == ["small"]
-
-
-@pytest.mark.long
-def test_shows_the_staleness_of_an_asynchronous_run(tmp_path: Path, browser: Browser) -> None:
-    run = RunFiles(tmp_path)
-    for keys in STALE_ROUNDS:
-        run.add(keys)
-
-    browser.open(write_dashboard(run.directory).as_uri())
-
-    # In STALE_ROUNDS, device 1 counts in 2 of 3 rounds, with a staleness of 1 and then 2.
-    assert cells(browser, "Share counted", "Staleness", "Mean staleness") == [
-        ["100%", "0", "0.0"],
-        ["66.7%", "2", "1.5"],
-        ["0%", "–", "–"],
-    ]
 
 
 # For each device id, the columns whose center lies inside one of the row's marks.

@@ -6,7 +6,7 @@ from urllib.request import urlopen
 
 import pytest
 from support.expected_errors import raises
-from support.run_events import CLAIMED, STALE_ROUNDS, experiment_of, round_event, scraped
+from support.run_events import CLAIMED, experiment_of, round_event, scraped
 
 from comlad_server.monitoring._http import MAX_CONNECTIONS, BoundedServer
 from comlad_server.monitoring._prometheus import serve_metrics
@@ -146,14 +146,3 @@ def test_are_beside_a_health_check() -> None:
         with pytest.raises(HTTPError, match="503") as caught:
             urlopen(f"http://{at}/health")
         caught.value.close()
-
-
-def test_have_the_staleness_of_an_asynchronous_run() -> None:
-    tracker = StatusTracker(experiment_of(3))
-    for round, keys in enumerate(STALE_ROUNDS):
-        tracker.observe(round_event(round, 3, **keys))
-
-    samples = samples_of(tracker)
-
-    assert [samples["comlad_counted_total", device] for device in "012"] == [3, 2, 0]
-    assert [samples.get(("comlad_staleness_rounds", device)) for device in "012"] == [0, 2, None]

@@ -101,12 +101,11 @@ class TestNorms:
         assert concerns([measured()] * 50 + broken) == {4: "large"}
         assert concerns([measured()] + broken + [measured()] * 6) == {}
 
-    def test_remember_a_huge_first_update_unless_it_was_stale(self) -> None:
+    def test_remember_a_huge_first_update(self) -> None:
         first = measured([1, 1, 1, 1, 50])
         later = [measured()] * 20
 
         assert concerns([first, *later]) == {4: "large"}
-        assert concerns([first | {"staleness": {"4": 3}}, *later]) == {}
 
     def test_allow_for_the_number_of_samples(self) -> None:
         line = measured([0.01, 1, 1, 1, 30])

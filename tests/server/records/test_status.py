@@ -84,7 +84,7 @@ def test_keeps_the_keys_of_a_device_even_if_they_are_empty() -> None:
     assert device.keys() >= {
         *("device", "site", "accepted", "missing", "rejected", "stray", "bytes", "last_round"),
         *("reason", "claimed", "distance", "seconds", "utilization", "mismatched_build", "caught"),
-        *("counted_rounds", "counted", "staleness", "mean_staleness", "connected", "late", "peer"),
+        *("connected", "late", "peer"),
     }
     assert "sums" not in device
 

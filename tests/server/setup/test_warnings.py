@@ -81,13 +81,6 @@ def test_says_how_often_too_many_byzantine_devices_take_part() -> None:
     assert " 33 " in warning.text
 
 
-def test_judges_an_attack_on_all_cached_updates() -> None:
-    devices = {"count": 20, "per_round": 5, "max_staleness": 2, "byzantine": 4}
-    experiment = read_experiment(tables(devices=devices, attack={"kind": "alie"}))
-
-    assert "attack-ineffective" not in codes(experiment_warnings(experiment))
-
-
 @pytest.mark.parametrize("split", [None, "iid", "label", "dirichlet", "similarity"])
 @pytest.mark.parametrize(("key", "needed"), [("alpha", "dirichlet"), ("similarity", "similarity")])
 def test_says_which_split_a_key_needs(key: str, needed: str, split: str | None) -> None:
@@ -158,7 +151,6 @@ def test_warns_if_silent_attackers_can_stall_a_run_with_more_than_3f_devices(
         ("mean", {"count": 2, "always_await": [0, 1]}, {"always_await": [0]}),
         ("median", {"count": 3, "tolerate": 1}, {"count": 4}),
         ("median", {"count": 3, "tolerate": 1}, {"missing": "fault"}),
-        ("median", {"count": 3, "tolerate": 1}, {"max_staleness": 5}),
         ("bulyan", {"count": 7, "tolerate": 1}, {"count": 8}),
     ],
 )

@@ -226,7 +226,7 @@ class SimulatedClock(ArrivalSource):
         deliveries = dict(self._timeline.exchanges)
         awaited = set(coordinator.awaited & cohort.sent)
         is_before_end = self.now < coordinator.fixed_end
-        is_grace_known = devices.grace_factor is None or coordinator.grace_is_known
+        is_grace_known = devices.grace is None or coordinator.grace_is_known
 
         arrivals: dict[Process, float] = {}
         while True:

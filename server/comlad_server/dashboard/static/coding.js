@@ -9,8 +9,6 @@ const OUTCOMES = {
   missing: 'It has not replied.',
   rejected: 'Its reply was rejected.',
   excluded: 'It is excluded from the run.',
-  computing: 'It is still computing.',
-  busy: 'It was busy with an earlier round.',
   'not sampled': 'It was not sampled.',
   retired: 'It is retired.',
 };
@@ -94,7 +92,6 @@ function describeIncidents({ devices, skipped, rolled_back: isRolledBack, decode
     suspects.length && `The decoder found ${plural(suspects.length, 'wrong update')}.`,
     skipped && `This round was skipped: ${skipped}.`,
     isRolledBack && 'A rollback has removed this round from the model.',
-    devices.some(({ staleness }) => staleness) && '* The influence is that of an update from an earlier round.',
   ].filter(Boolean).join(' ');
 }
 
@@ -102,12 +99,11 @@ function describeDevice(device, permutation) {
   const subsets = subsetsOf(device, permutation);
   const listed = ascending(subsets).slice(0, 30).join(', ');
   const rest = subsets.length > 30 ? ` and ${count(subsets.length - 30)} more` : '';
-  const age = device.staleness ? `, with an update that is ${plural(device.staleness, 'round')} old` : '';
   return [
     subsets.length && `Task ${device.task}: subset${subsets.length > 1 ? 's' : ''} ${listed}${rest}.`,
     OUTCOMES[device.outcome],
     `It sent ${unbroken(device.sent)} and received ${unbroken(device.received)}.`,
-    hasValue(device.influence) && `Its influence was ${influenceText(device)}${age}.`,
+    hasValue(device.influence) && `Its influence was ${influenceText(device)}.`,
   ].filter(Boolean).join(' ');
 }
 
@@ -235,7 +231,7 @@ function drawRow(device, places, layout, largest, isMarked) {
       : label(x, y, device.outcome, `outcome ${isLeftFree ? '' : 'end'}`));
   }
   if (influenceWidth) {
-    const text = `${influenceText(device)}${device.staleness ? '*' : ''}`;
+    const text = influenceText(device);
     const barWidth = layout.isNarrow ? influenceWidth : influenceWidth - 54;
     group.append(
       bar(influenceX, barWidth, influenceShare, layout.isNarrow ? 'influence behind' : 'influence'),

@@ -24,7 +24,7 @@ class SampleWeights(Feature):
         devices = self.experiment.devices
         f = devices.tolerated_per_round
         has_default_cap = self.experiment.weighting({}).has_default_cap
-        if not has_default_cap or not f or devices.aggregated == devices.member_count:
+        if not has_default_cap or not f or devices.participants == devices.member_count:
             return []
         shares = min(3 * f + 1, devices.participants)
         return [

@@ -40,7 +40,6 @@ CASES = {
     "poisoned-data": [*OPTIMIZER, *FEATURES["label-flip"]],
     "omniscient": [*OPTIMIZER, *FEATURES["omniscient"]],
     "omniscient-and-late": [*OPTIMIZER, *FEATURES["omniscient"], "devices.deadline_s=0.5"],
-    "caching": [*OPTIMIZER, *FEATURES["omniscient"], "devices.max_staleness=30"],
 }
 
 

@@ -196,30 +196,18 @@ def test_waits_while_all_devices_are_absent() -> None:
     assert times(found) == [1, 1002.5, 1003.5, 1004.5]
 
 
-def test_a_straggler_counts_in_the_round_in_which_it_arrives() -> None:
-    found = run("network.compute_s=[1, 1, 1, 1, 3]", "devices.max_staleness=5")
+def test_the_reply_of_a_straggler_to_a_closed_round_does_not_count() -> None:
+    found = run("network.compute_s=[1, 1, 1, 1, 3]", "devices.grace=1.5")
 
-    # Only rounds 0 and 3 are sent to the straggler. They wait for 1.5 times the median reply
-    # time of 1 s. Its first reply arrives at 3 s, during round 2.
-    assert times(found) == [1.5, 2.5, 3.5, 5]
-    assert [record.participation.arrived.get(4) for record in found] == [None, None, 0, None]
-
-
-# The last moment to reply is the end of the grace period: 1.5 times the median reply time of 1 s.
-@pytest.mark.parametrize(
-    ("attackers", "expected"), [("first", 1.0), ("honest", 1.2), ("last", 1.5)]
-)
-def test_attackers_choose_when_to_reply(attackers: str, expected: float) -> None:
-    network = f'network={{compute_s=[1, 1, 1, 1, 1.2], attackers="{attackers}"}}'
-
-    found = run(*ATTACKED, network, "devices.max_staleness=5")
-
-    assert np.diff([0, *times(found)]) == pytest.approx([expected] * 4)
-    assert all(4 in record.participation.arrived for record in found)
+    # Round 0 waits for 1.5 times the median reply time of 1 s. Round 1 does not wait for the busy
+    # straggler. Its reply arrives at 3 s, during round 2, which it is then sent and also misses.
+    assert times(found) == [1.5, 2.5, 4, 5]
+    assert [record.participation.too_late for record in found] == [{}, {}, {4: 0}, {}]
+    assert all(record.participation.missing == {4} for record in found)
 
 
 @pytest.mark.parametrize(("deadline", "expected"), [([], 1.0), (["devices.deadline_s=3"], 3.0)])
-def test_late_attackers_count_in_synchronous_rounds(deadline: list[str], expected: float) -> None:
+def test_late_attackers_count_without_a_grace_period(deadline: list[str], expected: float) -> None:
     first, *_ = run(*ATTACKED, 'network={compute_s=1, attackers="last"}', *deadline)
 
     assert first.simulated_seconds == expected
@@ -233,11 +221,11 @@ def test_late_attackers_count_in_synchronous_rounds(deadline: list[str], expecte
     [
         ["devices.deadline_s=2.5"],
         ["devices.grace=1"],
-        ["devices.max_staleness=3", 'estimator={kind="momentum"}', "downlink.bits=4"],
-        ["devices.max_staleness=9", "devices.per_round=4"],
+        ["devices.grace=1.5", 'estimator={kind="momentum"}', "downlink.bits=4"],
+        ["devices.grace=1", "devices.per_round=6"],
         ["devices.per_round=6", "devices.deadline_s=3"],
-        ["devices.max_staleness=9", "devices.per_round=4", "downlink.bits=2"],
-        ["devices.max_staleness=3", "downlink.delta=true", SPARSE],
+        ["devices.grace=1", "devices.per_round=6", "downlink.bits=2"],
+        ["devices.grace=1.5", "downlink.delta=true", SPARSE],
     ],
 )
 def test_replay_and_snapshots_reproduce_a_run(policy: list[str], attackers: str) -> None:
@@ -259,7 +247,7 @@ def test_replay_and_snapshots_reproduce_a_run(policy: list[str], attackers: str)
     records(replayed)
 
     expected = model_sha256(simulation.session.state.model)
-    assert any(each.participation.missing or each.participation.pending for each in found)
+    assert any(each.participation.missing for each in found)
     assert model_sha256(replayed.session.state.model) == expected
     for snapshot in snapshots[:2]:
         stored = type(snapshot)(
@@ -306,8 +294,6 @@ def test_counts_the_message_bytes_of_a_reply_that_arrives_too_late() -> None:
 @pytest.mark.parametrize(
     ("setting", "key"),
     [
-        ("max_staleness=2", "grace"),
-        ("max_staleness=50", "grace"),
         ("grace=1.5", "grace"),
         ("deadline_s=2", "deadline_s"),
     ],
@@ -317,7 +303,7 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
         slow = "network.compute_s=[1, 1, 1, 1, 50]", 'coding.tasks="fixed"', f"devices.{setting}"
         records(simulation := Simulation(experiment(*slow, *more)))
         found = notices_in(session_summary(simulation.session))
-        return [each for each in found if each.code.startswith(("replies-", "updates-"))]
+        return [each for each in found if each.code.startswith("replies-")]
 
     (warning,) = warnings()
 
@@ -343,3 +329,17 @@ def test_ends_a_run_whose_devices_are_never_present_together() -> None:
 
     with pytest.raises(RoundError, match="too few devices are ever present for long enough"):
         run("devices={count=2, per_round=2, quorum=2}", *groups)
+
+
+def test_warns_about_a_straggler_whose_replies_arrive_after_the_grace_period() -> None:
+    def straggler_warnings(grace: float) -> list[Notice]:
+        slow = "network.compute_s=[1, 1, 1, 1, 3]", 'coding.tasks="fixed"'
+        simulation = Simulation(experiment(*slow, f"devices.grace={grace}"))
+        records(simulation)
+        found = notices_in(session_summary(simulation.session))
+        return [each for each in found if each.code.startswith("replies-")]
+
+    (warning,) = straggler_warnings(grace=1.5)
+
+    assert (warning.code, warning.devices) == ("replies-after-grace", (4,))
+    assert not straggler_warnings(grace=4)  # the straggler needs three times the median
