@@ -1,7 +1,7 @@
 """Compare the simulated clock with real processes on emulated links without loss. Requires Linux.
 
 `links` compares the run times of three methods on slow links. Each of four devices needs 0.1 s for
-a gradient; in the asynchronous run, one needs 1 s. The times may differ by 30%.
+a gradient; in the run with a straggler, one needs 1 s. The times may differ by 30%.
 
 `deadlines` runs random schedules with deadlines on fast links. Both engines must close the same
 rounds with the same devices, and their times may differ by 20%.
@@ -30,7 +30,7 @@ _SLOW = {"slow": {"devices": 0, "compute_s": 1}}
 _METHODS: dict[str, dict[str, Any]] = {
     "dense": {},
     "Com-LAD, load 2, 4-bit downlink": {"coding.load": 2, "downlink.bits": 4, "compressor": _KEEP},
-    "cached updates, one straggler": {"devices.max_staleness": 20, "network.groups": _SLOW},
+    "grace period, one straggler": {"devices.grace": 1.5, "network.groups": _SLOW},
 }
 _MAX_LINK_ERROR = 0.3
 _MAX_DEADLINE_ERROR = 0.2

@@ -136,9 +136,7 @@ def test_replays_a_run_whose_server_stopped_between_two_state_recoveries(
 
 
 @pytest.mark.long
-def test_audits_ban_an_attacker_while_a_straggler_misses_rounds(
-    tmp_path: Path, delays: Delays
-) -> None:
+def test_audits_ban_an_attacker_despite_a_straggler(tmp_path: Path, delays: Delays) -> None:
     prepared = experiment(*ENDLESS, *FEATURES["ef21"], "audit={per_round=0.5, keep_replies=true}")
     with loopback_server(prepared, tmp_path) as server:
         delays.slow_down(server, {0: 3})

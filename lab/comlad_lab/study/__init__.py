@@ -21,9 +21,8 @@ from comlad_lab.study._command import (
 from comlad_lab.study._file import Study, find_study, read_study, study_file
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import Best, TableOptions
-from comlad_lab.study._run_result import CurvePoint, RunResult
+from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
-from comlad_lab.study._simulator import Simulator
 
 # Importing a report imports matplotlib, which would delay the start of every worker process.
 if TYPE_CHECKING:
@@ -44,12 +43,10 @@ __all__ = [
     "Changes",
     "Claim",
     "Comparison",
-    "CurvePoint",
     "Report",
     "RunOptions",
     "RunResult",
     "Runner",
-    "Simulator",
     "Study",
     "StudyResults",
     "TableOptions",

@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from hashlib import file_digest, sha256
-from inspect import getfile
 from os.path import isfile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -349,7 +348,6 @@ def result_key(
     data: str | None = None,
     *,
     digest_of: Callable[[Path], str] = sha256_of,
-    simulator: object = None,
     report: bool = False,
     on_federation: bool = False,
 ) -> str:
@@ -360,7 +358,6 @@ def result_key(
         engine: "inprocess" or "processes".
         data: The source of the devices' local data, if the study sets one.
         digest_of: Hashes a file; a caching version saves time when runs share their data.
-        simulator: The variant's custom `Simulator`, if any.
         report: Whether honest devices report metrics on held-out local data.
         on_federation: Whether a real federation computes the run. The key cannot cover the scripts
             and the data of its devices.
@@ -389,10 +386,6 @@ def result_key(
         content["on_sites"] = True
     elif experiment.devices.command is not None:
         content["scripts"] = [digest_of(path) for path in _script_files(experiment.devices)]
-    if simulator is not None:
-        sources = source_digests(Path(getfile(type(simulator))))
-        content["simulator"] = repr(simulator)
-        content["simulator_files"] = {name: digest.hex() for name, digest in sources.items()}
     if report:
         content["report"] = True
     if data is not None:

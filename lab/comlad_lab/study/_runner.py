@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
-from comlad.experiment import Experiment, ExternalAttack, describe_default_defense
+from comlad.experiment import Experiment, ExternalAttack, describe_default_defense, read_experiment
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
@@ -34,7 +34,6 @@ from comlad_lab.study._file import (
 )
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
-from comlad_lab.study._simulator import read_variant
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
 
@@ -160,8 +159,8 @@ class Runner:
         """Check the experiment of one run, add its warnings to `_warnings`, and return its job."""
         study = self._study
         tables, data = study.run_of(variant, seed)
-        experiment, simulator = read_variant(tables, study.directory, study.engine)
-        if study.federation is None and simulator is None:
+        experiment = read_experiment(tables, study.directory)
+        if study.federation is None:
             _check_local_devices(experiment, study.engine, data)
         if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
             self._has_server_data = True
@@ -171,7 +170,6 @@ class Runner:
             study.engine,
             data,
             digest_of=self._cached_digest,
-            simulator=simulator,
             report=study.report,
             on_federation=study.federation is not None,
         )
@@ -183,8 +181,6 @@ class Runner:
         warnings = list(experiment_warnings(experiment))
         if defense := describe_default_defense(experiment):
             warnings.append(Notice("default-defense", defense))
-        if simulator is not None:
-            warnings += [Notice("simulator-caveat", text) for text in simulator.warnings()]
         if study.engine == "inprocess":
             warnings += experiment.simulation_warnings()
         if study.federation is not None:

@@ -23,14 +23,13 @@ from numpy.random import Generator
 from comlad.algorithms.attacks import Shift, default_attack_kinds
 from comlad.config import invalid_value_error, require
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment
+from comlad.experiment import Experiment, read_experiment
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, Variant
 from comlad_lab.study._grid import StudyResults, Trial
 from comlad_lab.study._options import Search, TableOptions
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
-from comlad_lab.study._simulator import read_variant
 
 _AttackTable = Mapping[str, Any]  # the [attack] table of an experiment file
 
@@ -283,10 +282,7 @@ class _MethodSearch:
             yield trial
 
     def _read_experiment(self, attack: _AttackTable) -> Experiment:
-        experiment, _ = read_variant(
-            self.experiment_tables(attack), self._study.directory, self._study.engine
-        )
-        return experiment
+        return read_experiment(self.experiment_tables(attack), self._study.directory)
 
 
 def _without_attack(labels: Mapping[str, str]) -> dict[str, str]:

@@ -33,7 +33,7 @@ from comlad.errors import (
     describe_exception,
     log_notice,
 )
-from comlad.experiment import Experiment
+from comlad.experiment import Experiment, read_experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.threads import usable_cores
 from comlad.system.watchdog import watchdog
@@ -45,8 +45,7 @@ from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
-from comlad_lab.study._simulator import Simulator, read_variant
-from comlad_server.records import EngineFacts, RecorderFacts, to_json_values
+from comlad_server.records import EngineFacts, RecorderFacts
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 from comlad_server.storage.result_files import versions
 
@@ -119,12 +118,11 @@ def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
 
 
 def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
-    experiment, simulator = read_variant(job.tables, job.directory, job.engine)
+    experiment = read_experiment(job.tables, job.directory)
     key = result_key(
         experiment,
         job.engine,
         job.data,
-        simulator=simulator,
         report=job.report,
         on_federation=job.federation is not None,
     )
@@ -137,7 +135,7 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     if job.engine == "processes":
         result = _run_networked(prepared, job, fork_server)
     else:
-        result = _run_in_process(prepared, simulator)
+        result = _run_in_process(prepared)
 
     logged_by_runner = experiment_warnings(prepared.experiment)
     warnings = [notice.text for notice in prepared.warnings if notice not in logged_by_runner]
@@ -170,7 +168,7 @@ def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]
     return sent_bits / dimension, bound_bits / dimension
 
 
-def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunResult:
+def _run_in_process(prepared: PreparedRun) -> RunResult:
     # If the worker is terminated, it must stop its scripts first, so turn SIGTERM into an
     # exception.
     signal_handling = interrupt_on_signals() if prepared.experiment.uses_scripts else nullcontext()
@@ -181,11 +179,7 @@ def _run_in_process(prepared: PreparedRun, simulator: Simulator | None) -> RunRe
         running_scripts(prepared, strict=True),
         closing_attack(prepared.experiment.attack),
     ):
-        if simulator is None:
-            return _simulate(prepared)
-        result = simulator(prepared)
-        library_versions = to_json_values(versions())
-        return replace(result, versions=library_versions)
+        return _simulate(prepared)
 
 
 def _simulate(prepared: PreparedRun) -> RunResult:

@@ -9,9 +9,6 @@ comlad study --out "$here" \
   "$here/stragglers-iid.toml" \
   "$here/stragglers-classes.toml" \
   "$here/stragglers-single.toml" \
-  "$here/stragglers-attacks.toml" \
-  "$here/stragglers-rates.toml" \
-  "$here/stragglers-sampling.toml" \
   "$here/stragglers-fashion-iid.toml" \
   "$here/stragglers-fashion-classes.toml" \
   "$here/stragglers-fashion-single.toml"

@@ -31,6 +31,7 @@ def read(assignments: str) -> Experiment:
         ("devices.staleness=3", "devices.staleness", "devices.grace"),
         ("preset=fedbuff", "preset.kind", "devices.grace"),
         ("aggregator.kind=FedBuff", "aggregator.kind", "devices.grace"),
+        ("simulator.kind=fedbuff.py:FedBuff", "simulator", "devices.grace"),
         ("devices.byzantine=1 attack.kind=oldest", "attack.kind", '"mimic"'),
         ("privacy.epsilon=2", "privacy", "Opacus"),
         ("privacy={}", "privacy", "Opacus"),

@@ -29,19 +29,14 @@ def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixt
     assert "`comlad study rules.toml --set rounds=2 --seeds 1`:" in (out / "rules.md").read_text()
 
 
-FEDBUFF_FILE = Path(__file__).parents[3] / "lab/studies/stragglers/fedbuff.py"
-FEDBUFF = f"simulator = {{ kind = '{FEDBUFF_FILE}:FedBuff', buffer = 3 }}\nnetwork = {{}}"
-
-
 @pytest.mark.long
 @pytest.mark.usefixtures("one_process")
-@pytest.mark.parametrize("tables", ["", FEDBUFF], ids=["built-in", "simulator"])
 def test_reports_the_versions_that_computed_the_runs(
-    tables: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Report, "figures", {})
     out = tmp_path / "out"
-    command = ["study", str(written(tmp_path, tables)), "--out", str(out), "--jobs", "1"]
+    command = ["study", str(written(tmp_path, "")), "--out", str(out), "--jobs", "1"]
 
     for build, seeds in (("first", "1"), ("second", "2"), ("reporter", "2")):
         monkeypatch.setattr("comlad_server.storage.result_files.describe_build", build.lower)

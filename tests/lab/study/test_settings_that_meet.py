@@ -16,7 +16,6 @@ from comlad_lab.cli import main
 from comlad_lab.study import RunOptions, RunResult, Study, StudyResults, _search, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._options import TableOptions
-from comlad_lab.study._simulator import read_variant
 
 EXPERIMENT: dict[str, Any] = {
     "rounds": 2,
@@ -83,19 +82,6 @@ def test_a_command_replaces_an_attack_but_not_the_devices() -> None:
 def test_refuses_an_axis_that_a_result_column_would_overwrite(axis: str) -> None:
     with pytest.raises(ConfigError, match=f"rename .axis.{axis}"):
         read_study({"experiment": EXPERIMENT, "axis": {axis: {"a": {}}}})
-
-
-def test_fedbuff_refuses_early_stopping() -> None:
-    directory = Path(__file__).parents[3] / "lab/studies/stragglers"
-    fedbuff = {"kind": "fedbuff.py:FedBuff"}
-    changes = {
-        "simulator": fedbuff,
-        "network": {},
-        "evaluation": {"minimize": "loss", "patience": 3},
-    }
-
-    with raises("conflict", "simulator"):
-        read_variant(EXPERIMENT | changes, directory, "inprocess")
 
 
 @pytest.mark.parametrize("option", ["--dry-run", "--seeds=2", "--set=rounds=3"])

@@ -1,6 +1,7 @@
 """The dispatcher: it sends and continues rounds, and reports progress to the coordinator."""
 
 import math
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -62,8 +63,10 @@ class Server:
         return opened
 
     def next_round(self) -> None:
-        self.dispatcher.handle(events.Retracted(range(5)))  # there are no vectors
-        self._session.close_round(self.opened)
+        # These replies have no vectors, so only the coordinator can close their round.
+        self.coordinator.close()
+        state = self._session.state
+        self._session.state = replace(state, round=state.round + 1)
         self.dispatcher.close()
         self.opened = self._open()
 

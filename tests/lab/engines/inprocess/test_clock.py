@@ -206,6 +206,19 @@ def test_the_reply_of_a_straggler_to_a_closed_round_does_not_count() -> None:
     assert all(record.participation.missing == {4} for record in found)
 
 
+# The last moment to reply is the end of the grace period: 1.5 times the median reply time of 1 s.
+@pytest.mark.parametrize(
+    ("attackers", "expected"), [("first", 1.0), ("honest", 1.2), ("last", 1.5)]
+)
+def test_attackers_choose_when_to_reply(attackers: str, expected: float) -> None:
+    network = f'network={{compute_s=[1, 1, 1, 1, 1.2], attackers="{attackers}"}}'
+
+    found = run(*ATTACKED, network, "devices.grace=1.5")
+
+    assert np.diff([0, *times(found)]) == pytest.approx([expected] * 4)
+    assert not any(record.participation.missing for record in found)
+
+
 @pytest.mark.parametrize(("deadline", "expected"), [([], 1.0), (["devices.deadline_s=3"], 3.0)])
 def test_late_attackers_count_without_a_grace_period(deadline: list[str], expected: float) -> None:
     first, *_ = run(*ATTACKED, 'network={compute_s=1, attackers="last"}', *deadline)
@@ -303,7 +316,7 @@ def test_warns_about_a_straggler_that_never_replies(setting: str, key: str) -> N
         slow = "network.compute_s=[1, 1, 1, 1, 50]", 'coding.tasks="fixed"', f"devices.{setting}"
         records(simulation := Simulation(experiment(*slow, *more)))
         found = notices_in(session_summary(simulation.session))
-        return [each for each in found if each.code.startswith("replies-")]
+        return [each for each in found if each.code.startswith(("replies-", "updates-"))]
 
     (warning,) = warnings()
 
@@ -337,9 +350,9 @@ def test_warns_about_a_straggler_whose_replies_arrive_after_the_grace_period() -
         simulation = Simulation(experiment(*slow, f"devices.grace={grace}"))
         records(simulation)
         found = notices_in(session_summary(simulation.session))
-        return [each for each in found if each.code.startswith("replies-")]
+        return [each for each in found if each.code.startswith(("replies-", "updates-"))]
 
     (warning,) = straggler_warnings(grace=1.5)
 
-    assert (warning.code, warning.devices) == ("replies-after-grace", (4,))
+    assert (warning.code, warning.devices) == ("updates-mostly-stale", (4,))
     assert not straggler_warnings(grace=4)  # the straggler needs three times the median

@@ -13,7 +13,6 @@ from comlad.experiment import describe_default_defense, read_experiment
 from comlad_lab.study import RunResult, Study, StudyResults, read_study
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
-from comlad_lab.study._simulator import read_variant
 from comlad_lab.study._tuning import Choices
 
 ROOT = Path(__file__).parents[4]
@@ -72,7 +71,7 @@ def test_every_variant_is_an_experiment_that_chooses_its_defense(name: str) -> N
     study = read_study(STUDIES[name])
 
     for variant in study.variants():
-        experiment, _ = read_variant(variant.tables, study.directory, study.engine)
+        experiment = read_experiment(variant.tables, study.directory)
         assert describe_default_defense(experiment) is None, variant
 
 
