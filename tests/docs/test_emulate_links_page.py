@@ -12,7 +12,7 @@ from comlad_lab.cli import main
 PAGE = (Path(__file__).parents[2] / "docs/guides/emulate-links.md").read_text("utf-8")
 
 
-def test_the_asynchronous_run_takes_a_tenth_of_the_simulated_time(
+def test_a_grace_period_takes_a_tenth_of_the_simulated_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -21,7 +21,7 @@ def test_the_asynchronous_run_takes_a_tenth_of_the_simulated_time(
     for line in code_blocks(PAGE, "sh")[1].splitlines():
         main(shlex.split(line)[1:])
 
-    waiting, caching = (summary_in(Path("out", name)) for name in ("waiting", "caching"))
+    waiting, with_grace = (summary_in(Path("out", name)) for name in ("waiting", "grace"))
     assert waiting["simulated_seconds"] == pytest.approx(130, rel=0.05)
-    assert caching["simulated_seconds"] == pytest.approx(13, rel=0.05)
+    assert with_grace["simulated_seconds"] == pytest.approx(13, rel=0.05)
     assert f"{waiting['simulated_seconds']:.2f} s, simulated" in capsys.readouterr().out

@@ -14,7 +14,7 @@ PAGE = (Path(__file__).parents[2] / "docs/guides/slow-links.md").read_text("utf-
 
 @pytest.mark.long
 @pytest.mark.integration
-def test_the_asynchronous_run_learns_and_is_replayed_exactly(
+def test_the_run_with_a_grace_period_learns_and_is_replayed_exactly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

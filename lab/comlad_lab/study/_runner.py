@@ -431,7 +431,7 @@ def _overridden_keys(
 def _can_apply(overrides: Tables, variant: Variant, study: Study) -> bool:
     """Return True if the variant would be valid with these overrides applied last."""
     try:
-        read_variant(with_overrides(variant.tables, overrides), study.directory, study.engine)
+        read_experiment(with_overrides(variant.tables, overrides), study.directory)
     except ConfigError:
         return False
     return True

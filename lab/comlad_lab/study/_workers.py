@@ -80,8 +80,7 @@ class RunJob:
     federation: WaitingDevices | None = None
 
     def experiment(self) -> Experiment:
-        experiment, _ = read_variant(self.tables, self.directory, self.engine)
-        return experiment
+        return read_experiment(self.tables, self.directory)
 
     def prepare(self) -> PreparedRun:
         """Load the data; raises ConfigError if the run cannot start."""

@@ -76,6 +76,6 @@ class SelectionObserver(RoundObserver):
             state,
             evaluation,
             departed=departed_devices(devices, excluded),
-            expects_all=devices.per_round is None and devices.grace_factor is None,
+            expects_all=devices.per_round is None and devices.grace is None,
             is_final=is_final,
         )
