@@ -15,6 +15,7 @@ from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import events
 from comlad_server.messages import Broadcast
+from comlad_server.rounds import Outcome
 from comlad_server.session import OpenRound, Session
 
 KEY = bytes(range(16))
@@ -63,10 +64,11 @@ class Server:
         return opened
 
     def next_round(self) -> None:
-        # These replies have no vectors, so only the coordinator can close their round.
-        self.coordinator.close()
-        state = self._session.state
-        self._session.state = replace(state, round=state.round + 1)
+        # These replies have no vectors, so the round makes no step.
+        session = self._session
+        session.begin_closing(self.opened)
+        state = replace(session.state, round=session.state.round + 1)
+        session.finish_closing(self.opened, state, Outcome(skipped="no vectors"))
         self.dispatcher.close()
         self.opened = self._open()
 
