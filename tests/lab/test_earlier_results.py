@@ -8,7 +8,8 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
-from comlad.experiment import read_experiment_file, read_saved_tables
+from comlad.config import read_saved_tables
+from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.commands.report import report
 from comlad_lab.commands.verify import verify

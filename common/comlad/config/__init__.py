@@ -5,6 +5,7 @@ to dataclasses. _registry.py selects the dataclass by the table's `kind`. _check
 build the error messages, and _installation.py says how to install a missing package.
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
+_saved.py reads the settings that an earlier version has saved.
 """
 
 from comlad.config._arguments import (
@@ -52,6 +53,14 @@ from comlad.config._plugin_files import (
     without_directories,
 )
 from comlad.config._registry import Registry
+from comlad.config._saved import (
+    is_saved_by_run,
+    read_saved_tables,
+    refuse_removed_features,
+    was_asynchronous,
+    with_current_names,
+    with_earlier_names,
+)
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
 __all__ = [
@@ -78,6 +87,7 @@ __all__ = [
     "invalid_value_error",
     "is_loopback",
     "is_reference",
+    "is_saved_by_run",
     "load_references",
     "load_server_references",
     "loaded_function",
@@ -89,8 +99,10 @@ __all__ = [
     "promise",
     "read_fields",
     "read_file",
+    "read_saved_tables",
     "read_toml",
     "referenced_files",
+    "refuse_removed_features",
     "require",
     "require_packages",
     "shortcut",
@@ -98,7 +110,10 @@ __all__ = [
     "split_address",
     "unknown_name_error",
     "unreadable_file_error",
+    "was_asynchronous",
     "with_assignments",
+    "with_current_names",
+    "with_earlier_names",
     "without_directories",
     "write_fields",
 ]

@@ -9,14 +9,6 @@ from comlad.experiment._defense import ROBUST_LINE, naming_default_defense
 from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._presets import PRESETS
-from comlad.experiment._saved import (
-    read_saved_tables,
-    refuse_removed_features,
-    saved_devices,
-    was_asynchronous,
-    with_current_names,
-    with_earlier_names,
-)
 from comlad.experiment._toml_tables import (
     changed_tables,
     code_directories,
@@ -55,15 +47,9 @@ __all__ = [
     "read_attack_options",
     "read_experiment",
     "read_experiment_file",
-    "read_saved_tables",
-    "refuse_removed_features",
     "replaces_table",
-    "saved_devices",
     "secrets_of",
     "selects_external_attack",
-    "was_asynchronous",
-    "with_current_names",
-    "with_earlier_names",
     "with_kept_tolerance",
     "write_experiment",
 ]

@@ -21,10 +21,11 @@ from comlad.config import (
     is_reference,
     loaded_function,
     source_digests,
+    with_earlier_names,
     without_directories,
 )
 from comlad.errors import ConfigError, describe_exception
-from comlad.experiment import Experiment, with_earlier_names, write_experiment
+from comlad.experiment import Experiment, write_experiment
 from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import Devices, is_local_metric

@@ -6,8 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from comlad.config import read_fields, was_asynchronous, with_current_names
 from comlad.errors import Notice
-from comlad.experiment import was_asynchronous, with_current_names
+from comlad.rounds import Devices
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._summary import Summary
 
@@ -42,6 +43,13 @@ def current_summary(table: Mapping[str, Any]) -> Summary:
         notices=tuple(notices),
         warnings=tuple(notice.text for notice in notices),
     )
+
+
+def saved_devices(saved: Mapping[str, Any]) -> Devices:
+    """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
+    table = dict(saved["devices"])
+    table.pop("max_staleness", None)
+    return read_fields(Devices, table)
 
 
 def asynchronous_record(record: RoundRecord, line: bytes) -> RoundRecord:

@@ -6,12 +6,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from comlad.config import unreadable_file_error
+from comlad.config import read_saved_tables, unreadable_file_error, was_asynchronous
 from comlad.errors import ConfigError
-from comlad.experiment import read_saved_tables, saved_devices, was_asynchronous
 from comlad.system.locks import is_locked
 from comlad_server.records._device_review import DeviceReview
-from comlad_server.records._earlier import asynchronous_record, current_summary
+from comlad_server.records._earlier import asynchronous_record, current_summary, saved_devices
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._status import RunState, RunStatus

@@ -14,16 +14,9 @@ from typing import Any
 import numpy as np
 
 from comlad.algorithms.optimizers import ENDED_SCHEDULE
+from comlad.config import read_saved_tables, refuse_removed_features, with_current_names
 from comlad.errors import ConfigError, Notice
-from comlad.experiment import (
-    Experiment,
-    describe_default_defense,
-    fixed_settings,
-    python_files,
-    read_saved_tables,
-    refuse_removed_features,
-    with_current_names,
-)
+from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT

@@ -4,8 +4,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from comlad.config import read_saved_tables
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_saved_tables, write_experiment
+from comlad.experiment import Experiment, write_experiment
 from comlad_server.session import Selection
 from comlad_server.storage.audit_files import added_rounds
 from comlad_server.storage.checkpoints import Checkpoint

@@ -10,8 +10,9 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, read_fields, read_toml, unknown_name_error
-from comlad.rounds import Devices
+from comlad.config._checks import error_context
+from comlad.config._names import unknown_name_error
+from comlad.config._toml import read_toml
 
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
@@ -48,13 +49,6 @@ def with_earlier_names(current: Mapping[str, Any]) -> dict[str, Any]:
 def was_asynchronous(saved: Mapping[str, Any]) -> bool:
     """Return True if the saved tables are those of a run with asynchronous rounds."""
     return bool(saved.get("devices", {}).get("max_staleness"))
-
-
-def saved_devices(saved: Mapping[str, Any]) -> Devices:
-    """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
-    table = dict(saved["devices"])
-    table.pop("max_staleness", None)
-    return read_fields(Devices, table)
 
 
 def refuse_removed_features(saved: Mapping[str, Any]) -> None:
