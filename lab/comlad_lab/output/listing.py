@@ -87,7 +87,7 @@ def _components_of(family: str) -> list[_Component]:
 def _select_kind(families: dict[str, list[_Component]], kind: str) -> dict[str, list[_Component]]:
     """Keep only the components of this kind, which several families may have."""
     selected = {}
-    known = set()
+    known: set[str] = set()
     for family, components in families.items():
         known.update(component["kind"] for component in components)
         matches = [component for component in components if component["kind"] == kind]

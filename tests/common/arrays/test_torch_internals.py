@@ -82,15 +82,6 @@ def test_is_batch_norm_for_every_kind(torch: Any) -> None:
         assert not torch_internals.is_batch_norm(kind(2))
 
 
-@pytest.mark.parametrize("kind", ["forward_pre", "forward", "full_backward_pre", "full_backward"])
-def test_has_hooks_until_they_are_removed(torch: Any, kind: str) -> None:
-    layer = torch.nn.ReLU()
-
-    with getattr(layer, f"register_{kind}_hook")(lambda *_: None):
-        assert torch_internals.has_hooks(layer)
-    assert not torch_internals.has_hooks(layer)
-
-
 def test_scripted_class_name_is_that_of_the_source(torch: Any) -> None:
     with warnings.catch_warnings(action="ignore"):  # TorchScript is deprecated
         scripted = torch.jit.script(torch.nn.Dropout())
@@ -164,7 +155,6 @@ def test_every_function_has_a_test() -> None:
     "use",
     [
         torch_internals.in_place_changes,
-        torch_internals.has_hooks,
         lambda wrapper: torch_internals.without_broadcasts(wrapper).__enter__(),
     ],
 )
