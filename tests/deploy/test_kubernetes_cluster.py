@@ -168,6 +168,9 @@ def test_pods_run_a_training_script_and_a_filter(directory: Path) -> None:
     run(SCRIPT, example)
 
     summary = results(example, "script")
+    # Each server reserves half a CPU, so a node with two cores has no room for a fourth one.
+    run("kubectl delete -k kubernetes", example)
+
     assert summary["experiment"]["attack"]["kind"] == "filter"
     assert summary["sites"]["metrics"]["accuracy"] > 0.9
 
