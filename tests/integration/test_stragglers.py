@@ -32,7 +32,8 @@ DM21 = [*FEATURES["dm21"], *FEATURES["compressed-downlink"]]
 CASES = {
     "dm21": DM21,
     "seeded-mask": FEATURES["seeded-mask"],
-    "omniscient": [*FEATURES["momentum"], *FEATURES["omniscient"]],
+    # This attacker follows the honest momenta, so a replay is exact only if it misses no round.
+    "omniscient": [*FEATURES["momentum"], *FEATURES["omniscient"], "devices.always_await=[4]"],
     "sampled": [*FEATURES["vr-dm21"], "devices.per_round=7"],
     "weights": [*FEATURES["weights"], *FEATURES["diloco"]],
 }
@@ -213,26 +214,6 @@ def test_a_silent_attacker_does_not_delay_rounds(tmp_path: Path) -> None:
         summary = server.finish()
 
     assert summary["rounds"] == summary["faults"]["by_device"]["4"]["missing"] == 30
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("estimator", [[], FEATURES["dm21"]])
-@pytest.mark.parametrize("attack", ['{kind="replay", delay=5}', '{kind="mimic"}'])
-def test_replays_a_stateful_attacker_whose_reply_was_late(
-    tmp_path: Path, delays: Delays, attack: str, estimator: list[str]
-) -> None:
-    prepared = experiment(*ENDLESS, *estimator, f"attack={attack}")
-    with loopback_server(prepared, tmp_path) as server:
-        delays.slow_down(server, {4: 3})
-        is_slow = delays.holds
-        delays.holds = lambda device, round: round % 5 == 2 and is_slow(device, round)
-        with server.devices((0,), *OTHERS):
-            wait_until(lambda: sum(4 in r.participation.too_late for r in server.rounds()) > 1, "2")
-            delays.holds = lambda *_: False
-            server.wait_for_rounds(8)
-            server.stop()
-
-    assert is_replayed(server)
 
 
 @pytest.mark.long

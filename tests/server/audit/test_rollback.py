@@ -199,7 +199,7 @@ def test_resets_the_states_of_devices_that_are_not_drawn() -> None:
 def test_removes_wrong_updates_while_stragglers_miss_rounds(estimator: str) -> None:
     settings = "devices.grace=1.5", "devices.count=7", f"estimator.kind={estimator}"
     prepared = experiment([6, 7, 8, 9, 10, 11], *settings)
-    simulation = Simulation(prepared, arrivals=Timetable([1.0, 2.5, 4.5, 1.0, 1.0, 1.0, 1.0]))
+    simulation = Simulation(prepared, arrivals=Timetable([1.0, 1.0, 2.5, 4.5, 1.0, 1.0, 1.0]))
 
     records = finish(simulation)
 
