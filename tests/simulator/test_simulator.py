@@ -16,9 +16,9 @@ _MAX_SEEDS = 3000
 _FIRST_SEEDS = {
     "ban-for-missing-state": 579,
     "decline-ends-wait": 433,
-    "endless-final-wait": 338,
+    "endless-final-wait": 495,
     "outdated-script-continues": 80,
-    "result-of-older-model": 485,
+    "result-of-older-model": 1751,
     "result-of-older-settings": 84,
     "resume-waits-for-everybody": 208,
     "script-enters-next-run": 29,
