@@ -237,7 +237,7 @@ def test_each_device_has_its_own_name_command_line_and_connection(
         command.wait()
 
     assert "comlad-server" in by_name
-    assert all(f"--device {device} " in line for device, line in enumerate(lines))
+    assert all(f"--device={device} " in line for device, line in enumerate(lines))
     assert [len(each) for each in sockets] == [1, 1, 1, 1]
     assert len(set.union(*sockets)) == 4
     wait_for_exits(processes)

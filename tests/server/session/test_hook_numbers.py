@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -43,8 +43,8 @@ def with_hooks(*hooks: RoundHook) -> PreparedRun:
     class Hooked(PreparedRun):
         def hooks(
             self, coordinator: Coordinator, start: ServerState, saved: Mapping[str, HookState]
-        ) -> Sequence[RoundHook]:
-            return hooks
+        ) -> list[RoundHook]:
+            return list(hooks)
 
     run = small()
     return Hooked(run.experiment, run.data, run.objective, run.evaluation_objective)
