@@ -3,7 +3,6 @@
 test_removed.py covers the keys and options, and the tests of `comlad.wire` cover older peers.
 """
 
-import re
 from pathlib import Path
 from typing import Any
 
@@ -57,18 +56,13 @@ def test_in_the_defaults_of_a_custom_preset(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("table", REQUESTS)
-def test_in_an_axis_of_a_study(
-    table: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_in_an_axis_of_a_study(table: dict[str, Any], tmp_path: Path) -> None:
     axis = {"method": {"plain": {"rounds": 3}, "private": table}}
 
-    comlad.study(
-        {"experiment": TABLES, "axis": axis}, seeds=1, out=tmp_path, jobs=1, progress=False
-    )
+    with raises("removed", "privacy"):
+        comlad.study({"experiment": TABLES, "axis": axis}, seeds=1, out=tmp_path, jobs=1)
 
-    # A study reports an invalid variant, and computes only the others.
-    assert re.search("private: .*Opacus", caplog.text)
-    assert len(list(tmp_path.glob("runs/*.json"))) == 1
+    assert not list(tmp_path.glob("runs/*.json"))
 
 
 def test_in_the_experiment_of_a_compose_cluster(tmp_path: Path) -> None:

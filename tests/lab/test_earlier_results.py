@@ -8,7 +8,7 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
-from comlad.config import read_saved_tables
+from comlad.config import read_saved_tables, read_toml
 from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.commands.report import report
@@ -96,3 +96,15 @@ def test_the_cache_of_a_study_stays_valid() -> None:
     key = result_key(read_experiment_file(Path("plain.toml")), "inprocess")
 
     assert Path("study", "runs", f"{key}.json").exists()
+
+
+def test_a_study_with_a_removed_feature_keeps_its_earlier_report() -> None:
+    report_file = Path("study", "table.md")
+    report_file.write_text("the results of both variants")
+    axis = {"method": {"synchronous": {}, "asynchronous": {"devices": {"max_staleness": 2}}}}
+    study = {"experiment": read_toml(Path("plain.toml")), "axis": axis}
+
+    with raises("removed", "devices.max_staleness"):
+        comlad.study(study, seeds=1, out="study", jobs=1)
+
+    assert report_file.read_text() == "the results of both variants"

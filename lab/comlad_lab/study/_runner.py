@@ -121,13 +121,15 @@ class Runner:
                     self._plan_job(variant, seed) for seed in study.seeds
                 ]
             except ConfigError as error:
+                # A new report would replace earlier results that this version cannot recompute.
+                if error.code == "removed":
+                    raise _variant_error(variant, error) from error
                 self._errors_by_variant[labels] = error
 
         if not self._jobs_by_variant:
             # No variant is valid, so report the first variant's error.
             labels, first_error = next(iter(self._errors_by_variant.items()))
-            message = f"{self._variants[labels]}: {first_error}"
-            raise ConfigError(message, key=first_error.key, code=first_error.code)
+            raise _variant_error(self._variants[labels], first_error)
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
         if study.federation is not None:
             check_variants([job.experiment() for job in self.jobs])
@@ -483,3 +485,7 @@ def _metrics_to_check(study: Study, *, has_loss: bool) -> list[tuple[str, str]]:
         return not (is_always_available or is_site_metric or is_reference(name))
 
     return [(key, name) for key, name in named if can_be_checked(name)]
+
+
+def _variant_error(variant: Variant, error: ConfigError) -> ConfigError:
+    return ConfigError(f"{variant}: {error}", key=error.key, code=error.code)
