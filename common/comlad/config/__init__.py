@@ -54,9 +54,9 @@ from comlad.config._plugin_files import (
 )
 from comlad.config._registry import Registry
 from comlad.config._saved import (
+    check_resumable,
     is_saved_by_run,
     read_saved_tables,
-    refuse_removed_features,
     was_asynchronous,
     with_current_names,
     with_earlier_names,
@@ -80,6 +80,7 @@ __all__ = [
     "Validated",
     "add_change_options",
     "check_address",
+    "check_resumable",
     "error_context",
     "format_ids",
     "import_root",
@@ -102,7 +103,6 @@ __all__ = [
     "read_saved_tables",
     "read_toml",
     "referenced_files",
-    "refuse_removed_features",
     "require",
     "require_packages",
     "shortcut",

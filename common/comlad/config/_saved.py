@@ -10,9 +10,8 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from comlad.config._checks import error_context
-from comlad.config._names import unknown_name_error
 from comlad.config._toml import read_toml
+from comlad.errors import ConfigError
 
 
 def read_saved_tables(directory: Path) -> dict[str, Any]:
@@ -51,10 +50,19 @@ def was_asynchronous(saved: Mapping[str, Any]) -> bool:
     return bool(saved.get("devices", {}).get("max_staleness"))
 
 
-def refuse_removed_features(saved: Mapping[str, Any]) -> None:
+def check_resumable(saved: Mapping[str, Any]) -> None:
     """Raise ConfigError if the saved tables are those of an asynchronous or a private run."""
     if "privacy" in saved:
-        raise unknown_name_error("key", "privacy", known=())
+        message = (
+            "cannot be resumed, because the run used built-in differential privacy, which was "
+            "removed after version 0.3.0. Built-in problems now train without noise; for privacy, "
+            "use a script with Opacus (see docs/guides/differential-privacy.md)"
+        )
+        raise ConfigError(message, key="privacy", code="removed")
     if was_asynchronous(saved):
-        with error_context("[devices]"):
-            raise unknown_name_error("key", "max_staleness", known=())
+        message = (
+            "cannot be resumed, because the run used max_staleness, which was removed after "
+            "version 0.3.0. To continue with synchronous rounds, pass the run's directory to "
+            "--start-from, and choose a different --out"
+        )
+        raise ConfigError(message, key="devices.max_staleness", code="removed")

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from comlad.algorithms.optimizers import ENDED_SCHEDULE
-from comlad.config import read_saved_tables, refuse_removed_features, with_current_names
+from comlad.config import check_resumable, read_saved_tables, with_current_names
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
 from comlad.problems.datasets import columns_without_scales
@@ -363,12 +363,8 @@ def _refuse_removed_features(fixed: Mapping[str, Any], directory: Path) -> None:
     saved = {}
     with suppress(ConfigError):  # the checkpoint may have been copied out of its directory
         saved = read_saved_tables(directory)
-    try:
-        refuse_removed_features(fixed)
-        refuse_removed_features(saved)
-    except ConfigError as error:
-        message = f"cannot be resumed, but --start-from can load the run's model: {error}"
-        raise ConfigError(message, key=error.key, code=error.code) from error
+    check_resumable(fixed)
+    check_resumable(saved)
 
 
 def _check_settings(
