@@ -1,5 +1,6 @@
 """The settings of a Compose cluster, without Docker; test_cluster_demo.py runs the containers."""
 
+import inspect
 import json
 import os
 import re
@@ -12,12 +13,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tomli_w
 import yaml
 from support.command_lines import unknown_options
 from support.document_text import read_page
 from support.example_copies import run_script
 from support.summaries import summary_with
 
+from comlad.algorithms.attacks import Filter
 from comlad.config import read_toml
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
@@ -191,6 +194,23 @@ class TestAttackerImage:
         assert attack_of(plan)["kind"] == "filter"
         assert list(attack_of(plan)["command"]) == ["/tmp/flip"]
         assert attack_of(plan)["statistics"]
+
+    @pytest.mark.parametrize("is_in_file", [True, False])
+    def test_a_custom_filter_runs_the_program(self, volumes: Volumes, is_in_file: bool) -> None:
+        kind = "./twin.py:Filter"
+        shutil.copy(inspect.getfile(Filter), volumes.experiment / "twin.py")
+        variables = image(["./flip"], has_comlad=True, is_filter=True)
+        if is_in_file:
+            file = volumes.experiment / "experiment.toml"
+            tables = read_toml(file) | {"attack": {"kind": kind, "command": ["./other"]}}
+            file.write_text(tomli_w.dumps(tables))
+        else:
+            variables["ATTACK"] = kind
+
+        attack = attack_of(read_plan(volumes, variables))
+
+        assert attack["kind"].endswith("twin.py:Filter")
+        assert list(attack["command"]) == ["/tmp/flip"]
 
     def test_any_other_program_is_an_external_device(self, volumes: Volumes) -> None:
         plan = read_plan(volumes, image(["node", "device.js"]))
