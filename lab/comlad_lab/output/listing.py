@@ -96,9 +96,11 @@ def _select_kind(families: dict[str, list[_Component]], kind: str) -> dict[str, 
     if selected:
         return selected
 
-    if len(families) == 1:
-        (family,) = families
-        raise unknown_name_error(family.removesuffix("s"), kind, known)
+    for family, components in families.items():
+        kinds = [component["kind"] for component in components]
+        error = unknown_name_error(family.removesuffix("s"), kind, kinds)
+        if len(families) == 1 or error.code in ("renamed", "removed"):
+            raise error
     # Listing all kinds would bury the families, so the error offers only those with a similar name.
     similar = get_close_matches(kind, known)
     raise unknown_name_error("family", kind, [*families, *similar])
@@ -114,7 +116,9 @@ def _format_family(family: str, components: list[_Component]) -> str:
         summary = _CITATION.sub("", component["summary"])
         if component["package"] != "comlad":
             summary = f"[{component['package']}] {summary}"
-        summary = textwrap.shorten(summary, summary_width, placeholder=" ...")
+        summary = textwrap.shorten(
+            summary, summary_width, placeholder=" ...", break_on_hyphens=False
+        )
         lines.append(f"  {component['kind']:{kind_width}}  {summary}")
     return "\n".join(lines)
 

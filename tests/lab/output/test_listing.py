@@ -5,6 +5,7 @@ import pytest
 from docs.site import algorithms
 from docs.site.configuration import parameter_meanings
 
+from comlad.errors import ConfigError
 from comlad_lab.output.listing import REGISTRIES, list_components
 
 ROOT = Path(__file__).parents[3]
@@ -63,3 +64,9 @@ def test_shows_the_parameters_of_a_named_component(
     list_components(*names, as_json=False)
 
     assert "factor = -2.0" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("kind", "advice"), [("external", "script"), ("oldest", "mimic")])
+def test_explains_a_renamed_or_removed_kind_without_its_family(kind: str, advice: str) -> None:
+    with pytest.raises(ConfigError, match=advice):
+        list_components(kind, as_json=False)
