@@ -25,6 +25,8 @@ _NAMES = ("server", "device", "byzantine", "results")
 _UNITS = {"M": 10**6, "G": 10**9, "T": 10**12, "Mi": MIB, "Gi": GIB, "Ti": 2**40}
 # The results volume has this much room for the records of the rounds, besides the model's files.
 _RECORDS_BYTES = 900 * MIB
+# A chosen volume gets a warning if it leaves less room than this for the records.
+_MIN_RECORDS_BYTES = 100 * MIB
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +114,8 @@ def pod_limits(
     derived_results = math.ceil((model_files + _RECORDS_BYTES) / GIB) * GIB
     results = _quantity(chosen.get("results", derived_results))
 
-    estimates = {role: by_role[role].request for role in roles} | {"results": model_files}
+    estimates = {role: by_role[role].request for role in roles}
+    estimates["results"] = model_files + _MIN_RECORDS_BYTES
     warnings += _small_limit_warnings(chosen, estimates)
     return PodLimits(memory, results=results, warnings=warnings)
 

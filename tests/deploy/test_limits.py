@@ -93,6 +93,13 @@ def test_warns_about_a_limit_below_the_estimate() -> None:
     assert codes(limits.warnings) == ["limit-below-estimate"]
 
 
+def test_warns_about_a_volume_without_room_for_the_records() -> None:
+    experiment = script("/data/absent.safetensors")  # no model, so only the records need room
+    chosen = parse_limits(["server=2Gi", "device=2Gi", "results=1Mi"])
+
+    assert codes(pod_limits(experiment, chosen, None).warnings) == ["limit-below-estimate"]
+
+
 def test_says_what_it_cannot_know_until_the_user_decides() -> None:
     experiment = script("/data/absent.safetensors")
     chosen = parse_limits(["server=2Gi", "device=2Gi", "results=2Gi"])
