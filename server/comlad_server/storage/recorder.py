@@ -29,7 +29,7 @@ from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
-from comlad_server.storage.result_files import Results, versions, write_experiment_file
+from comlad_server.storage.result_files import Results, read_hosts, versions, write_experiment_file
 
 
 class RunRecorder:
@@ -121,6 +121,7 @@ class RunRecorder:
             run_id=results.run.id,
             script_history=results.run.script_history,
             resumed=from_json_values(results.totals.restarts, list[Restart]),
+            hosts=read_hosts(results.directory),
             checkpoint_interval_s=self._checkpoints.stretched_interval_s(),
         )
         summary = session.summary(engine, facts)

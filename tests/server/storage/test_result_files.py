@@ -10,10 +10,10 @@ from support.run_events import round_event
 from support.samples import small
 from support.summaries import summary_with
 
-from comlad_server.records import Participation, RoundRecord
+from comlad_server.records import Participation, RoundRecord, SshHost
 from comlad_server.session import Session, Snapshot
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
-from comlad_server.storage.result_files import Results
+from comlad_server.storage.result_files import Results, read_hosts, record_host
 
 PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment
@@ -221,3 +221,39 @@ def test_a_resumed_run_keeps_its_totals_and_the_bytes_of_its_lost_rounds(tmp_pat
         assert results.rounds_bytes() == saved.rounds_bytes
         assert results.totals.strangers == 3
         assert results.totals.unfinished.bytes["up"] == {"payload": 5 * 10, "message": 5 * 20}
+
+
+class TestHosts:
+    def test_accumulate_over_a_resume(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 3, rounds=3)
+        record_host(tmp_path, SshHost("b", [2, 3], has_tunnel=True))
+        record_host(tmp_path, SshHost("a", [0, 1], has_tunnel=False))
+
+        with resume(tmp_path):
+            record_host(tmp_path, SshHost("b", [3, 4], has_tunnel=False))
+
+        assert read_hosts(tmp_path) == [
+            SshHost("a", [0, 1], has_tunnel=False),
+            SshHost("b", [2, 3, 4], has_tunnel=True),
+        ]
+
+    def test_overwriting_removes_them_and_only_their_logs(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, rounds=1)
+        record_host(tmp_path, SshHost("a.example.org", [0], has_tunnel=True))
+        logs = tmp_path / "logs"
+        logs.mkdir()
+        for name in ("server.log", "a.example.org.log", "mine.log"):
+            (logs / name).touch()
+
+        Results(tmp_path, EXPERIMENT, overwrite=True).close()
+
+        assert not (tmp_path / "hosts.json").exists()
+        assert [log.name for log in logs.iterdir()] == ["mine.log"]
+
+    def test_do_not_destroy_a_file_of_the_user(self, tmp_path: Path) -> None:
+        (tmp_path / "hosts.json").write_text('["mine"]')
+
+        Results(tmp_path, EXPERIMENT).close()
+        record_host(tmp_path, SshHost("a", [0], has_tunnel=False))
+
+        assert (tmp_path / "hosts.json.orig-1").read_text() == '["mine"]'
