@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
+from typing import TYPE_CHECKING
 from unittest.mock import Mock
 
 import pytest
@@ -17,6 +18,9 @@ from support.cached_lookups import (
     cache_thread_pool_search,
 )
 from threadpoolctl import threadpool_limits
+
+if TYPE_CHECKING:
+    from support.ssh_hosts import Bed
 
 # For the processes that tests start, which share few cores.
 os.environ.update(OPENBLAS_NUM_THREADS="1", OMP_NUM_THREADS="1", PYTHONUNBUFFERED="1")
@@ -121,3 +125,12 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the reports of studies without figures, which take longer than small runs."""
     monkeypatch.setattr("comlad_lab.study._report.Report.figure", Mock())
+
+
+@pytest.fixture
+def bed(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator["Bed"]:
+    """A laptop and three bare SSH hosts. Tests share the laptop's cache, but not the hosts'."""
+    from support.ssh_hosts import ssh_bed
+
+    with ssh_bed(tmp_path / "bed", cache=tmp_path_factory.getbasetemp() / "laptop-cache") as bed:
+        yield bed

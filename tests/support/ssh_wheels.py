@@ -1,0 +1,43 @@
+"""The wheels that replace a package index on the laptop of an SSH test bed."""
+
+import hashlib
+import subprocess
+import sys
+import tomllib
+from functools import cache
+from importlib.metadata import distributions, version
+from pathlib import Path
+
+from filelock import FileLock
+
+_ROOT = Path(__file__).parents[2]
+_PRINT_VERSION = "import platform; print(platform.python_version())"
+
+
+@cache
+def wheel_directory() -> Path:
+    """Download the installed versions of comlad's dependencies for the system's Python.
+
+    pip uses the index that it is configured for. The wheels are kept in out/ for later runs.
+    """
+    project = tomllib.loads((_ROOT / "pyproject.toml").read_text())["project"]
+    requirements = [*project["dependencies"], *project["optional-dependencies"]["lab"]]
+    installed = {each.name for each in distributions()} - {"comlad"}
+    pins = "\n".join(f"{name}=={version(name)}" for name in sorted(installed))
+    python = subprocess.check_output(["/usr/bin/python3", "-c", _PRINT_VERSION], text=True).strip()
+
+    directory = _ROOT / "out/test-wheels"
+    directory.mkdir(parents=True, exist_ok=True)
+    digest = hashlib.sha256(repr((requirements, pins, python)).encode()).hexdigest()
+    marker = directory / f"{digest}.done"
+    with FileLock(directory / "lock"):
+        if not marker.exists():
+            constraints = directory / "constraints.txt"
+            constraints.write_text(pins)
+            options = ["--only-binary=:all:", f"--python-version={python}", f"--dest={directory}"]
+            command = [sys.executable, "-m", "pip", "download", "--quiet", *options]
+            command += [f"--constraint={constraints}", *requirements]
+            done = subprocess.run(command, capture_output=True, text=True, check=False)
+            assert done.returncode == 0, done.stderr
+            marker.touch()
+    return directory
