@@ -305,18 +305,20 @@ COMMANDS = (
     Command(
         "keys",
         "comlad_deploy.keys:manage_keys",
-        "create, sign or revoke mTLS certificates",
-        "The operator creates a certificate authority (--init). Each host creates its own key "
-        "(--request), the operator signs the request (--sign), and the host installs the "
-        "certificate (--install). For demos, --devices creates the authority and all missing keys "
-        "in one step.",
+        "invite machines, and manage mTLS certificates",
+        "--invite writes one secret file with which a machine joins the server. --devices creates "
+        "keys for all hosts at once. Both create the certificate authority and the server's key if "
+        "these are missing. A host whose key must not travel creates it (--request), the operator "
+        "signs the request (--sign), and the host installs the certificate (--install).",
         option("directory", "DIR", "directory of the authority, or of this host's key", type=Path),
+        option("--invite", "I[,J-K]", "write an invitation for a machine with these device IDs"),
+        option("--server", "HOST:PORT", "with --invite: the address that the guest connects to"),
         option("--devices", "N", "create keys for the server, N devices and a watcher", type=int),
         flag("--init", "create only a certificate authority (CA), and print its fingerprint"),
         flag("--request", "write DIR/request.csr, and create a private key if there is none"),
         option("--sign", "NAME.csr", "sign a request, and write NAME.crt", type=Path),
         option("--for", "I[,J-K]|server|watcher", "with --sign: the device IDs or the role"),
-        flag("--replace", "with --sign: revoke the different keys that have these IDs or role"),
+        flag("--replace", "with --invite or --sign: revoke earlier keys with these IDs or role"),
         option("--install", "NAME.crt", "check and install a signed certificate", type=Path),
         option("--fingerprint", "HEX", "expected for the request (--sign) or the CA (--install)"),
         flag("--list", "list the valid and the revoked certificates"),

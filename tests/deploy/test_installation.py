@@ -16,7 +16,8 @@ from support.example_copies import run_script
 
 ROOT = Path(__file__).parents[2]
 PAGE = read_page("docs/guides/multi-host.md")
-WHEEL, INSTALL, _, BUILD, DOCKER_SERVER, DOCKER_DEVICE, *SERVICES = code_blocks(PAGE, "bash")
+WHEEL, INSTALL, BUILD, DOCKER_SERVER, DOCKER_DEVICE, *SERVICES = code_blocks(PAGE, "bash")
+INVITE = "".join(re.findall(r"(?m)^comlad keys .* --invite .*5757\n", PAGE))
 NAME = f"comlad-test-hosts-{os.getpid()}"
 BUILD_OPTIONS = "--network host " + " ".join(
     f"--build-arg {name}"
@@ -47,11 +48,10 @@ def clone(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def host(tmp_path: Path) -> Path:
-    """A directory with the guide's experiment, shortened, and the keys of its three hosts."""
+    """A directory with the guide's experiment, shortened, the server's keys and the invitations."""
     host = tmp_path / "host"
-    run_script("comlad keys keys --devices 10 --group 0-6 --group 7-9", tmp_path)
-    for name, keys in {"server": "server", "honest": "*0-6", "attackers": "*7-9"}.items():
-        shutil.copytree(next(tmp_path.glob(f"keys/{keys}")), host / name)
+    host.mkdir()
+    run_script(f"{INVITE}mv keys/*.invitation .", host)
     experiment = re.sub(r"rounds = \d+", "rounds = 20", files_in(PAGE)["experiment.toml"])
     (host / "experiment.toml").write_text(experiment)
     return host
@@ -81,22 +81,37 @@ def network(tmp_path: Path) -> Iterator[None]:
 @pytest.mark.usefixtures("network")
 def test_the_server_and_the_devices_run_in_containers(host: Path) -> None:
     def start(script: str, alias: str) -> str:
+        """Start a container; each guest has a directory of its own."""
+        directory = host if alias == "server" else host / alias
         options = f"docker run --network {NAME} --network-alias {alias}.example.org"
         script = script.replace("docker run", options).replace(" 5757:", " 127.0.0.1::")
-        return run_script(script.replace("comlad:local", "comlad:test"), host).strip()
+        return run_script(script.replace("comlad:local", "comlad:test"), directory).strip()
+
+    def wait(*containers: str) -> list[str]:
+        return run_script(f"docker wait {' '.join(containers)}", host).split()
 
     build = BUILD.replace("docker build", f"docker build {BUILD_OPTIONS}")
-    build = build.replace("ssh host-a.example.org ", "").replace("comlad:local", "comlad:test")
-    run_script(build, ROOT)
-    attackers = DOCKER_DEVICE.replace("honest", "attackers")
+    build = build.replace("comlad.tar", str(host / "comlad.tar"))
+    run_script(build.replace("comlad:local", "comlad:test"), ROOT)
+    run_script("docker load --input comlad.tar && rm comlad.tar", host)
+    run_script("for guest in a b copy; do mkdir $guest; cp *.invitation $guest; done", host)
+    attackers = DOCKER_DEVICE.replace("0-6", "7-9")
     attackers = attackers.replace("comlad-device", "comlad-byzantine --attack sign-flip")
 
-    started = start(DOCKER_SERVER, "server"), start(DOCKER_DEVICE, "a"), start(attackers, "b")
+    first = start(DOCKER_SERVER, "server"), start(DOCKER_DEVICE, "a"), start(attackers, "b")
 
-    assert run_script(f"docker wait {' '.join(started)}", host).split() == ["0", "0", "0"]
+    assert wait(*first) == ["0", "0", "0"]
     summary = summary_in(host / "out")
     assert (summary["rounds"], summary["transport"]) == (20, "mtls")  # `host` sets the rounds
-    assert list((host / "cache").iterdir())
+    assert list((host / "a/cache").iterdir())
+
+    # In a new run with new containers, a copy is refused even though it connects first.
+    run_script(f"docker rm {' '.join(first)} && mv out first", host)
+    server = start(DOCKER_SERVER, "server")
+    copy = start(DOCKER_DEVICE.replace("on-failure:20", "no"), "copy")
+    assert wait(copy) == ["1"]
+    assert "accepted by a different machine" in run_script(f"docker logs {copy} 2>&1", host)
+    assert wait(server, start(DOCKER_DEVICE, "a"), start(attackers, "b")) == ["0", "0", "0"]
 
 
 def on_host(script: str) -> subprocess.CompletedProcess[str]:
@@ -107,7 +122,8 @@ def on_host(script: str) -> subprocess.CompletedProcess[str]:
 @pytest.mark.docker
 @pytest.mark.usefixtures("network")
 def test_the_wheel_is_installed_and_runs_as_systemd_services(clone: Path, host: Path) -> None:
-    run_script(f'scp() {{ cp "$1" {host}; }}\n{WHEEL}', clone)
+    run_script(f"{WHEEL}cp dist/*.whl {host}", clone)
+    run_script("comlad keys keys --revoke 7 --devices 10 --group 7-9", host)
     shutil.copytree(ROOT / "deploy/systemd", host, dirs_exist_ok=True)
     (host / "Dockerfile").write_text(HOST_IMAGE)
     run_script(
@@ -120,18 +136,33 @@ def test_the_wheel_is_installed_and_runs_as_systemd_services(clone: Path, host: 
     )
     wait_until(lambda: on_host("systemctl is-active multi-user.target").returncode == 0, "systemd")
     server, honest = SERVICES
-    attackers = honest.replace("honest", "attackers").replace("-device@", "-byzantine@")
-    attackers = attackers.replace(
-        "> /etc/comlad/device.env",
-        "> /etc/comlad/device.env; echo COMLAD_ATTACK=--attack sign-flip >> /etc/comlad/device.env",
-    )
+    # The attackers have a key directory instead of an invitation.
+    attackers = """
+        cp -r keys/devices-7-9 /etc/comlad/attackers
+        echo COMLAD_SERVER=server.example.org:5757 > /etc/comlad/device.env
+        echo COMLAD_ATTACK=--attack sign-flip >> /etc/comlad/device.env
+        cp comlad-byzantine@.service /etc/systemd/system/ && systemctl daemon-reload
+        systemctl enable --now comlad-byzantine@attackers
+    """
 
-    for script in (f"{INSTALL}comlad --version", server, honest, attackers):
+    for script in (f"{INSTALL}~/comlad/bin/comlad --version", server, honest, attackers):
         done = on_host(script)
         assert done.returncode == 0, done.stderr
-    wait_until(lambda: on_host("systemctl is-active comlad-server").returncode != 0, "the end")
+    assert rounds_of_the_service() == 20  # `host` sets the rounds
+    assert on_host("ls /var/cache/comlad-honest/*").returncode == 0
 
+    # The next run starts after a restart of both sides, and the guest is still the only one.
+    on_host("systemctl stop comlad-device@honest && mv /var/lib/comlad/run /root/first")
+    on_host("systemctl start comlad-server")
+    copy = on_host("/opt/comlad/bin/comlad-device --invitation devices-0-6.invitation")
+    assert "accepted by a different machine" in copy.stderr
+    on_host("systemctl start comlad-device@honest")
+    assert rounds_of_the_service() == 20
+
+
+def rounds_of_the_service() -> int:
+    """Wait until the server's service has ended, and return the rounds in its summary."""
+    wait_until(lambda: on_host("systemctl is-active comlad-server").returncode != 0, "the end")
     summary = on_host("cat /var/lib/comlad/run/summary.json")
     assert summary.returncode == 0, on_host("journalctl --unit 'comlad*'").stdout
-    assert json.loads(summary.stdout)["rounds"] == 20  # `host` sets the rounds
-    assert on_host("ls /var/cache/comlad-honest/*").returncode == 0
+    return int(json.loads(summary.stdout)["rounds"])

@@ -182,3 +182,6 @@ def test_the_server_saves_into_its_writable_directory() -> None:
     (state,) = found["StateDirectory"]
 
     assert f" --out /var/lib/{state}/" in found["ExecStart"][0]
+    # Accepted invitations are recorded below $XDG_STATE_HOME/comlad.
+    assert state == "comlad"
+    assert "XDG_STATE_HOME=%S" in found["Environment"]

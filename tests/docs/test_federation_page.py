@@ -35,7 +35,7 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
     write_files(example)
     # The trial starts the sites, in place of the command for a real site.
     trial, _, *steps = code_blocks(PAGE, "sh")
-    steps.insert(steps.index(block_with("sh", "--request")), "mv changed.toml experiment.toml\n")
+    steps.insert(steps.index(block_with("sh", "--invite ")), "mv changed.toml experiment.toml\n")
     wide_terminal = "export COLUMNS=120\n"  # a narrow one splits the device table
     script = "".join([wide_terminal, trial, *steps, "kill $(jobs -p)\nwait\n"])
     script = script.replace("0.0.0.0", "127.0.0.1")

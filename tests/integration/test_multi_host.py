@@ -1,75 +1,77 @@
-"""The commands of docs/guides/multi-host.md, each host a directory of this machine."""
+"""The commands for invitations and signing requests in the documentation.
 
-import re
+Each host is a directory of this machine.
+"""
+
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.cluster import free_address, summary_in
+from support.cluster import SMALL, free_address, serving, summary_in
+from support.document_text import code_blocks, read_page
 from support.page_hosts import complete, follow, make_hosts
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.long]
 
-ROOT = Path(__file__).parent.parent.parent
-PAGE = (ROOT / "docs/guides/multi-host.md").read_text("utf-8")
-# The steps from bare hosts to a result; other commands are bash blocks.
-STEPS = re.findall(r"^```sh\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-HOSTS = ["server", "host-a", "host-b"]
-PLACES = ["one machine", *HOSTS, "home", *HOSTS, "home", "home", "home"]
+PAGE = read_page("docs/guides/multi-host.md")
+_, _, INVITATIONS = PAGE.partition("\n## Invite a machine without SSH\n")
 
 
 @pytest.fixture
-def hosts(tmp_path: Path) -> Path:
-    """A directory for each place of the steps, with an scp between them."""
-    make_hosts(tmp_path, PLACES, PAGE)
-    return tmp_path
+def port() -> int:
+    return int(free_address().rpartition(":")[2])
 
 
-@pytest.mark.long
-def test_the_steps_give_a_result(hosts: Path) -> None:
-    port = int(free_address().rpartition(":")[2])
-    _, *keys, server, host_a, host_b, watch, result, revoke = zip(PLACES, STEPS, strict=True)
+def run_step(hosts: Path, place: str, block: str, port: int) -> str:
+    with follow(hosts, place, block, port) as process:
+        return complete(process)
 
-    for step in keys:
-        with follow(hosts, *step, port) as process:
-            complete(process)
+
+def test_invited_machines_give_a_result(tmp_path: Path, port: int) -> None:
+    make_hosts(tmp_path, ["home", "host-a", "host-b"], PAGE)
+    start, honest, attackers, report, replace, revoke = code_blocks(INVITATIONS, "sh")
+    invite, program, options = start.partition("comlad-server")
+    keys = tmp_path / "home/keys"
+
+    run_step(tmp_path, "home", invite, port)
+    shutil.copy(keys / "devices-0-6.invitation", tmp_path / "host-a")
+    shutil.copy(keys / "devices-7-9.invitation", tmp_path / "host-b")
     with ExitStack() as stack:
-        running = [stack.enter_context(follow(hosts, *step, port)) for step in (server, watch)]
-        watching = running[1].stdout
-        assert watching is not None
-        assert watching.readline()  # it must be connected before the run ends
-        devices = [stack.enter_context(follow(hosts, *step, port)) for step in (host_a, host_b)]
-        for process in running:
-            complete(process)
-        for process in devices:
-            assert process.stderr is not None
-            assert any("waiting for the next run" in line for line in process.stderr)
-    with follow(hosts, *result, port) as process:
-        output = complete(process)
-    with follow(hosts, *revoke, port) as process:
-        complete(process)
+        guests = [
+            stack.enter_context(follow(tmp_path, "host-a", honest, port)),
+            stack.enter_context(follow(tmp_path, "host-b", attackers, port)),
+        ]
+        run_step(tmp_path, "home", program + options, port)
+        for guest in guests:
+            assert guest.stderr is not None
+            assert any("waiting for the next run" in line for line in guest.stderr)
+    output = run_step(tmp_path, "home", report, port)
 
-    summary = summary_in(hosts / "home" / "out")
+    summary = summary_in(tmp_path / "home/out")
     assert summary["transport"] == "mtls"
     assert summary["rounds"] == 20
     assert summary["loss"]["final"] < summary["loss"]["initial"]
     assert "the same model, bit for bit" in output
-    assert (hosts / "server" / "server" / "crl.pem").exists()
-    files = [path for path in hosts.rglob("*") if path.is_file()]
-    private = [path for path in files if b"PRIVATE KEY" in path.read_bytes()]
-    assert len({path.read_bytes() for path in private}) == len(private)
-    assert {path.parent.relative_to(hosts).as_posix() for path in private} == {
-        *("home/ca", "home/watcher", "server/server"),
-        *("host-a/honest", "host-b/attackers"),
-    }
+    assert "the key of devices 0-6" in run_step(tmp_path, "home", replace, port)
+    assert "the key of devices 7-9" in run_step(tmp_path, "home", revoke, port)
 
 
-@pytest.mark.long
-def test_the_commands_for_one_machine_give_a_result(hosts: Path) -> None:
-    shutil.copy(hosts / "home" / "experiment.toml", hosts / PLACES[0])
+def test_a_site_joins_with_a_signing_request(tmp_path: Path, port: int) -> None:
+    make_hosts(tmp_path, ["home", "site"], PAGE)
+    request, sign, join = code_blocks(read_page("docs/reference/commands.md"), "sh")
+    experiment = SMALL | {"devices": {"count": 7}}
 
-    with follow(hosts, PLACES[0], STEPS[0], int(free_address().rpartition(":")[2])) as process:
-        output = complete(process)
+    run_step(tmp_path, "site", request, port)
+    shutil.copy(tmp_path / "site/site/request.csr", tmp_path / "home")
+    run_step(tmp_path, "home", f"{sign}comlad keys keys --devices 7", port)
+    shutil.copy(tmp_path / "home/request.crt", tmp_path / "site")
+    listen = f"127.0.0.1:{port}"
+    with serving(experiment, tmp_path, listen=listen, keys=tmp_path / "home/keys") as server:
+        run_step(tmp_path, "site", join, port)
+        summary = server.finish()
 
-    assert "the same model, bit for bit" in output
+    assert (summary["rounds"], summary["transport"]) == (10, "mtls")
+    key = (tmp_path / "site/site/key.pem").read_bytes()
+    files = [path for path in (tmp_path / "home").rglob("*") if path.is_file()]
+    assert not any(key in path.read_bytes() for path in files)

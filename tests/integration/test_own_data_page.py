@@ -30,7 +30,7 @@ def test_the_steps_give_a_model(tmp_path: Path) -> None:
     with follow(tmp_path, "home", local + copy, port) as process:
         complete(process)
     assert {path.name for path in (tmp_path / "hospital-3").iterdir()} == {
-        *("device-3", "device-3.csv")
+        *("device-3.invitation", "device-3.csv")
     }
     with ExitStack() as stack:
         running = [stack.enter_context(follow(tmp_path, "server", serve, port))]

@@ -103,6 +103,11 @@ def write_key_file(path: Path, data: bytes, mode: int = 0o644) -> None:
     sync_directory(path.parent)
 
 
+def state_home() -> Path:
+    """The user's directory for files that outlive a run; raises RuntimeError if there is none."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
+
+
 def to_csv(rows: Iterable[Mapping[str, Any]]) -> str:
     """Format rows as CSV at full precision, with a column for every key that occurs in a row."""
     rows = list(rows)

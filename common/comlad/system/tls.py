@@ -4,9 +4,11 @@
 
     DIR/ca.pem, DIR/ca.key            the certificate authority (CA); only the command reads ca.key
     DIR/crl.pem, DIR/replaced.pem     revoked certificates, and superseded certificates
-    DIR/signed/                       certificates for keys that hosts created themselves
+    DIR/signed/                       certificates of invitations and of signing requests
+    DIR/devices-5-6.invitation        the --invitation file of a guest
     DIR/server/{ca,cert,key,crl}.pem  the --keys directory of the server
     DIR/server/caught/                certificates revoked after a failed audit
+    DIR/server/accepted/              the machines that have accepted invitations
     DIR/device-0/                     the --keys directory of one device
     DIR/devices-1-4/                  the --keys directory of a host with several devices
     DIR/watcher/                      the --keys directory of `comlad watch`
@@ -34,6 +36,9 @@ from comlad.errors import ConfigError
 # The DNS name in the server's certificate. Devices verify this name instead of the address they
 # connect to, so the certificate is valid at any address.
 SERVER_NAME = "comlad-server"
+
+# A key directory that was unpacked from an invitation also contains this file.
+MACHINE_SECRET_FILE = "machine-secret"
 
 # Warnings start 14 days before a certificate expires.
 EXPIRY_WARNING_S = 14 * 86400
@@ -145,6 +150,7 @@ class TlsCredentials:
     ca: bytes = field(repr=False)
     certificate: bytes = field(repr=False)
     key: bytes = field(repr=False)
+    machine_secret: str | None = field(default=None, repr=False)  # only for an invitation
 
 
 def read_keys(directory: Path, identity: PeerIdentity | None = None) -> TlsCredentials:
@@ -170,6 +176,7 @@ def read_keys(directory: Path, identity: PeerIdentity | None = None) -> TlsCrede
             ca=_read_pem(source / "ca.pem"),
             certificate=_read_pem(source / "cert.pem"),
             key=_read_pem(source / "key.pem"),
+            machine_secret=_read_machine_secret(source / MACHINE_SECRET_FILE),
         )
 
 
@@ -217,6 +224,16 @@ def _missing_certificate_error(directory: Path) -> ConfigError:
     else:
         fix = "copy the whole directory that comlad keys created"
     return ConfigError(f"{directory} has a key but no cert.pem; {fix}", code="missing")
+
+
+def _read_machine_secret(path: Path) -> str | None:
+    if not path.exists():
+        return None
+    secret = read_file(path).strip()
+    if not secret.isalnum():
+        message = f"{path} is damaged; ask the server's operator for a new invitation"
+        raise ConfigError(message, code="unreadable")
+    return secret.decode()
 
 
 def _read_pem(path: Path) -> bytes:

@@ -74,23 +74,42 @@ def make_keys(
     """
     identities = _identities(devices, groups)
     now = now or datetime.now(UTC)
+    open_authority(directory, now, days)
+    signed = _signed_identities(directory, now)
+
+    wanted = []
+    for identity in identities:
+        if identity != WATCHER_IDENTITY and any(identity.overlaps(other) for other in signed):
+            notice = Notice(
+                "key-already-signed",
+                f"skipping {identity}, which has an invitation or a signed key of its own",
+            )
+            log_notice(logger, notice)
+        else:
+            wanted.append(identity)
+    return _make_member_keys(directory, wanted, days=days, renew=renew, now=now)
+
+
+def make_operator_keys(directory: Path, days: int) -> list[IssuedKey]:
+    """Create any missing keys of the server and the watcher, for a year or `days` if that is more.
+
+    A server that has created its own key is left out.
+    """
+    now = datetime.now(UTC)
+    identities = [SERVER_IDENTITY, WATCHER_IDENTITY]
+    if SERVER_IDENTITY in _signed_identities(directory, now):
+        identities.remove(SERVER_IDENTITY)
+    return _make_member_keys(directory, identities, days=max(days, 365), renew=False, now=now)
+
+
+def _make_member_keys(
+    directory: Path, identities: Iterable[PeerIdentity], *, days: int, renew: bool, now: datetime
+) -> list[IssuedKey]:
     authority = open_authority(directory, now, days)
     revoked = revocations(directory, now)
-    signed_identities = [
-        identity_of(certificate) for certificate in valid(_signed_requests(directory), revoked)
-    ]
 
     keys = []
     for identity in identities:
-        if identity != WATCHER_IDENTITY and any(
-            identity.overlaps(other) for other in signed_identities
-        ):
-            notice = Notice(
-                "key-already-signed", f"skipping {identity}: a host's own key is already signed"
-            )
-            log_notice(logger, notice)
-            continue
-
         member_directory = directory / identity.directory
         member_directory.mkdir(mode=0o700, exist_ok=True)
         write_key_file(member_directory / "ca.pem", to_pem(authority.certificate))
@@ -297,14 +316,30 @@ def valid(
     ]
 
 
-def _signed_requests(directory: Path) -> list[x509.Certificate]:
-    """Load the certificates that were issued for signing requests (`comlad keys --sign`)."""
+def record_certificate(directory: Path, certificate: x509.Certificate) -> None:
+    """Save a certificate that has no member directory, so that the CA can revoke it.
+
+    Call this before handing the certificate out.
+    """
+    signed = directory / "signed"
+    signed.mkdir(mode=0o700, exist_ok=True)
+    write_key_file(signed / f"{certificate.serial_number:x}.pem", to_pem(certificate))
+
+
+def _signed_identities(directory: Path, now: datetime) -> list[PeerIdentity]:
+    """The holders of the valid certificates among `_signed_certificates`."""
+    certificates = valid(_signed_certificates(directory), revocations(directory, now))
+    return [identity_of(certificate) for certificate in certificates]
+
+
+def _signed_certificates(directory: Path) -> list[x509.Certificate]:
+    """Load the certificates that were issued for invitations and for signing requests."""
     return [load_certificate(file) for file in sorted(directory.glob("signed/*.pem"))]
 
 
 def issued(directory: Path) -> Iterator[x509.Certificate]:
     """Yield every certificate that the CA has issued, including replaced and revoked ones."""
-    yield from _signed_requests(directory)
+    yield from _signed_certificates(directory)
     for name in sorted(key_directories(directory)):
         file = directory / name / "cert.pem"
         if file.exists():

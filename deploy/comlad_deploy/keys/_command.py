@@ -11,15 +11,18 @@ from cryptography import x509
 
 from comlad.errors import ConfigError
 from comlad.system.files import writing
+from comlad.system.invitations import acceptance_deadline
 from comlad.system.tls import SERVER_IDENTITY
 from comlad_deploy.keys import _authority
 from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocations, valid
+from comlad_deploy.keys._invitations import invite
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_certificate
 
 # Maps each action to the options that it accepts. If the user passes several actions, the one that
 # comes first in this table is selected.
 _OPTIONS_BY_ACTION = {
+    "invite": ("server", "days", "replace"),
     "sign": ("for", "days", "replace", "fingerprint"),
     "install": ("fingerprint",),
     "devices": ("groups", "days", "renew", "revoke"),
@@ -37,6 +40,7 @@ class _KeyListing:
     keys: list[IssuedKey] = field(default_factory=list)
     certificates: list[x509.Certificate] = field(default_factory=list)
     revoked: list[RevokedKey] = field(default_factory=list)
+    invitation: Path | None = None
 
 
 def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
@@ -60,6 +64,9 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
     listing.certificates.sort(key=lambda certificate: identity_of(certificate).uri)
     if as_json:
         return _to_json(directory, listing, ca_fingerprint)
+
+    if action == "invite":
+        return "\n".join(_describe_invitation(directory, listing))
 
     lines = []
     if action not in ("devices", "revoke"):
@@ -112,6 +119,11 @@ def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _Key
     listing = _KeyListing()
     if action == "devices":
         listing.keys = _authority.make_keys(directory, **options)
+    elif action == "invite":
+        invitation = invite(directory, options.pop("invite"), **options)
+        listing.keys = invitation.operator_keys
+        listing.certificates = [invitation.certificate]
+        listing.invitation = invitation.file
     elif action == "install":
         certificate = install_certificate(directory, options["install"], options.get("fingerprint"))
         listing.certificates = [certificate]
@@ -146,6 +158,7 @@ def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:
             "name": identity_of(certificate).uri,
             "until": certificate.not_valid_after_utc,
             "fingerprint": fingerprint(certificate.public_key()),
+            "accept_by": _accept_by(certificate),
         }
         for certificate in listing.certificates
     ]
@@ -155,6 +168,7 @@ def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:
         "revoked": revoked,
         "ca_fingerprint": ca_fingerprint,
         "certificates": certificates,
+        "invitation": None if listing.invitation is None else str(listing.invitation),
     }
     return json.dumps(document, indent=2, default=datetime.isoformat)
 
@@ -163,12 +177,46 @@ def _describe_certificate(certificate: x509.Certificate) -> str:
     identity = identity_of(certificate)
     expires = certificate.not_valid_after_utc
     key_fingerprint = fingerprint(certificate.public_key())
-    return f"{identity}: valid until {expires:%Y-%m-%d}, key fingerprint {key_fingerprint}"
+    validity = f"valid until {expires:%Y-%m-%d}"
+    if accept_by := _accept_by(certificate):
+        validity = f"invitation, {validity} if accepted by {accept_by:%Y-%m-%d %H:%M} UTC"
+    return f"{identity}: {validity}, key fingerprint {key_fingerprint}"
+
+
+def _accept_by(certificate: x509.Certificate) -> datetime | None:
+    deadline = acceptance_deadline(certificate)
+    return None if deadline is None else datetime.fromtimestamp(deadline, UTC)
+
+
+def _describe_invitation(directory: Path, listing: _KeyListing) -> Iterator[str]:
+    (certificate,) = listing.certificates
+    file = listing.invitation
+    assert file is not None
+    yield from _describe_members(listing.keys, listing.revoked)
+    yield from _describe_revocations(directory, listing.revoked)
+    yield (
+        f"\nWrote {file}. It is a SECRET: the first machine that uses it can act as "
+        f"{identity_of(certificate)}."
+    )
+    yield (
+        f"It expires on {_accept_by(certificate):%Y-%m-%d %H:%M} UTC unless it is used. "
+        f"Once used, it works until {certificate.not_valid_after_utc:%Y-%m-%d}."
+    )
+    yield f"Send it privately. The guest runs: comlad-device --invitation {file.name}"
+    yield f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
 
 
 def _describe_keys(
     directory: Path, keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]
 ) -> Iterator[str]:
+    yield from _describe_members(keys, revoked)
+    yield from _describe_revocations(directory, revoked)
+    if keys:
+        yield "\nCopy each directory only to its own host, and pass it as --keys there."
+        yield f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
+
+
+def _describe_members(keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> Iterator[str]:
     width = max((len(str(key.directory)) for key in keys), default=0)
     for key in keys:
         status = f"valid until {key.expires:%Y-%m-%d}"
@@ -179,6 +227,9 @@ def _describe_keys(
 
     if keys and revoked:
         yield ""
+
+
+def _describe_revocations(directory: Path, revoked: Sequence[RevokedKey]) -> Iterator[str]:
     for revoked_key in revoked:
         note = ""
         if revoked_key.identity.count > 1:
@@ -191,6 +242,3 @@ def _describe_keys(
         has_server = (directory / "server/key.pem").exists()
         file = directory / ("server/crl.pem" if has_server else "crl.pem")
         yield f"Copy {file} to the server's key directory. It takes effect within seconds."
-    if keys:
-        yield "\nCopy each directory only to its own host, and pass it as --keys there."
-        yield f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."

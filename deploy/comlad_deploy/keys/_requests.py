@@ -18,7 +18,13 @@ from comlad.errors import ConfigError, ErrorCode
 from comlad.system.files import write_key_file, writing
 from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, TlsCredentials
 from comlad_deploy.keys import _x509
-from comlad_deploy.keys._authority import issued, open_authority, revocations, valid
+from comlad_deploy.keys._authority import (
+    issued,
+    open_authority,
+    record_certificate,
+    revocations,
+    valid,
+)
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem
 from comlad_server.security.key_files import check_validity_period
 
@@ -90,11 +96,7 @@ def sign_request(
     certificate = _x509.issue_certificate(
         authority, key, identity, now=now, validity=timedelta(days=days)
     )
-    # Record the certificate before handing it out, because the CA can revoke only certificates that
-    # it has recorded.
-    signed = directory / "signed"
-    signed.mkdir(mode=0o700, exist_ok=True)
-    write_key_file(signed / f"{certificate.serial_number:x}.pem", to_pem(certificate))
+    record_certificate(directory, certificate)
     replaced = (
         [earlier_certificate.serial_number for earlier_certificate in conflicting]
         if replace

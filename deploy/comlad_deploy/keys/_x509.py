@@ -14,6 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from comlad.config import unreadable_file_error
 from comlad.errors import ConfigError
+from comlad.system.invitations import deadline_attribute
 from comlad.system.tls import SERVER_NAME, PeerIdentity, parse_identity
 from comlad_server.security.key_files import SERIAL_RANDOM_BITS, RevocationList
 
@@ -52,9 +53,18 @@ def issue_authority(key: PrivateKey, now: datetime, validity: timedelta) -> x509
 
 
 def issue_certificate(
-    authority: Authority, key: PublicKey, identity: PeerIdentity, now: datetime, validity: timedelta
+    authority: Authority,
+    key: PublicKey,
+    identity: PeerIdentity,
+    now: datetime,
+    validity: timedelta,
+    *,
+    accept_by: datetime | None = None,
 ) -> x509.Certificate:
-    """Issue a TLS server or client certificate that expires no later than the CA certificate."""
+    """Issue a TLS server or client certificate that expires no later than the CA certificate.
+
+    With `accept_by`, it belongs to an invitation that a machine must accept before that time.
+    """
     names: list[x509.GeneralName] = [x509.UniformResourceIdentifier(identity.uri)]
     purpose = ExtendedKeyUsageOID.CLIENT_AUTH
     if identity.role == "server":
@@ -64,6 +74,8 @@ def issue_certificate(
     signer = authority.certificate
     validity = min(validity, signer.not_valid_after_utc - now)
     subject = x509.Name.from_rfc4514_string(f"CN=comlad {identity.role}")
+    if accept_by is not None:
+        subject = x509.Name([*subject, deadline_attribute(int(accept_by.timestamp()))])
     return (
         _certificate_builder(subject, key, now, validity, is_ca=False)
         .issuer_name(signer.subject)

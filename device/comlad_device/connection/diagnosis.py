@@ -6,6 +6,7 @@ resolution, a TCP connection to each address, the proxy tunnel, and the TLS hand
 
 import asyncio
 import logging
+import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Sequence
@@ -87,24 +88,31 @@ async def warn_before_expiry(directory: Path) -> None:
     """Check the certificate once a day until cancelled, rereading it in case it was renewed."""
     while True:
         with suppress(ConfigError, ValueError):  # reported when the process connects
-            _, end = _validity(read_keys(directory).certificate)
+            keys = read_keys(directory)
+            _, end = _validity(keys.certificate)
+            fix = "renew it with comlad keys --sign or --renew"
+            if keys.machine_secret is not None:
+                fix = "ask the server's operator for a new invitation"
             if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
                 notice = Notice(
                     "own-certificate-expiring",
-                    f"{directory / 'cert.pem'} expires on {end:%Y-%m-%d %H:%M} UTC; renew it with "
-                    "comlad keys --sign or --renew",
+                    f"{directory / 'cert.pem'} expires on {end:%Y-%m-%d %H:%M} UTC; {fix}",
                 )
                 log_notice(logger, notice)
         await asyncio.sleep(_DAY_S)
 
 
-def certified_device(directory: Path) -> int | None:
-    """The ID in the certificate of a --keys directory; None unless it names exactly one device."""
-    from cryptography import x509  # slow to import, and unnecessary without TLS
+def certified_device(keys: Path) -> int | None:
+    """The ID in a key directory or an invitation; None unless it names exactly one device."""
+    # These modules are slow to import, and unnecessary without TLS.
+    from cryptography import x509
+
+    from comlad.system.invitations import read_invitation
 
     # A faulty certificate is reported when the process connects.
     with suppress(ConfigError, ValueError, x509.ExtensionNotFound):
-        certificate = x509.load_pem_x509_certificate(read_keys(directory).certificate)
+        credentials = read_invitation(keys) if os.path.isfile(keys) else read_keys(keys)
+        certificate = x509.load_pem_x509_certificate(credentials.certificate)
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
         identity = parse_identity(uri)

@@ -213,6 +213,9 @@ class Connector:
         if keys is None:
             return api.insecure_channel(target, self._options)
         credentials = grpc.ssl_channel_credentials(keys.ca, keys.key, keys.certificate)
+        if keys.machine_secret is not None:  # every call then has an "authorization" header
+            secret = grpc.access_token_call_credentials(keys.machine_secret)
+            credentials = grpc.composite_channel_credentials(credentials, secret)
         name = ("grpc.ssl_target_name_override", SERVER_NAME)
         return api.secure_channel(target, credentials, [*self._options, name])
 

@@ -105,7 +105,8 @@ def join(
             text may reveal private data (default: true if $COMLAD_SHARE_ERRORS is 1).
         server: HOST:PORT (default: $COMLAD_SERVER).
         device: The device id (default: $COMLAD_DEVICE, or the id in the certificate).
-        keys: The directory with this host's key and certificate (default: $COMLAD_KEYS).
+        keys: The directory with this host's key and certificate, or an invitation file, which
+            also contains the server's address (default: $COMLAD_KEYS).
         insecure: Connect to a remote server without TLS (default: true if $COMLAD_INSECURE is 1).
         connect_timeout: The seconds for which the server may be unreachable (default: no limit).
 

@@ -40,7 +40,7 @@ from comlad.arrays.lazy import LazyVector
 from comlad.arrays.memory import load_mapped
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.rounds import DeviceState, DeviceStates, StateHistory, needs_commitments
-from comlad.system.files import open_synced, replacing
+from comlad.system.files import open_synced, replacing, state_home
 from comlad.system.locks import lock, lock_if_supported
 from comlad.wire import Welcome
 
@@ -88,7 +88,7 @@ def open_state_files(
             raise ConfigError(message, key="--state", code="unwritable") from error
 
     try:
-        return StateFiles(_default_root(), owner)
+        return StateFiles(state_home(), owner)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
         log_notice(logger, _not_saved(error))
         return None
@@ -99,13 +99,9 @@ def state_root(option: Path | Literal["auto"] | None) -> Path | None:
     if option != "auto":
         return option
     try:
-        return _default_root()
+        return state_home()
     except RuntimeError:  # no home directory; `open_state_files` logs the warning
         return None
-
-
-def _default_root() -> Path:
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comlad")
 
 
 def needs_files(option: Path | Literal["auto"] | None, run: Welcome, signature: str) -> bool:

@@ -1,4 +1,5 @@
 """Protect the server: mutual TLS, admission by certificate, and limits on a peer's resources.
 
-Read `listener.py` first: it opens the port. `admission.py` decides which calls are admitted.
+Read `listener.py` first: it opens the port. `admission.py` decides which calls are admitted, and
+`invitations.py` binds an invited key to one machine.
 """

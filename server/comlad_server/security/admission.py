@@ -24,11 +24,13 @@ from cryptography import x509
 
 from comlad.errors import ConfigError, MessageError, Notice, Status, log_notice
 from comlad.system.files import replacing
+from comlad.system.invitations import acceptance_deadline
 from comlad.system.portability import sync_directory
 from comlad.system.tcp import Address, parse_peer
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad_server.events import Observer
 from comlad_server.records import Finding
+from comlad_server.security.invitations import Guest, Invitations
 from comlad_server.security.key_files import (
     SERIAL_RANDOM_BITS,
     FileTimes,
@@ -68,6 +70,7 @@ class Peers:
 
     def __init__(self, keys: Path | None = None) -> None:
         self._directory = None if keys is None else read_keys(keys, SERVER_IDENTITY).directory
+        self._invitations = None if self._directory is None else Invitations(self._directory)
         self._revocation_list = RevocationList()
         # The reasons for revocations by audits, keyed by certificate serial number.
         self._revoked_by_audit: dict[int, str] = {}
@@ -109,6 +112,8 @@ class Peers:
         call = Call(identity, certificate.serial_number, expires, peer=peer)
         if refusal := self._revocation_error(call):
             raise refusal
+        # This comes before the limit on calls, which a copied invitation must not use up.
+        self._check_invitation(context, call, certificate)
 
         calls = self._calls[identity]
         max_calls = _MAX_CALLS * identity.count
@@ -203,6 +208,26 @@ class Peers:
                 reported_at = now
                 observe({"event": "certificates", "expires": self._expiry_dates(directory)})
             await asyncio.sleep(_POLL_S)
+
+    def _check_invitation(
+        self, context: _Context, call: Call, certificate: x509.Certificate
+    ) -> None:
+        """Raise MessageError if the certificate is from an invitation that the peer cannot use."""
+        deadline = acceptance_deadline(certificate)
+        if deadline is None:
+            return
+
+        assert self._invitations is not None  # a call has a certificate only with TLS
+        assert call.identity is not None
+        metadata = dict(context.invocation_metadata() or ())
+        guest = Guest(
+            identity=call.identity,
+            serial_number=call.serial_number,
+            deadline=deadline,
+            secret=str(metadata.get("authorization", "")),
+            host=context.peer() if call.peer is None else call.peer[0],
+        )
+        self._invitations.admit(guest)
 
     def _read_revocations(self, directory: Path) -> None:
         """Load crl.pem; raise ConfigError if it is invalid or older than the list in use."""

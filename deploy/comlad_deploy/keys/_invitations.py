@@ -1,0 +1,93 @@
+"""Invite a machine: write one file with the server's address and a key for its devices."""
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+from cryptography import x509
+
+from comlad.config import parse_ids
+from comlad.errors import ConfigError
+from comlad.system.files import write_key_file
+from comlad.system.invitations import Invitation, check_server_address, format_invitation
+from comlad.system.tls import PeerIdentity
+from comlad_deploy.keys import _authority, _x509
+from comlad_deploy.keys._x509 import identity_of, to_pem
+
+# An invitation that no machine has accepted expires after this time.
+_TIME_TO_ACCEPT = timedelta(days=7)
+
+
+class IssuedInvitation(NamedTuple):
+    """A new invitation, with the keys of the server and the watcher that belong to its CA."""
+
+    file: Path
+    certificate: x509.Certificate
+    operator_keys: list[_authority.IssuedKey]
+
+
+def invite(
+    directory: Path,
+    devices: str,
+    server: str | None = None,
+    *,
+    days: int = 365,
+    replace: bool = False,
+    now: datetime | None = None,
+) -> IssuedInvitation:
+    """Write an invitation into the CA's directory, and create the CA and its keys if necessary.
+
+    Args:
+        directory: The directory of the CA.
+        devices: The IDs of the guest's devices, such as "0-6".
+        server: The HOST:PORT at which the guest reaches the server.
+        days: The validity period of the guest's certificate.
+        replace: Whether to revoke the valid certificates that have any of these IDs.
+        now: The start of the validity period (default: the current time).
+
+    Raises:
+        ConfigError: An argument is invalid, or one of the devices already has a certificate.
+    """
+    identity = PeerIdentity.of_devices(parse_ids("--invite", devices))
+    if server is None:
+        message = "--invite requires --server HOST:PORT, the address that the guest connects to"
+        raise ConfigError(message, key="--server", code="missing")
+    check_server_address(server)
+    now = now or datetime.now(UTC)
+
+    authority = _authority.open_authority(directory, now, days)
+    conflicting = _conflicting_certificates(directory, identity, now)
+    if conflicting and not replace:
+        problem = f"there is already a key or an invitation for {identity_of(conflicting[0])}"
+        fix = "choose different IDs, or add --replace to revoke it"
+        raise ConfigError(f"{problem}; {fix}", key="--invite", code="exists")
+    operator_keys = _authority.make_operator_keys(directory, days)
+
+    key = _x509.new_key()
+    validity = timedelta(days=days)
+    certificate = _x509.issue_certificate(
+        authority,
+        key.public_key(),
+        identity,
+        now=now,
+        validity=validity,
+        accept_by=now + min(validity, _TIME_TO_ACCEPT),
+    )
+    _authority.record_certificate(directory, certificate)
+    _authority.revocations(directory, now, added=[each.serial_number for each in conflicting])
+
+    invitation = Invitation(
+        server, ca=to_pem(authority.certificate), certificate=to_pem(certificate), key=to_pem(key)
+    )
+    file = directory / f"{identity.directory}.invitation"
+    write_key_file(file, format_invitation(invitation).encode(), 0o600)
+    return IssuedInvitation(file, certificate, operator_keys)
+
+
+def _conflicting_certificates(
+    directory: Path, identity: PeerIdentity, now: datetime
+) -> list[x509.Certificate]:
+    """The valid certificates that share a device with `identity`."""
+    revoked = _authority.revocations(directory, now)
+    certificates = _authority.valid(_authority.issued(directory), revoked)
+    return [each for each in certificates if identity_of(each).overlaps(identity)]

@@ -1,0 +1,189 @@
+"""Bind the key of an invitation to the first machine that uses it.
+
+A machine that unpacks an invitation creates a random secret, and sends it with every call. The
+server saves a digest of the first secret that arrives before the invitation's deadline. From then
+on, it admits the key only with that secret.
+
+These records must outlive a run, so they are not among its results. They are the files
+accepted/SERIAL.json in the server's key directory or, if that is read-only, in its state directory.
+The server reads them again for each call, because several servers may share them.
+"""
+
+import hashlib
+import logging
+import os
+import time
+from collections import defaultdict
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from comlad.errors import MessageError, Notice, Status, log_notice
+from comlad.system.files import state_home
+from comlad.system.portability import sync_directory, sync_file
+from comlad.system.tls import PeerIdentity
+
+logger = logging.getLogger(__name__)
+
+# A guest with many addresses must not flood the log.
+_MAX_WARNINGS_PER_INVITATION = 20
+_ASK_AGAIN = "ask the server's operator for a new invitation"
+
+
+class Guest(NamedTuple):
+    """A peer whose certificate comes from an invitation."""
+
+    identity: PeerIdentity
+    serial_number: int
+    deadline: int  # Unix time
+    secret: str  # empty if the call has none
+    host: str  # its IP address
+
+
+class _Acceptance(msgspec.Struct, frozen=True):
+    """The machine that has accepted an invitation."""
+
+    secret_sha256: str
+    host: str
+    date: str
+
+
+class Invitations:
+    """The accepted invitations of the server whose key directory is `keys`."""
+
+    def __init__(self, keys: Path) -> None:
+        self._directories = [keys / "accepted"]
+        with suppress(RuntimeError):  # there is no home directory
+            self._directories.append(state_home() / "accepted")
+        self._warnings: defaultdict[int, set[Notice]] = defaultdict(set)  # by serial number
+
+    def admit(self, guest: Guest) -> None:
+        """Admit the machine that has accepted the invitation, or accept it for this one.
+
+        Raises:
+            MessageError: The guest is refused. The status is UNAVAILABLE if the server cannot read
+                or save its record, so that the guest tries again.
+        """
+        name = f"the invitation of {guest.identity}"
+        if not guest.secret:
+            problem = f"the key of {name} was used without the secret of its machine"
+            notice = Notice("invitation-without-secret", f"refused {guest.host}: {problem}")
+            self._warn(guest, notice)
+            raise _refusal(f"{problem}; pass the invitation file as --invitation")
+
+        try:
+            acceptance = self._find(guest) or self._accept(guest)
+        except OSError as error:
+            notice = Notice(
+                "invitation-not-saved",
+                f"refused {guest.host}, because the server cannot keep a record of {name} "
+                f"({error}); make {self._directories[0]} writable, or set XDG_STATE_HOME to a "
+                "writable directory that outlives the server",
+            )
+            self._warn(guest, notice)
+            reason = f"the server cannot keep a record of {name}; its log gives the reason"
+            raise MessageError(reason, Status.UNAVAILABLE, code="unavailable") from error
+
+        if acceptance.secret_sha256 != _digest(guest.secret):
+            notice = Notice(
+                "invitation-copied",
+                f"refused {guest.host}: a different machine ({acceptance.host}) accepted {name} on "
+                f"{acceptance.date}; if that machine is lost or is not your guest's, "
+                f"{_replacement(guest)}",
+            )
+            self._warn(guest, notice)
+            problem = f"{name} was already accepted by a different machine"
+            raise _refusal(f"{problem}, or with a different state directory; {_ASK_AGAIN}")
+
+    def _find(self, guest: Guest) -> _Acceptance | None:
+        """Read the record of an invitation; raises OSError if it may exist but is unreadable."""
+        for directory in self._directories:
+            if os.path.isdir(directory):  # unlike Path.is_dir, false in a hidden home directory
+                with suppress(FileNotFoundError):
+                    return _read_record(_record_file(directory, guest))
+        return None
+
+    def _accept(self, guest: Guest) -> _Acceptance:
+        """Save the guest as the invitation's machine, and return the record that now exists."""
+        name = f"the invitation of {guest.identity}"
+        if time.time() > guest.deadline:
+            problem = f"{name} expired on {_format_time(guest.deadline)} before it was accepted"
+            notice = Notice(
+                "invitation-expired", f"refused {guest.host}: {problem}; {_replacement(guest)}"
+            )
+            self._warn(guest, notice)
+            raise _refusal(f"{problem}; {_ASK_AGAIN}")
+
+        acceptance = _Acceptance(_digest(guest.secret), guest.host, _format_time(time.time()))
+        errors = []
+        for directory in self._directories:
+            file = _record_file(directory, guest)
+            try:
+                is_first = _create_record(file, acceptance)
+            except OSError as error:
+                errors.append(str(error))
+                continue
+            if not is_first:  # a different server has just written it
+                return _read_record(file)
+            logger.info("%s accepted %s; the record is %s", guest.host, name, file)
+            return acceptance
+        raise OSError(", and ".join(errors))
+
+    def _warn(self, guest: Guest, notice: Notice) -> None:
+        """Log a refusal once, however often the guest tries again."""
+        logged = self._warnings[guest.serial_number]
+        if notice not in logged and len(logged) < _MAX_WARNINGS_PER_INVITATION:
+            logged.add(notice)
+            log_notice(logger, notice)
+
+
+def _create_record(file: Path, acceptance: _Acceptance) -> bool:
+    """Write a record to disk, or return False if it exists. A failure leaves no file behind."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        stream = file.open("xb")
+    except FileExistsError:
+        return False
+
+    try:
+        with stream:
+            stream.write(msgspec.json.encode(acceptance))
+            stream.flush()
+            sync_file(stream.fileno())
+        sync_directory(file.parent)
+        sync_directory(file.parent.parent)
+    except OSError:
+        file.unlink()
+        raise
+    return True
+
+
+def _read_record(file: Path) -> _Acceptance:
+    try:
+        return msgspec.json.decode(file.read_bytes(), type=_Acceptance)
+    except ValueError as error:
+        raise OSError(f"{file} is damaged, so the guest needs a new invitation") from error
+
+
+def _record_file(directory: Path, guest: Guest) -> Path:
+    return directory / f"{guest.serial_number:x}.json"
+
+
+def _digest(secret: str) -> str:
+    return hashlib.sha256(secret.encode()).hexdigest()
+
+
+def _format_time(unix_time: float) -> str:
+    return f"{datetime.fromtimestamp(unix_time, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def _replacement(guest: Guest) -> str:
+    _, _, ids = guest.identity.uri.rpartition(":")
+    return f"send a new one from comlad keys DIR --invite {ids} --server HOST:PORT --replace"
+
+
+def _refusal(reason: str) -> MessageError:
+    return MessageError(reason, Status.PERMISSION_DENIED, code="unexpected")
