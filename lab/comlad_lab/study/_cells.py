@@ -50,6 +50,7 @@ class Cell:
         is_within_noise: Whether the cell is worse than the best one, but not significantly.
         worst: If the table shows the worst result over an axis, the label that had that result.
         failure: The error message of the cell's first failed run, if any.
+        is_tunneled: Whether the value depends on TCP bytes that omit an SSH tunnel's overhead.
     """
 
     values: NDArray[np.float64]
@@ -57,6 +58,7 @@ class Cell:
     is_within_noise: bool = False
     worst: str = ""
     failure: str | None = None
+    is_tunneled: bool = False
 
     @property
     def mean(self) -> float:
@@ -337,12 +339,14 @@ class Cells:
         also has a `worst` axis, the label with the worst mean over the seeds is then selected.
         """
         value = self.value_of(column)
+        uses_tcp_bytes = self.at == "traffic" or value == "setup_bytes"
         candidates = []
         for label, variants in self._variants_by_worst_label(row, column).items():
             values = np.mean([self._measure_seeds(variant, value) for variant in variants], axis=0)
             runs = [run for variant in variants for run in self.results.runs[variant]]
             failure = next((run.failure for run in runs if run.failure), None)
-            candidates.append(Cell(values, worst=label, failure=failure))
+            is_tunneled = uses_tcp_bytes and any(run.tunneled_hosts for run in runs)
+            candidates.append(Cell(values, worst=label, failure=failure, is_tunneled=is_tunneled))
 
         def badness(cell: Cell) -> float:
             if math.isnan(cell.mean):  # a failed variant counts as the worst

@@ -111,6 +111,11 @@ class StudyResults:
         return "simulated seconds" if is_simulated else "seconds"
 
     @property
+    def tunneled_hosts(self) -> list[str]:
+        """The hosts that have used an SSH tunnel in any finished run."""
+        return sorted({host for run in self.finished for host in run.tunneled_hosts})
+
+    @property
     def rounds(self) -> int:
         """The number of rounds of the longest finished run."""
         return max((run.rounds[-1] for run in self.finished), default=0)

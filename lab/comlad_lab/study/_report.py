@@ -145,6 +145,8 @@ class Report:
 
         if results.study.engine == "processes" and results.rounds > 0:
             caption = f"Bytes per device, in both directions{over_seeds}."
+            if results.tunneled_hosts:
+                caption += " They omit the overhead of SSH tunnels."
             figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
         if results.study.histogram and results.finished:
             caption = "Training samples of each device, by class."
@@ -280,13 +282,15 @@ class Report:
         yield tables.caption(cells)
 
     def _footer(self) -> str:
-        """The command, the number of runs and the library versions."""
+        """The command, the number of runs, their hosts and the library versions."""
         versions = dict(self.results.versions)
         versions.pop("numpy", None)  # "build" includes the numpy version
         libraries = ", ".join(f"{name} {version}" for name, version in versions.items())
         origin = f"`{self._command}`: " if self._command else ""
         count = len(self.results.runs) * len(self.results.study.seeds)
-        return f"{origin}{count} runs; {libraries or 'versions unknown'}.\n"
+        hosts = dict.fromkeys(host for run in self.results.finished for host in run.hosts)
+        place = f" on {', '.join(hosts)}" if hosts else ""
+        return f"{origin}{count} runs{place}; {libraries or 'versions unknown'}.\n"
 
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
         """The tables, with captions, about tuning, the search, round times and traffic."""

@@ -13,6 +13,7 @@ from comlad.problems import PROBLEMS
 from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
 from comlad_lab.output.tables import Table
+from comlad_lab.output.text import TUNNEL_MARK, TUNNELED_LAYERS, explain_tunnel_mark
 from comlad_lab.study._cells import ROUND_BYTES, SAVINGS, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
@@ -62,6 +63,7 @@ _LATEX_ESCAPES = str.maketrans(
     {character: f"\\{character}" for character in "%&#_$"}
     | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
     | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
+    | {TUNNEL_MARK: r"$^\ddagger$"}
     | {letter: f"$\\{name}$" for letter, name in _GREEK_NAMES.items()}
 )
 
@@ -82,6 +84,8 @@ def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
             text = emphasize(text)
         if cell.is_within_noise:
             text += " †"
+        if cell.is_tunneled:
+            text += f" {TUNNEL_MARK}"
         if cell.worst:
             text += f" ({cell.worst})"
         return text
@@ -192,6 +196,8 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
     if "two_way_saving" in cells.values:
         text += " Two-way saving: compared with uncompressed float32 in both directions."
     text += _setup_caption(cells)
+    if any(cell.is_tunneled for row in cells.table.values() for cell in row.values()):
+        text += f" {explain_tunnel_mark(cells.results.tunneled_hosts)}."
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":
         text += " Seconds are simulated."
 
@@ -397,12 +403,18 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
     if has_setup:
         headings.append("setup")
         text += f" Setup: {_SETUP_MEANING}."
+    if results.tunneled_hosts:
+        text += f" {explain_tunnel_mark(results.tunneled_hosts)}."
     return Table(headings, rows, text_columns=len(axes) + 1), text
 
 
 def _format_mean_setup(runs: Sequence[RunResult], direction: str) -> str:
     count = fmean(run.setup.get(direction, math.nan) for run in runs)
-    return "–" if math.isnan(count) else readable_bytes(count)
+    return "–" if math.isnan(count) else readable_bytes(count) + _tunnel_mark(runs)
+
+
+def _tunnel_mark(runs: Sequence[RunResult]) -> str:
+    return f" {TUNNEL_MARK}" if any(run.tunneled_hosts for run in runs) else ""
 
 
 def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
@@ -416,7 +428,8 @@ def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> s
     if math.isnan(count):
         return "–"
     is_large = count >= 99.95  # with one decimal, it would be shown as 100.0 or more
-    return f"{count:,.0f}" if is_large else f"{count:.1f}"
+    text = f"{count:,.0f}" if is_large else f"{count:.1f}"
+    return text + _tunnel_mark(runs) if key in TUNNELED_LAYERS else text
 
 
 def parts_table(results: StudyResults) -> tuple[Table, str]:
@@ -492,7 +505,7 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
 def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
     """The rows of results.csv, one per run."""
     for labels, seed, run in results.all_runs():
-        yield {
+        row = {
             **labels,
             "seed": seed,
             **{name: run.final.get(name, math.nan) for name in results.metrics},
@@ -504,3 +517,6 @@ def results_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
             "clock": "simulated" if run.is_simulated else "measured",
             "model_sha256": run.model_sha256,
         }
+        if results.tunneled_hosts:
+            row["tunneled_hosts"] = " ".join(run.tunneled_hosts)
+        yield row

@@ -112,6 +112,8 @@ class RunResult:
             download of the dataset. It is empty if they were not measured, as in a single process.
         members: The number of devices from which a round's participants are drawn. If 0,
             `devices` is used instead.
+        hosts: Maps the name of each SSH host to the devices that it has run.
+        tunneled_hosts: The hosts whose TCP bytes omit the overhead of an SSH tunnel.
     """
 
     rounds: Sequence[int] = ()
@@ -141,6 +143,8 @@ class RunResult:
     setup: Mapping[str, float] = field(default_factory=dict)
     members: int = 0
     verdict: str = ""
+    hosts: Mapping[str, Sequence[int]] = field(default_factory=dict)
+    tunneled_hosts: Sequence[str] = field(default_factory=list)
 
     @classmethod
     def of_curve(cls, points: Sequence[CurvePoint], **other_fields: Any) -> "RunResult":
@@ -507,6 +511,8 @@ class Evaluations:
             closed=summary.rounds,
             setup=setup_per_device(summary),
             members=member_count(summary),
+            hosts={host.name: host.devices for host in summary.hosts},
+            tunneled_hosts=summary.tunneled_hosts,
             versions=to_json_values(summary.versions),
         )
 

@@ -44,7 +44,8 @@ class TrafficComparison:
         "up", "down" and "float32" are payloads. "overhead" is the rest of the rounds' traffic, up
         to the protocol layer "layer"; it includes late replies. "setup" and "saving_with_setup" are
         None if the TCP bytes outside of rounds are unknown. "replied" is the share of the
-        participants whose reply was accepted.
+        participants whose reply was accepted. "has_tunnel" is true if the TCP bytes of a finished
+        run omit the overhead of an SSH tunnel.
         """
         totals = run.totals
         if parameters is None or not self._participants:
@@ -69,6 +70,7 @@ class TrafficComparison:
             "float32": float32,
             "overhead": up[layer] + down[layer] - payload,
             "layer": layer,
+            "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
             "setup": setup,
             "saving": finite(two_way_saving(float32, payload)),
             "saving_with_setup": saving_with_setup,

@@ -230,3 +230,21 @@ def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path:
     comlad(["report", str(out)])
 
     assert ("shared: bytes sent once" in (out / "report.txt").read_text()) == (per_process > 1)
+
+
+def test_marks_the_bytes_of_tunneled_hosts(run: Path, report: Report) -> None:
+    summary = summary_in(run)
+    for layers in summary["bytes"].values():
+        layers["tcp"] = 10**6
+    summary["hosts"] = [
+        {"name": "a", "devices": list(range(7)), "has_tunnel": False},
+        {"name": "b", "devices": [7, 8, 9], "has_tunnel": True},
+    ]
+    (run / "summary.json").write_text(json.dumps(summary))
+
+    report(run)
+
+    text = (run / "report.txt").read_text("utf-8")
+    assert "a: devices 0-6\n" in text
+    assert re.findall(r"^\w*‡", text, re.MULTILINE) == ["tcp‡", "‡"]
+    assert "tcp bytes omit the overhead of an SSH tunnel for: 7-9" in text

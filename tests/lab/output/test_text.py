@@ -93,3 +93,17 @@ def test_writes_bytes_with_three_digits(count: int, text: str) -> None:
 @pytest.mark.parametrize("kind", FAULTS)
 def test_names_faults_as_the_result_files_do(kind: str) -> None:
     assert kind in describe_faults(summary_with().faults)
+
+
+def test_names_the_hosts_and_marks_only_the_layers_that_a_tunnel_affects() -> None:
+    direct = {"name": "a", "devices": [0, 1], "has_tunnel": False}
+    tunneled = {"name": "b", "devices": [2], "has_tunnel": True}
+
+    lines = described(hosts=[direct, tunneled], setup={"up": {"tcp": 700}, "down": {}})
+
+    assert "  hosts     a: devices 0-1" in lines
+    assert "            b: device 2, through an SSH tunnel" in lines
+    assert "  up        payload 900 B, message 950 B, tcp‡ 1.20 kB, link‡ 1.86 kB" in lines
+    assert "  setup     up tcp‡ 700 B (once, in addition to the rounds)" in lines
+    assert "            ‡ omits the overhead of the SSH tunnel to b" in lines
+    assert "‡" not in "".join(described(hosts=[direct]))

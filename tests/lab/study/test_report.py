@@ -318,3 +318,33 @@ def test_adds_the_attack_success_rate_to_a_default_table(tmp_path: Path) -> None
 
     best = [row for row in rows if row["value"] == "attack success rate" and row["is_best"]]
     assert [(row["rule"], row["load"], row["mean"]) for row in best] == [("median", "d = 1", 0.1)]
+
+
+@pytest.mark.usefixtures("no_figures")
+def test_marks_only_the_tcp_bytes_of_tunneled_runs(tmp_path: Path) -> None:
+    tables = """
+    [axis.route]
+    "direct" = {}
+    "tunnel" = {}
+    [[table]]
+    value = "uplink_bytes"
+    [[table]]
+    value = "loss"
+    target = 1
+    at = "traffic"
+    """
+
+    def routed(route: str, seed: int) -> RunResult:
+        tunneled = ["b"] if route == "tunnel" else []
+        run = replace(result(loss=[2, 1]), traffic=[0, 400])
+        return replace(run, hosts={"a": [0], "b": [1]}, tunneled_hosts=tunneled)
+
+    report = Report(made_up(study_of(tmp_path, tables, engine="processes"), routed))
+
+    lines = report.page().splitlines()
+    marked = [line.replace(" ", "") for line in lines if line.startswith("|") and "‡" in line]
+    # Each of the ten devices sends 5 bytes of payload, 10 of messages and 20 of TCP per round.
+    assert marked == ["|tunnel|400±0B‡|", "|tunnel|up|5.0|10.0|20.0‡|", "||down|5.0|10.0|20.0‡|"]
+    assert report.page().count("‡ omits the overhead of the SSH tunnel to b.") == 2
+    assert "4 runs on a, b;" in report.page()
+    assert [row["tunneled_hosts"] for row in report.run_rows()] == ["", "", "b", "b"]
