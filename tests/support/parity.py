@@ -15,7 +15,7 @@ __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
 
 # The keys in the results that depend on the connections or on time.
 _NETWORK_KEYS = {
-    *("engine", "overhead", "setup", "transport", "tcp", "link"),
+    *("engine", "overhead", "setup", "transport", "tcp", "link", "joined"),
     *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
     "build",  # names PyTorch if an earlier test of this process has imported it
 }

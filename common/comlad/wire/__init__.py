@@ -110,6 +110,7 @@ from comlad.wire._pieces import (
     varint,
     varint_sizes,
 )
+from comlad.wire._program_claim import UNKNOWN, ProgramClaim, Role, parse_program_claim
 from comlad.wire._replies import encode_reply, reply_messages
 from comlad.wire._run_id import RUN_ID_BYTES, UNRECORDED_RUN_ID, is_run_id
 from comlad.wire._time_shares import Utilization, median_share
@@ -129,6 +130,7 @@ __all__ = [
     "PROTOCOL",
     "RUN_ID_BYTES",
     "STATE_CHUNK_BYTES",
+    "UNKNOWN",
     "UNRECORDED_RUN_ID",
     "VARINT_CONTINUES",
     "VERSION_REQUIREMENT",
@@ -148,7 +150,9 @@ __all__ = [
     "MessagePart",
     "ModelDownload",
     "NextSize",
+    "ProgramClaim",
     "ReadyClaims",
+    "Role",
     "StrayError",
     "T",
     "Traffic",
@@ -205,6 +209,7 @@ __all__ = [
     "parse_failure",
     "parse_join",
     "parse_large",
+    "parse_program_claim",
     "parse_ready",
     "parse_report",
     "parse_request",

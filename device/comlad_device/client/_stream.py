@@ -6,11 +6,12 @@ from functools import partial
 
 import numpy as np
 
+from comlad import __version__
 from comlad.errors import MessageError, Notice, Status, log_notice
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, StateRequest
 from comlad.system.allocator import return_freed_memory
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import encode_join, encode_ready, parse_response, state_chunks
+from comlad.wire import ProgramClaim, Role, encode_join, encode_ready, parse_response, state_chunks
 from comlad_device.client._attempt import Attempt
 from comlad_device.client._joined_run import Admission
 from comlad_device.client._joining import join_run, read_data_digests
@@ -59,11 +60,13 @@ class Stream:
             ChangedScriptError, ModelMismatchError, UnknownStateError: A new stream is needed.
         """
         process = self._attempt.process
+        role: Role = "honest" if process.options.attack is None else "byzantine"
         join = encode_join(
             process.devices,
             process.key,
             wants_model=self._final is not None,
             last_run=process.finished_run,
+            claim=ProgramClaim(__version__, role),
         )
         await self._call.write([join])
 

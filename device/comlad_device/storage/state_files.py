@@ -151,7 +151,10 @@ class StateFiles:
         try:
             self._create_and_lock()
         except BlockingIOError as error:
-            message = f"another process uses the devices' state in {parent}; change --state"
+            message = (
+                f"another process runs the same devices, and uses their state in {parent}; stop "
+                "one of the two, or change --state if they belong to different servers"
+            )
             raise ConfigError(message, key="--state", code="unavailable") from error
         self._vectors: dict[str, NDArray[Any]] = {}  # by file name
         self._names: dict[int, str] = {}  # file names, by id() of the vector

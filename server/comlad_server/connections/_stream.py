@@ -11,8 +11,8 @@ from typing import NamedTuple
 import grpc.aio
 
 from comlad.errors import MessageError
-from comlad.system.tcp import TcpCounter
-from comlad.wire import ChunkSizer, MessageCounter
+from comlad.system.tcp import TcpCounter, parse_peer
+from comlad.wire import UNKNOWN, ChunkSizer, MessageCounter, ProgramClaim
 from comlad_server.messages import Broadcast
 from comlad_server.security.limits import RejectionBudget
 
@@ -51,6 +51,7 @@ class Stream:
         recovered: The ids of the devices that have fetched their estimator state.
         state_chunks_left: The number of `StateChunk` messages that the process may still send.
             Each request for a private state raises it.
+        claim: The version and the role that the process has stated.
         wants_model: True if the process has asked for the final model, and has not confirmed it.
         wants_unused: True if the process has asked to be told when its update is not used.
         last_reported_round: The round of the last `Report` message; -1 before the first one.
@@ -78,6 +79,7 @@ class Stream:
         self.rejections = RejectionBudget(len(devices))
         self.recovered: set[int] = set()
         self.state_chunks_left = 0
+        self.claim = ProgramClaim()
         self.wants_model = False
         self.wants_unused = False
         self.last_reported_round = -1
@@ -94,6 +96,21 @@ class Stream:
         self._model_id: int | None = None  # of the last model that was sent completely
         self._supports_compression = False
         self._writer: asyncio.Task[None] | None = None
+
+    @property
+    def host(self) -> str:
+        """The IP address of the process, or of the proxy or tunnel through which it connects."""
+        endpoint = parse_peer(self.peer)
+        return UNKNOWN if endpoint is None else endpoint[0]
+
+    @property
+    def address(self) -> str:
+        """The HOST:PORT of the connection, for messages."""
+        endpoint = parse_peer(self.peer)
+        if endpoint is None:
+            return UNKNOWN
+        host, port = endpoint
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def set_model(self, model_id: int | None) -> None:
         """Record the model id from the `Ready` message, which names the model that the process has.

@@ -23,6 +23,7 @@ from comlad.wire import (
     encode_estimator_state,
     parse_failure,
     parse_join,
+    parse_program_claim,
     parse_ready,
     parse_request,
     starts_with_event,
@@ -211,6 +212,7 @@ class TrainingService:
         digest = await self._datasets.digest(devices)
         stream = Stream(devices, context.write, peer=context.peer(), process_key=join.process_key)
         stream.wants_model = join.wants_model
+        stream.claim = parse_program_claim(join)
 
         unnotified = self._connections.unnotified
         needs_model = self._connections.final.is_due(stream) and not self._has_seen_end(join)

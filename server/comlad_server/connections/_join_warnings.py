@@ -1,0 +1,130 @@
+"""Warn if the devices that have joined are not those that the experiment describes.
+
+A device that states no version or role never causes a warning about it.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+
+from comlad import __version__
+from comlad.errors import Notice, join_names
+from comlad.experiment import Experiment, ExternalAttack
+from comlad.wire import UNKNOWN
+from comlad_server.records import JoinRecord, name_devices
+
+_Records = Mapping[int, JoinRecord]
+
+# The number of versions, and of pairs of processes, that one warning names.
+_MAX_NAMED = 4
+
+
+class JoinReview:
+    """Compares join records, by device ID, with an experiment and with the server's version."""
+
+    def __init__(self, experiment: Experiment) -> None:
+        self._devices = experiment.devices
+        self._attack = experiment.attack
+        self._is_redrawn = self._devices.redraw and self._devices.byzantine_count > 0
+        # The devices that must run the attack. With `redraw`, any device may be drawn.
+        self._attackers = experiment.byzantine
+        if self._is_redrawn:
+            self._attackers = frozenset(self._devices.members)
+
+    def warnings(self, records: _Records, *, is_complete: bool) -> list[Notice]:
+        """Return at most one warning each about roles, versions and duplicate processes.
+
+        Args:
+            records: The records to check.
+            is_complete: They cover all devices so far, so that a fix can list all attackers.
+        """
+        warnings = [
+            self._check_roles(records, is_complete=is_complete),
+            self._check_versions(records),
+            self._check_duplicates(records),
+        ]
+        return [warning for warning in warnings if warning is not None]
+
+    def _check_roles(self, records: _Records, *, is_complete: bool) -> Notice | None:
+        honest = {device for device, record in records.items() if "honest" in record.roles}
+        byzantine = {device for device, record in records.items() if "byzantine" in record.roles}
+        extra_attackers = byzantine - self._attackers
+        missing_attackers = honest & self._attackers
+        if isinstance(self._attack, ExternalAttack):  # it may run comlad-device on poisoned data
+            missing_attackers = set()
+        if not extra_attackers and not missing_attackers:
+            return None
+
+        claims = []
+        fixes = []
+        if missing_attackers:
+            claims.append(f"{self._name(missing_attackers)} joined as honest")
+            fixes.append(f"{self._name(missing_attackers)} with comlad-byzantine")
+        if extra_attackers:
+            claims.append(f"{self._name(extra_attackers)} joined as Byzantine")
+            fixes.append(f"{self._name(extra_attackers)} with comlad-device")
+
+        text = (
+            f"{' and '.join(claims)}, but {self._describe_setting()}, so the results name "
+            f"the wrong attackers; run {' and '.join(fixes)}"
+        )
+        if is_complete and not self._is_redrawn:
+            undisputed = self._attackers.intersection(records) - missing_attackers
+            text += self._suggest_setting(byzantine | undisputed)
+        return Notice("roles-differ", text, tuple(sorted(missing_attackers | extra_attackers)))
+
+    def _describe_setting(self) -> str:
+        if self._is_redrawn:
+            return "devices.byzantine is redrawn from all devices in every round"
+        if not self._attackers:
+            return "devices.byzantine selects no device"
+        return f"devices.byzantine selects {self._name(self._attackers)}"
+
+    def _suggest_setting(self, attackers: set[int]) -> str:
+        """The clause that offers to adapt the experiment; empty if no setting would fit."""
+        is_minority = 2 * len(attackers) < self._devices.member_count
+        has_only_changed_roles = attackers == self._attackers
+        if not is_minority or has_only_changed_roles:
+            return ""
+        setting = f"devices.byzantine = {sorted(attackers)}"
+        if self._attack is None:
+            setting += " and their [attack]"
+        return f", or start a new run with {setting}"
+
+    def _check_versions(self, records: _Records) -> Notice | None:
+        by_version: dict[str, list[int]] = defaultdict(list)
+        for device, record in sorted(records.items()):
+            for version in record.versions:
+                if version not in (__version__, UNKNOWN):
+                    by_version[version].append(device)
+        if not by_version:
+            return None
+
+        devices = sorted({device for ids in by_version.values() for device in ids})
+        text = (
+            f"{self._name(devices)} joined with comlad {join_names(list(by_version), _MAX_NAMED)}, "
+            f"but the server has {__version__}, so a replay may give different results; install "
+            "the same version on all hosts"
+        )
+        return Notice("comlad-versions-differ", text, tuple(devices))
+
+    def _check_duplicates(self, records: _Records) -> Notice | None:
+        by_addresses: dict[tuple[str, ...], list[int]] = defaultdict(list)
+        for device, record in sorted(records.items()):
+            if record.duplicates:
+                by_addresses[record.duplicates].append(device)
+        if not by_addresses:
+            return None
+
+        pairs = [
+            f"{self._name(ids)} at {' and '.join(addresses)}"
+            for addresses, ids in by_addresses.items()
+        ]
+        text = (
+            f"two processes ran the same device at once: {join_names(pairs, _MAX_NAMED)}; stop "
+            "one of them, or give each its own device IDs and key"
+        )
+        devices = sorted(device for ids in by_addresses.values() for device in ids)
+        return Notice("duplicate-processes", text, tuple(devices))
+
+    def _name(self, ids: Collection[int]) -> str:
+        return name_devices(ids, self._devices)

@@ -1,0 +1,122 @@
+"""Record who takes part in a run, and warn if that disagrees with the experiment.
+
+Versions and roles are claims. They reach the log and the summary, but never a round.
+
+Until the first round, a join replaces the device's record. An operator who reads a warning and
+restarts the device with the right program thus gets clean results. From then on, records only grow,
+up to a fixed size, and each change is saved at once.
+"""
+
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from comlad.errors import Notice
+from comlad.experiment import Experiment
+from comlad_server.connections._duplicates import Duplicate
+from comlad_server.connections._join_warnings import JoinReview
+from comlad_server.connections._stream import Stream
+from comlad_server.events import Observer
+from comlad_server.records import JoinedDevices, JoinRecord, group_joins
+from comlad_server.records.notices import RunNotices
+from comlad_server.storage.join_file import JoinFile
+
+_Records = Mapping[int, JoinRecord]
+
+
+class JoinLog:
+    """The join records of all devices, including those from before a restart of the server.
+
+    Args:
+        experiment: Says which devices should attack.
+        file: Has the earlier records, and receives the new ones.
+        observe: Receives a "joined" event for each join.
+        notices: Reports the warnings.
+        has_trained: True if the run resumes after at least one round.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        file: JoinFile,
+        observe: Observer,
+        notices: RunNotices,
+        *,
+        has_trained: bool,
+    ) -> None:
+        self._review = JoinReview(experiment)
+        self._file = file
+        self._observe = observe
+        self._notices = notices
+        self._has_started = has_trained
+        self._records = file.read()
+        self._warned: set[tuple[str, int]] = set()  # the codes and device IDs of logged warnings
+
+    def add(self, stream: Stream) -> None:
+        """Record a stream that has joined."""
+        event = {
+            "event": "joined",
+            "devices": list(stream.devices),
+            "address": stream.address,
+            "version": stream.claim.version,
+            "role": stream.claim.role,
+        }
+        self._observe(event)
+
+        records = {}
+        for device in stream.devices:
+            record = self._records.get(device, JoinRecord())
+            if not self._has_started:
+                record = JoinRecord(duplicates=record.duplicates)
+            records[device] = record.with_join(stream.host, stream.claim)
+        self._update(records)
+
+    def add_duplicate(self, duplicate: Duplicate) -> None:
+        """Record two processes that run the same devices. Both have already joined."""
+        addresses = (duplicate.returning_address, duplicate.other_address)
+        records = {}
+        for device in duplicate.devices:
+            record = self._records[device]
+            records[device] = replace(record, duplicates=record.duplicates or addresses)
+        self._update(records)
+
+    def start(self) -> None:
+        """Save and review the devices with which the rounds begin."""
+        self._has_started = True
+        self._save(self._file.rewrite, self._records)
+        self._notices.report_once(self.warnings())
+
+    def summary(self) -> list[JoinedDevices]:
+        """The entry "joined" of summary.json."""
+        return group_joins(self._records)
+
+    def warnings(self) -> list[Notice]:
+        """The warnings about all devices that have joined so far."""
+        return self._review.warnings(self._records, is_complete=True)
+
+    def _update(self, records: _Records) -> None:
+        changed = {
+            device: record
+            for device, record in records.items()
+            if record != self._records.get(device)
+        }
+        self._records |= changed
+        if changed and self._has_started:
+            self._save(self._file.append, changed)
+
+        # Each device can cause each warning only once, however often it changes its claims.
+        for notice in self._review.warnings(changed, is_complete=False):
+            subjects = {(notice.code, device) for device in notice.devices}
+            if not subjects <= self._warned:
+                self._warned |= subjects
+                self._notices.report_once([notice])
+
+    def _save(self, write: Callable[[_Records], None], records: _Records) -> None:
+        try:
+            write(records)
+        except OSError as error:  # the run continues, and its summary has the records
+            text = (
+                f"cannot write {self._file.path} ({error}), so a resumed run may not list all "
+                "devices that took part; free some disk space"
+            )
+            self._notices.report_first([Notice("joins-not-saved", text)])

@@ -1,0 +1,69 @@
+"""Who took part in a run: the addresses of the devices, and the versions and roles they stated."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Self, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import asdict, replace
+
+from comlad.wire import ProgramClaim, Role
+from comlad_server.records._round_line import DeviceId
+
+_Text = TypeVar("_Text", bound=str)
+
+# A device can rejoin with ever new addresses and versions, so only the first ones are kept.
+_MAX_VALUES = 8
+
+
+class JoinRecord(Struct, frozen=True, omit_defaults=True):
+    """The distinct values with which one device has joined, in the order of their first use."""
+
+    addresses: tuple[str, ...] = ()  # IP addresses, as the server sees them
+    versions: tuple[str, ...] = ()  # of comlad; not verified
+    roles: tuple[Role, ...] = ()  # not verified
+    duplicates: tuple[str, ...] = ()  # HOST:PORT of the first two processes that ran it at once
+
+    def with_join(self, address: str, claim: ProgramClaim) -> Self:
+        """Return a copy that also has the values of a new join."""
+        return replace(
+            self,
+            addresses=_with_value(self.addresses, address),
+            versions=_with_value(self.versions, claim.version),
+            roles=_with_value(self.roles, claim.role),
+        )
+
+
+class JoinedDevices(JoinRecord, frozen=True, kw_only=True, omit_defaults=True):
+    """The devices that have the same `JoinRecord`; an entry of "joined" in summary.json."""
+
+    devices: tuple[DeviceId, ...]
+
+
+def group_joins(records: Mapping[int, JoinRecord]) -> list[JoinedDevices]:
+    """Combine the devices with equal records. The groups are sorted by their lowest ID."""
+    groups: dict[JoinRecord, list[int]] = defaultdict(list)
+    for device in sorted(records):
+        groups[records[device]].append(device)
+    return [JoinedDevices(**asdict(record), devices=tuple(ids)) for record, ids in groups.items()]
+
+
+def joins_by_device(groups: Iterable[JoinedDevices]) -> dict[int, JoinRecord]:
+    """The inverse of `group_joins`. If a device is in several groups, the last one applies."""
+    records: dict[int, JoinRecord] = {}
+    for group in groups:
+        fields = asdict(group)
+        devices = fields.pop("devices")
+        records |= dict.fromkeys(devices, JoinRecord(**fields))
+    return records
+
+
+def duplicated_devices(groups: Iterable[JoinedDevices]) -> set[int]:
+    """The devices that two processes have run at the same time."""
+    return {device for group in groups if group.duplicates for device in group.devices}
+
+
+def _with_value(values: tuple[_Text, ...], value: _Text) -> tuple[_Text, ...]:
+    if value in values or len(values) >= _MAX_VALUES:
+        return values
+    return (*values, value)

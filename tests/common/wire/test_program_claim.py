@@ -1,0 +1,35 @@
+"""The version and the role in Join."""
+
+import pytest
+
+from comlad.v1 import training_pb2 as pb
+from comlad.wire import ProgramClaim, encode_join, parse_program_claim
+
+
+@pytest.mark.parametrize(
+    "claim",
+    [ProgramClaim(), ProgramClaim("1.2rc1+cpu", "honest"), ProgramClaim("0.3.0", "byzantine")],
+)
+def test_a_claim_survives_the_round_trip(claim: ProgramClaim) -> None:
+    request = pb.TrainRequest.FromString(encode_join([0], claim=claim))
+
+    assert parse_program_claim(request.join) == claim
+
+
+def test_the_role_does_not_change_the_byte_count() -> None:
+    honest = encode_join([0], claim=ProgramClaim("0.3.0", "honest"))
+    byzantine = encode_join([0], claim=ProgramClaim("0.3.0", "byzantine"))
+
+    assert len(honest) == len(byzantine)
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [("", "unknown"), ("1\n\x1b[2J <b>\u202e", "1???2J??b??"), ("9" * 10**6, "9" * 32)],
+    ids=["empty", "escapes", "long"],
+)
+def test_a_malformed_claim_is_sanitized(version: str, expected: str) -> None:
+    role_77 = b"\x28\x4d"
+    join = pb.Join.FromString(pb.Join(comlad_version=version).SerializeToString() + role_77)
+
+    assert parse_program_claim(join) == ProgramClaim(expected, "unknown")

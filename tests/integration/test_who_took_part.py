@@ -1,0 +1,131 @@
+"""The results name each device's address, version and role, and two processes with one key."""
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+from scripts.stranger import Stranger
+from support.cluster import PATIENCE_S, SMALL, devices, serving, wait_until
+from support.loopback import loopback_server, run_on_loopback
+from support.notices import codes, only_notice
+from support.parity import run_simulated
+
+from comlad import __version__
+from comlad.experiment import read_experiment
+from comlad.wire import ProgramClaim
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_lab.commands.report import report
+from comlad_server.setup import prepare
+
+pytestmark = pytest.mark.integration
+
+ATTACKED = SMALL | {"devices": {"count": 5, "byzantine": [0]}, "attack": {"kind": "sign-flip"}}
+ENDLESS = SMALL | {"rounds": 10**6, "devices": {"count": 1}}
+
+
+def report_of(out: Path) -> str:
+    report(out, None, replay=False, data=None, as_json=False)
+    return (out / "report.txt").read_text("utf-8")
+
+
+def joined(devices: list[int], role: str, version: str = __version__) -> dict[str, Any]:
+    return {"devices": devices, "addresses": ["127.0.0.1"], "versions": [version], "roles": [role]}
+
+
+def test_an_ordinary_local_run_is_recorded_quietly(tmp_path: Path) -> None:
+    summary = run_on_loopback(prepare(read_experiment(ATTACKED)), tmp_path)
+
+    assert summary["joined"] == [joined([0], "byzantine"), joined([1, 2, 3, 4], "honest")]
+    text = report_of(tmp_path)
+    assert "joined" not in text
+    assert "* configured as Byzantine\n" in text
+
+
+def test_false_claims_cause_warnings_but_do_not_change_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def opposite(_: str, role: str) -> ProgramClaim:
+        return ProgramClaim("0.0.9", "honest" if role == "byzantine" else "byzantine")
+
+    monkeypatch.setattr("comlad_device.client._stream.ProgramClaim", opposite)
+    prepared = prepare(read_experiment(ATTACKED))
+
+    summary = run_on_loopback(prepared, tmp_path / "out")
+
+    simulated = run_simulated(prepared, tmp_path / "simulated")
+    assert summary["model_sha256"] == simulated["model_sha256"]
+    assert summary["site_table"] == simulated["site_table"]
+    assert codes(summary) == ["roles-differ", "comlad-versions-differ", *codes(simulated)]
+    text = report_of(tmp_path / "out")
+    assert only_notice(summary, "roles-differ").text in text
+    assert "* configured as Byzantine, but" in text
+    assert "  1-4  from 127.0.0.1; version 0.0.9; role byzantine\n" in text
+
+
+def test_a_device_that_states_nothing_is_unknown(tmp_path: Path) -> None:
+    with loopback_server(ATTACKED, tmp_path) as server, Stranger(server.address, [0, 1]):
+        summary = server.stop()
+
+    assert summary["joined"] == [joined([0, 1], "unknown", "unknown")]
+    assert not {"roles-differ", "comlad-versions-differ"} & {*codes(summary)}
+
+
+def test_a_new_run_forgets_the_devices_of_the_run_that_it_overwrites(tmp_path: Path) -> None:
+    run_on_loopback(prepare(read_experiment(SMALL)), tmp_path / "out")
+
+    with loopback_server(SMALL, tmp_path, overwrite=True) as server:
+        summary = server.stop()
+
+    assert "joined" not in summary
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("checkpoint_every", [0, 1])
+def test_the_records_survive_sigkill(tmp_path: Path, checkpoint_every: int) -> None:
+    every = f"--checkpoint-every={checkpoint_every}"
+    with serving(ENDLESS, tmp_path, every) as server, devices(server.address, 0):
+        wait_until(lambda: server.rounds_closed() > 5, "a few rounds")
+        server.process.kill()
+        server.end()
+
+    with loopback_server(ENDLESS, tmp_path, resume=True) as resumed:
+        summary = resumed.stop()
+
+    assert summary["joined"] == [joined([0], "honest")]
+
+
+def test_two_processes_with_one_key_are_named_instead_of_the_state_directory(
+    tmp_path: Path, keys: Path
+) -> None:
+    tables = ENDLESS | {"estimator": {"kind": "byz-dm21"}}  # the server cannot restore its state
+    with loopback_server(tables, tmp_path, keys=keys) as server:
+        older = server.connect([0])
+        server.wait_for_rounds(2)
+        with server.devices([0]):
+            with pytest.raises(ServerRefusedError, match="two processes run device 0") as refusal:
+                older.result(PATIENCE_S)
+            server.wait_for_rounds(2)
+            summary = server.stop()
+
+    addresses = re.findall(r"127\.0\.0\.1:\d+", str(refusal.value))
+    assert len(set(addresses)) == 2
+    assert summary["joined"][0]["duplicates"] == addresses
+    warning = only_notice(summary, "duplicate-processes").text
+    assert " and ".join(addresses) in warning
+    assert warning in [event.get("reason") for event in server.events]
+    assert "two processes" in only_notice(summary, "run-has-lost-state").text
+    assert "--state" not in report_of(server.out)
+
+
+@pytest.mark.long
+def test_processes_that_keep_running_do_not_take_turns(tmp_path: Path, keys: Path) -> None:
+    with (
+        serving(ENDLESS, tmp_path, "--log-format=json", keys=keys) as server,
+        devices(server.address, 0, 0, keys=keys, options=["--keep-running"]),
+    ):
+        # Each attempt joins twice, so this takes several attempts.
+        wait_until(lambda: len(server.logged("stranger")) >= 3, "several refusals")
+
+        assert len(server.logged("replaced")) == 1
+        assert len(server.logged("warning", code="duplicate-processes")) == 1

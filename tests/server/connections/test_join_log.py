@@ -1,0 +1,208 @@
+"""The records of who took part, and the warnings about roles, versions and duplicates."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import SMALL
+from support.notices import codes, only_notice
+
+from comlad import __version__
+from comlad.errors import Notice
+from comlad.experiment import read_experiment
+from comlad.wire import ProgramClaim, Role
+from comlad_server.connections._duplicates import Duplicate
+from comlad_server.connections._stream import Stream
+from comlad_server.connections.join_log import JoinLog
+from comlad_server.events import EventLog
+from comlad_server.records import JoinedDevices
+from comlad_server.records.notices import RunNotices
+from comlad_server.storage.join_file import JoinFile
+
+SIGN_FLIP = {"kind": "sign-flip"}
+COMMAND = {"command": ["true"]}
+
+
+async def write(_: bytes) -> None: ...
+
+
+class Server:
+    """A `JoinLog` for ten devices, and the warnings that it has logged."""
+
+    def __init__(
+        self, directory: Path, attack: Any = None, *, has_trained: bool = False, **devices: Any
+    ) -> None:
+        tables = SMALL | {"devices": {"count": 10, **devices}}
+        if attack is not None:
+            tables["attack"] = attack
+        self.logged: list[Notice] = []
+        self.file = JoinFile(directory)
+        self.log = JoinLog(
+            read_experiment(tables),
+            self.file,
+            EventLog(10, clock=lambda: 0.0).observe,
+            RunNotices(self.logged.append),
+            has_trained=has_trained,
+        )
+
+    def join(
+        self, *devices: int, role: Role = "honest", version: str = __version__, host: int = 1
+    ) -> None:
+        stream = Stream(devices, write, f"ipv4:10.0.{host // 256}.{host % 256}:4000")
+        stream.claim = ProgramClaim(version, role)
+        self.log.add(stream)
+
+
+def test_names_wrong_attackers_at_their_join_and_the_setting_at_the_start(tmp_path: Path) -> None:
+    server = Server(tmp_path, SIGN_FLIP, byzantine=[0, 4, 6])
+
+    server.join(7, 8, 9, role="byzantine")
+    server.join(*range(7))
+    server.log.start()
+
+    extra, missing, complete = server.logged
+    assert (extra.devices, missing.devices) == ((7, 8, 9), (0, 4, 6))
+    assert "devices.byzantine = [" not in extra.text + missing.text  # more attackers could follow
+    assert complete.text.endswith("devices.byzantine = [7, 8, 9]")
+    assert server.log.warnings() == [complete]
+
+
+@pytest.mark.parametrize(
+    ("attack", "devices", "roles"),
+    [
+        (SIGN_FLIP, {"byzantine": [1]}, ["honest", "byzantine"]),
+        (SIGN_FLIP, {"byzantine": [1]}, ["unknown", "unknown"]),
+        (SIGN_FLIP, {"byzantine": 3, "redraw": True}, ["byzantine"] * 10),
+        (SIGN_FLIP, {"redraw": True}, ["honest"] * 10),
+        (COMMAND, {"byzantine": [0, 1, 2]}, ["honest", "byzantine", "unknown", "honest"]),
+        (None, {"tolerate": 3}, ["honest"] * 10),
+    ],
+    ids=["as configured", "silent", "redrawn", "none redrawn", "command", "production"],
+)
+def test_accepts_roles_that_fit_the_experiment(
+    tmp_path: Path, attack: Any, devices: dict[str, Any], roles: list[Role]
+) -> None:
+    server = Server(tmp_path, attack, **devices)
+
+    for device, role in enumerate(roles):
+        server.join(device, role=role)
+    server.log.start()
+
+    assert server.logged == server.log.warnings() == []
+
+
+@pytest.mark.parametrize(
+    ("attack", "devices", "roles", "named", "ending"),
+    [
+        (SIGN_FLIP, {"byzantine": [0]}, ["honest"], (0,), "devices.byzantine = []"),
+        # Device 0 may well attack, and device 2 has not taken part.
+        (SIGN_FLIP, {"byzantine": [0, 2]}, ["unknown", "byzantine"], (1,), "= [0, 1]"),
+        (SIGN_FLIP, {"byzantine": 1, "redraw": True}, ["honest"], (0,), "comlad-byzantine"),
+        (COMMAND, {"byzantine": [0]}, ["honest", "byzantine"], (1,), "= [0, 1]"),
+        (None, {"tolerate": 3}, ["byzantine"], (0,), "= [0] and their [attack]"),
+        # An experiment cannot have five attackers among ten devices.
+        (SIGN_FLIP, {"byzantine": [0]}, ["byzantine"] * 5, (1, 2, 3, 4), "comlad-device"),
+    ],
+    ids=["no attacker", "silent", "redrawn", "command", "no attack", "half"],
+)
+def test_suggests_only_a_setting_that_describes_the_run(
+    tmp_path: Path,
+    *,
+    attack: Any,
+    devices: dict[str, Any],
+    roles: list[Role],
+    named: tuple[int, ...],
+    ending: str,
+) -> None:
+    server = Server(tmp_path, attack, **devices)
+
+    for device, role in enumerate(roles):
+        server.join(device, role=role)
+
+    warning = only_notice(server.log.warnings(), "roles-differ")
+    assert warning.devices == named
+    assert warning.text.endswith(ending)
+
+
+def test_warns_about_a_different_version_but_not_an_unknown_one(tmp_path: Path) -> None:
+    server = Server(tmp_path)
+
+    server.join(0)
+    server.join(1, version="unknown")
+    server.join(2, 3, version="0.0.9")
+
+    warning = only_notice(server.logged, "comlad-versions-differ")
+    assert warning.devices == (2, 3)
+    assert all(version in warning.text for version in ("0.0.9", __version__))
+    assert server.log.warnings() == [warning]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_forgets_a_wrong_program_only_before_the_first_round(
+    tmp_path: Path, has_started: bool
+) -> None:
+    server = Server(tmp_path, SIGN_FLIP, byzantine=[0])
+    server.join(0, role="honest")
+    if has_started:
+        server.log.start()
+
+    server.join(0, role="byzantine")
+
+    warnings = server.log.warnings()
+    assert codes(warnings) == (["roles-differ"] if has_started else [])
+    assert "a new run" not in str(warnings)  # no setting describes a device that changes its role
+
+
+@pytest.mark.parametrize("has_trained", [False, True])
+def test_bounds_the_effects_of_ever_new_claims(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, has_trained: bool
+) -> None:
+    caplog.set_level("INFO")
+    server = Server(tmp_path, has_trained=has_trained)
+
+    for index in range(500):
+        role: Role = "byzantine" if index % 2 else "honest"
+        server.join(0, role=role, version=f"9.{index}", host=index)
+
+    (record,) = server.log.summary()
+    assert len(record.addresses) == len(record.versions) == (8 if has_trained else 1)
+    assert sorted(codes(server.logged)) == ["comlad-versions-differ", "roles-differ"]
+    assert len(caplog.records) == 3  # the limit per minute
+    saved = server.file.path.read_text().splitlines() if server.file.path.exists() else []
+    assert len(saved) == (8 if has_trained else 0)
+
+
+def test_a_restart_keeps_the_records_despite_a_damaged_line(tmp_path: Path) -> None:
+    crashed = Server(tmp_path)
+    crashed.join(0, 1, 2)
+    crashed.log.start()
+    crashed.join(2, version="0.0.9", host=2)
+    crashed.log.add_duplicate(Duplicate((2,), "10.0.0.1:4000", "10.0.0.2:4000"))
+    with crashed.file.path.open("ab") as file:
+        file.write(b'{"devices": [1], "addr')
+
+    resumed = Server(tmp_path, has_trained=True)
+    resumed.join(3)
+    resumed.log.start()
+
+    assert Server(tmp_path).log.summary() == [
+        JoinedDevices(("10.0.0.1",), (__version__,), ("honest",), devices=(0, 1, 3)),
+        JoinedDevices(
+            addresses=("10.0.0.1", "10.0.0.2"),
+            versions=(__version__, "0.0.9"),
+            roles=("honest",),
+            duplicates=("10.0.0.1:4000", "10.0.0.2:4000"),
+            devices=(2,),
+        ),
+    ]
+    assert codes(resumed.logged) == ["comlad-versions-differ", "duplicate-processes"]
+
+
+def test_an_unwritable_file_does_not_prevent_a_join(tmp_path: Path) -> None:
+    server = Server(tmp_path / "missing", has_trained=True)
+
+    server.join(0)
+    server.join(1)
+
+    assert codes(server.logged) == ["joins-not-saved"]
+    assert server.log.summary()[0].devices == (0, 1)
