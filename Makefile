@@ -37,8 +37,8 @@ SYNC_OUTPUT := $(addprefix --,$(filter output-sync,$(.FEATURES)))
 # defenses, authorization, recovery and deployment.
 CENTRAL := tests/common/ tests/server/ tests/device/ tests/deploy/ \
   $(patsubst %,tests/integration/test_%.py,bytes bytes_in_faults compression default_defense \
-    faults filter_attacks five_hosts hostile_peers identity multi_host operations parity plugin \
-    quorum resume revocation)
+    faults filter_attacks five_hosts hostile_peers identity invitations multi_host operations parity \
+    plugin quorum resume revocation)
 # The exceptions, whose long tests need a second environment or a Slurm cluster.
 NOT_CENTRAL := tests/server/audit/test_verifier.py tests/deploy/test_distribution.py \
   tests/deploy/test_installation.py tests/deploy/test_slurm.py

@@ -1,0 +1,94 @@
+"""`comlad keys --invite`."""
+
+import json
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.expected_errors import raises
+
+from comlad.system.invitations import read_invitation
+from comlad.system.tls import SERVER_IDENTITY, read_keys
+from comlad_deploy.keys import manage_keys
+from comlad_server.security.key_files import check_keys
+
+SERVER = "server.example.org:5757"
+
+
+def keys(directory: Path, **options: Any) -> Any:
+    return json.loads(manage_keys(directory, as_json=True, **options))
+
+
+def days_until(date: str) -> int:
+    return round((datetime.fromisoformat(date) - datetime.now(UTC)) / timedelta(days=1))
+
+
+def test_one_command_prepares_the_server_and_writes_a_secret_file(tmp_path: Path) -> None:
+    output = manage_keys(tmp_path, as_json=False, invite="0-6", server=SERVER)
+
+    file = tmp_path / "devices-0-6.invitation"
+    assert f"{file}. It is a SECRET" in output
+    assert "SECRET" in file.read_text().splitlines()[0]
+    assert file.stat().st_mode & 0o777 == 0o600
+    server_keys = read_keys(tmp_path, SERVER_IDENTITY)
+    check_keys(server_keys, SERVER_IDENTITY)
+    assert (server_keys.directory / "crl.pem").exists()
+    assert read_invitation(file).ca == server_keys.ca
+
+
+@pytest.mark.parametrize(
+    ("days", "to_accept", "guest", "server"),
+    [(None, 7, 365, 365), (2, 2, 2, 365), (800, 7, 800, 800)],
+)
+def test_lists_both_dates_and_lets_the_server_outlast_the_guest(
+    tmp_path: Path, days: int | None, to_accept: int, guest: int, server: int
+) -> None:
+    keys(tmp_path, invite="3", server=SERVER, days=days)
+
+    listed = {each["name"]: each for each in keys(tmp_path, list=True)["certificates"]}
+
+    assert days_until(listed["urn:comlad:devices:3"]["accept_by"]) == to_accept
+    assert days_until(listed["urn:comlad:devices:3"]["until"]) == guest
+    assert days_until(listed["urn:comlad:server"]["until"]) == server
+    assert "device 3: invitation" in manage_keys(tmp_path, as_json=False, list=True)
+
+
+def test_invites_a_device_again_only_by_revoking_its_invitation(tmp_path: Path) -> None:
+    keys(tmp_path, invite="0-6", server=SERVER)
+    server_keys = read_keys(tmp_path, SERVER_IDENTITY)
+
+    with raises("exists", "--invite"):
+        keys(tmp_path, invite="6-7", server=SERVER)
+    replaced = keys(tmp_path, invite="6-7", server=SERVER, replace=True)
+
+    assert [each["name"] for each in replaced["revoked"]] == ["urn:comlad:devices:0-6"]
+    assert replaced["invitation"] == str(tmp_path / "devices-6-7.invitation")
+    assert read_keys(tmp_path, SERVER_IDENTITY) == server_keys
+
+
+def test_renewing_the_servers_key_leaves_invitations_unchanged(tmp_path: Path) -> None:
+    keys(tmp_path, invite="0-1", server=SERVER)
+
+    renewed = keys(tmp_path, devices=2, renew=True)
+
+    assert [each["name"] for each in renewed["keys"]] == ["urn:comlad:server", "urn:comlad:watcher"]
+    assert not renewed["revoked"]
+
+
+def test_creates_no_key_for_a_server_that_has_its_own(tmp_path: Path) -> None:
+    keys(tmp_path / "ca", init=True)
+    keys(tmp_path / "server", request=True)
+    keys(tmp_path / "ca", sign=tmp_path / "server/request.csr", **{"for": "server"})
+
+    keys(tmp_path / "ca", invite="0", server=SERVER)
+
+    assert not (tmp_path / "ca/server").exists()
+
+
+@pytest.mark.parametrize("server", [None, "host", "0.0.0.0:5757", "[::]:5757", "host:0"])
+def test_refuses_an_address_that_no_guest_can_use(tmp_path: Path, server: str | None) -> None:
+    with raises("missing" if server is None else "invalid-value", "--server"):
+        keys(tmp_path, invite="0", server=server)
+
+    assert not list(tmp_path.iterdir())

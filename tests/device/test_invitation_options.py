@@ -1,0 +1,110 @@
+"""A device unpacks an invitation, and takes its address and keys from it."""
+
+from argparse import Namespace
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.expected_errors import raises
+
+from comlad.system.invitations import read_invitation
+from comlad.system.tls import read_keys
+from comlad_deploy.keys._invitations import invite
+from comlad_device import cli
+from comlad_device.storage import invitations
+from comlad_device.storage.invitations import unpack_invitation
+
+
+@pytest.fixture
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    return invite(tmp_path / "keys", "3", "invited:1").file
+
+
+def options_of(*words: str, **join_options: Any) -> Namespace:
+    options = cli.device_parser("comlad-device", "").parse_args(words)
+    cli._use_invitation_option(options)
+    cli._fill_in_options(options, join_options)
+    return options
+
+
+def test_an_invitation_sets_only_the_address_and_the_keys(file: Path) -> None:
+    defaults = vars(options_of())
+
+    options = options_of(f"--invitation={file}")
+
+    changed = {name for name, value in vars(options).items() if value != defaults[name]}
+    assert changed == {"invitation", "server", "keys"}
+    assert read_keys(options.keys).key == read_invitation(file).key
+    assert options.keys.stat().st_mode & 0o777 == 0o700
+
+
+def test_the_address_has_the_precedence_of_its_invitation(
+    file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COMLAD_SERVER", "variable:1")
+    monkeypatch.setenv("COMLAD_KEYS", str(file))
+
+    assert options_of(f"--invitation={file}", "--server=option:1").server == "option:1"
+    assert options_of(f"--invitation={file}", server="argument:1").server == "invited:1"
+    assert options_of(keys=str(file)).server == "invited:1"
+    assert options_of().server == "variable:1"
+
+
+@pytest.mark.parametrize("word", ["--keys=keys", "--insecure"])
+def test_refuses_other_security_options(file: Path, word: str) -> None:
+    with raises("conflict", word.partition("=")[0]):
+        options_of(f"--invitation={file}", word)
+
+
+def test_a_machine_keeps_its_secret_if_it_adds_a_state_directory(
+    file: Path, tmp_path: Path
+) -> None:
+    first = options_of(f"--invitation={file}")
+
+    assert options_of(f"--invitation={file}", f"--state={tmp_path / 'new'}").keys == first.keys
+    assert options_of(f"--invitation={file}", "--state=none").keys == first.keys
+
+
+def test_processes_that_race_on_one_machine_share_the_secret(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invitation = read_invitation(file)
+    create_keys = invitations._create_keys
+    winners = []
+
+    def lose_the_race(directory: Path, *arguments: Any) -> None:
+        create_keys(directory, *arguments)
+        winners.append(read_keys(directory))
+        create_keys(directory, *arguments)
+
+    monkeypatch.setattr(invitations, "_create_keys", lose_the_race)
+
+    assert [read_keys(unpack_invitation(invitation, [tmp_path]))] == winners
+
+
+def test_a_forgers_server_does_not_get_the_secret(file: Path, keys: Path, tmp_path: Path) -> None:
+    genuine = read_invitation(file)
+    forged = replace(genuine, ca=(keys / "ca.pem").read_bytes())
+
+    directories = [unpack_invitation(each, [tmp_path]) for each in (genuine, forged)]
+
+    assert len({read_keys(directory).machine_secret for directory in directories}) == 2
+
+
+def test_does_not_connect_with_a_secret_that_it_cannot_keep(file: Path, tmp_path: Path) -> None:
+    (tmp_path / "state").touch()  # unlike permissions, this also stops root
+
+    with raises("unwritable", "--state"):
+        options_of(f"--invitation={file}")
+    assert options_of(f"--invitation={file}", f"--state={tmp_path / 'volume'}").keys.is_dir()
+
+
+def test_explains_an_expired_certificate(tmp_path: Path) -> None:
+    earlier = datetime.now(UTC) - timedelta(days=3)
+    file = invite(tmp_path, "0", "invited:1", days=2, now=earlier).file
+
+    with raises("invalid-value", "--invitation"):
+        options_of(f"--invitation={file}")

@@ -1,0 +1,166 @@
+"""Invited machines in real runs. Each machine is a state directory."""
+
+import sys
+from collections.abc import Iterator
+from concurrent.futures import FIRST_COMPLETED, wait
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from scripts import settings_script
+from support.cluster import PATIENCE_S, SMALL, Process, free_address, running, wait_until
+from support.loopback import loopback_server
+from support.notices import codes
+
+import comlad
+from comlad.system.invitations import read_invitation
+from comlad.system.tls import MACHINE_SECRET_FILE
+from comlad_deploy.keys._authority import revoke_keys
+from comlad_deploy.keys._invitations import invite
+from comlad_deploy.local import module_command
+from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_device.storage.invitations import unpack_invitation
+from comlad_server.side_process import process_environment
+
+pytestmark = pytest.mark.integration
+
+SHORT: dict[str, Any] = SMALL | {"devices": {"count": 1}}
+ENDLESS: dict[str, Any] = SHORT | {"rounds": 10**6}
+
+
+@pytest.fixture
+def address() -> str:
+    return free_address()
+
+
+@pytest.fixture
+def file(tmp_path: Path, address: str) -> Path:
+    """The invitation of device 0, in the directory of its CA."""
+    return invite(tmp_path / "keys", "0", address).file
+
+
+def unpack(file: Path, machine: str) -> Path:
+    return unpack_invitation(read_invitation(file), [file.parent.parent / machine])
+
+
+@contextmanager
+def on_machine(machine: Path, command: list[str], **variables: str) -> Iterator[Process]:
+    """Run a command, and write its log to a file next to the machine's directory."""
+    environment = process_environment() | {"XDG_STATE_HOME": str(machine), **variables}
+    with (
+        machine.with_suffix(".log").open("w") as log,
+        running(command, env=environment, cwd=machine.parent, stderr=log) as process,
+    ):
+        yield process
+
+
+def test_a_copy_is_refused_without_disturbing_the_first_machine(
+    tmp_path: Path, file: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    bare_key = unpack(file, "bare")
+    (bare_key / MACHINE_SECRET_FILE).unlink()
+
+    with loopback_server(ENDLESS, tmp_path, keys=file.parent) as server:
+        machines = [server.connect([], unpack(file, name)) for name in ("a", "b")]
+        (loser,), (winner,) = wait(machines, PATIENCE_S, FIRST_COMPLETED)
+        with pytest.raises(ServerRefusedError, match="accepted by a different machine"):
+            loser.result()
+        with pytest.raises(ServerRefusedError, match="without the secret"):
+            server.connect([], bare_key).result(PATIENCE_S)
+        server.wait_for_rounds(3)
+        assert not winner.done()
+        assert server.count("ready") == 1
+        server.stop()
+
+    assert {"invitation-copied", "invitation-without-secret"} <= set(codes(caplog))
+
+
+def test_the_server_refuses_an_invitation_after_seven_days(tmp_path: Path) -> None:
+    def invited(device: str, age: timedelta) -> Path:
+        invitation = invite(tmp_path / "keys", device, "unused:1", now=datetime.now(UTC) - age)
+        return unpack(invitation.file, "guest")
+
+    in_time = invited("0", timedelta(days=7, minutes=-10))
+    late = invited("1", timedelta(days=7, minutes=10))
+
+    with loopback_server(SHORT, tmp_path, keys=tmp_path / "keys") as server:
+        with pytest.raises(ServerRefusedError, match=r"expired on .* before it was accepted"):
+            server.connect([], late).result(PATIENCE_S)
+        assert server.connect([], in_time).result(PATIENCE_S) == SHORT["rounds"]
+        server.finish()
+
+
+def test_a_replacement_takes_over_during_the_run_until_it_is_revoked(
+    tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_server.security.admission._POLL_S", 0.01)
+    other = invite(file.parent, "1-2", "unused:1").file
+    experiment = ENDLESS | {"devices": {"count": 3}}
+
+    with loopback_server(experiment, tmp_path, keys=file.parent) as server:
+        server.connect([], unpack(other, "other"))
+        lost = server.connect([], unpack(file, "lost"))
+        server.wait_for_reply(0)
+        invite(file.parent, "0", "unused:1", replace=True)
+        with pytest.raises(ServerRefusedError, match="was revoked"):
+            lost.result(PATIENCE_S)
+
+        server.wait_for_rounds(2)
+        new = server.connect([], unpack(file, "new"))
+        server.wait_for_reply(0)
+        revoke_keys(file.parent, "0")
+        with pytest.raises(ServerRefusedError, match="was revoked"):
+            new.result(PATIENCE_S)
+        server.stop()
+
+
+@pytest.mark.long
+def test_only_the_first_machine_returns_after_restarts_of_both_sides(
+    tmp_path: Path, file: Path, address: str
+) -> None:
+    device = module_command("comlad_device", "--invitation", str(file), "--keep-running")
+    options: dict[str, Any] = {"keys": file.parent, "listen": address}
+    copy_log = tmp_path / "copy.log"
+
+    with on_machine(tmp_path / "guest", device):
+        for name in ("first", "second"):
+            with loopback_server(SHORT, tmp_path / name, **options) as server:
+                server.finish()
+
+    with (
+        loopback_server(SHORT, tmp_path / "third", **options) as server,
+        on_machine(tmp_path / "copy", device),
+    ):
+        wait_until(lambda: "a different machine" in copy_log.read_text(), "the copy's refusal")
+        assert not server.count("ready")
+        with on_machine(tmp_path / "guest", device):
+            assert server.finish()["rounds"] == SHORT["rounds"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("launcher", [None, "comlad_device", "comlad_device.byzantine"])
+def test_a_training_script_needs_only_the_invitation(
+    tmp_path: Path, file: Path, address: str, launcher: str | None
+) -> None:
+    initial = tmp_path / "initial.safetensors"
+    comlad.save_initial({"w": np.zeros(1)}, initial)
+    problem = {"kind": "script", "initial": str(initial)}
+    experiment = {"rounds": 3, "preset": "fedavg", "devices": {"count": 1}, "problem": problem}
+    experiment["script"] = {"step": 1.0}
+    command = [sys.executable, settings_script.__file__]
+    variables = {}
+    if launcher is None:
+        variables["COMLAD_KEYS"] = str(file)
+    else:
+        attack = ["--attack=sign-flip"] if "byzantine" in launcher else []
+        command = module_command(launcher, f"--invitation={file}", *attack, "--", *command)
+
+    with (
+        loopback_server(experiment, tmp_path, keys=file.parent, listen=address) as server,
+        on_machine(tmp_path / "guest", command, **variables) as guest,
+    ):
+        assert guest.wait(PATIENCE_S) == 0, (tmp_path / "guest.log").read_text()
+        assert server.finish()["rounds"] == 3
