@@ -117,6 +117,29 @@ def test_a_replacement_takes_over_during_the_run_until_it_is_revoked(
         server.stop()
 
 
+def test_a_replaced_guest_does_not_count_as_an_attacker(
+    tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_server.security.admission._POLL_S", 0.01)
+    other = invite(file.parent, "1-4", "unused:1").file
+    experiment = ENDLESS | {"devices": {"count": 5}}
+
+    with loopback_server(experiment, tmp_path, keys=file.parent) as server:
+        server.connect([], unpack(other, "other"))
+        lost = server.connect([], unpack(file, "lost"))
+        server.wait_for_reply(0)
+        invite(file.parent, "0", "unused:1", replace=True)
+        wait([lost], PATIENCE_S)
+        server.wait_for_rounds(3)
+        # A rejected device would lower f, although the attackers are all still there.
+        participation = server.rounds()[-1].participation
+        assert (list(participation.missing), list(participation.rejected)) == ([0], [])
+
+        revoke_keys(file.parent, "0")
+        wait_until(lambda: 0 in server.rounds()[-1].participation.rejected, "the exclusion")
+        server.stop()
+
+
 @pytest.mark.long
 def test_only_the_first_machine_returns_after_restarts_of_both_sides(
     tmp_path: Path, file: Path, address: str

@@ -8,7 +8,7 @@ keys, so that revoking a member also revokes its earlier keys.
 """
 
 import logging
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -240,12 +240,13 @@ def revoke_keys(directory: Path, members: str) -> None:
 
 
 def revocations(
-    directory: Path, now: datetime, added: Iterable[int] = ()
+    directory: Path, now: datetime, added: Iterable[int] = (), *, replaced: Collection[int] = ()
 ) -> Mapping[int, datetime]:
     """Update crl.pem, and return the revocation date of every serial number in it.
 
     The list is created if it is missing. The serial numbers in `added` are revoked as of `now`,
-    and so are the certificates of the devices that the server's audits have caught.
+    and so are the certificates of the devices that the server's audits have caught. Those in
+    `replaced` are revoked as superseded, so the server does not count their holders as attackers.
     """
     authority = load_authority(directory)
     file = directory / "crl.pem"
@@ -259,10 +260,12 @@ def revocations(
         write(key_files.RevocationList())
     previous = key_files.read_revocation_list(file, to_pem(authority.certificate))
     caught = key_files.read_audit_revocations(directory / SERVER_IDENTITY.directory)
-    dates = dict.fromkeys([*caught, *added], now)
+    distrusted = {*caught, *added}
+    superseded = previous.superseded.union(replaced) - distrusted
+    dates = dict.fromkeys([*distrusted, *replaced], now)
     dates.update(previous.dates_by_serial)  # an earlier revocation keeps its date
-    if len(dates) > len(previous.dates_by_serial):
-        write(key_files.RevocationList(previous.number + 1, dates))
+    if len(dates) > len(previous.dates_by_serial) or superseded != previous.superseded:
+        write(key_files.RevocationList(previous.number + 1, dates, superseded))
     return dates
 
 

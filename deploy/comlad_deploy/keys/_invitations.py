@@ -74,7 +74,7 @@ def invite(
         accept_by=now + min(validity, _TIME_TO_ACCEPT),
     )
     _authority.record_certificate(directory, certificate)
-    _authority.revocations(directory, now, added=[each.serial_number for each in conflicting])
+    _authority.revocations(directory, now, replaced=[each.serial_number for each in conflicting])
 
     invitation = Invitation(
         server, ca=to_pem(authority.certificate), certificate=to_pem(certificate), key=to_pem(key)

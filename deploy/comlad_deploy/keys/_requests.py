@@ -102,7 +102,7 @@ def sign_request(
         if replace
         else []
     )
-    revocations(directory, now, added=replaced)
+    revocations(directory, now, replaced=replaced)
 
     bundle = to_pem(certificate) + to_pem(authority.certificate)
     if identity == SERVER_IDENTITY:

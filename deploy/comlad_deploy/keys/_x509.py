@@ -101,6 +101,9 @@ def issue_revocation_list(
     )
     for number, date in revocations.dates_by_serial.items():
         revoked = x509.RevokedCertificateBuilder().serial_number(number).revocation_date(date)
+        if number in revocations.superseded:
+            reason = x509.CRLReason(x509.ReasonFlags.superseded)
+            revoked = revoked.add_extension(reason, critical=False)
         builder = builder.add_revoked_certificate(revoked.build())
     return builder.sign(authority.key, hashes.SHA256())
 

@@ -254,14 +254,18 @@ class Peers:
                 "new-revocation-list-invalid", f"keeping the old revocation list: {error}"
             )
             log_notice(logger, notice)
-        if self._revocation_list.dates_by_serial == before.dates_by_serial:
+        after = self._revocation_list
+        if (
+            after.dates_by_serial == before.dates_by_serial
+            and after.superseded == before.superseded
+        ):
             return
 
-        logger.info(
-            "the revocation list now has %d entries", len(self._revocation_list.dates_by_serial)
-        )
+        logger.info("the revocation list now has %d entries", len(after.dates_by_serial))
         for device, call in self.joined.items():
-            if date := self._revocation_list.dates_by_serial.get(call.serial_number):
+            date = after.dates_by_serial.get(call.serial_number)
+            # An excluded device lowers f. A device that awaits a new key is merely missing.
+            if date is not None and call.serial_number not in after.superseded:
                 self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for calls in self._calls.values():
             for call in list(calls):

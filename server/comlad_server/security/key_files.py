@@ -33,6 +33,8 @@ class RevocationList(NamedTuple):
 
     number: int = 0  # increases with every new list
     dates_by_serial: Mapping[int, datetime] = {}
+    # The listed certificates that were only replaced, so their holders are not known attackers.
+    superseded: frozenset[int] = frozenset()
 
 
 class _Certificates(NamedTuple):
@@ -137,12 +139,18 @@ def read_revocation_list(path: Path, ca_pem: bytes) -> RevocationList:
         crl = x509.load_pem_x509_crl(path.read_bytes())
         number = crl.extensions.get_extension_for_class(x509.CRLNumber).value.crl_number
         dates = {entry.serial_number: entry.revocation_date_utc for entry in crl}
+        superseded = frozenset(entry.serial_number for entry in crl if _is_superseded(entry))
         is_signed = crl.is_signature_valid(cast(CertificateIssuerPublicKeyTypes, key))
     except Exception as error:  # cryptography raises many types for invalid files
         raise _file_error(path, f"is not a certificate revocation list ({error})") from error
     if not is_signed:
         raise _file_error(path, "was not signed by ca.pem", "mismatch")
-    return RevocationList(number, dates)
+    return RevocationList(number, dates, superseded)
+
+
+def _is_superseded(entry: x509.RevokedCertificate) -> bool:
+    reason = x509.CRLReason(x509.ReasonFlags.superseded)
+    return any(extension.value == reason for extension in entry.extensions)
 
 
 def expiry_dates(keys: TlsCredentials) -> dict[str, float]:
