@@ -18,6 +18,7 @@ from support.notices import codes
 import comlad
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import MACHINE_SECRET_FILE
+from comlad_deploy.keys import manage_keys
 from comlad_deploy.keys._authority import revoke_keys
 from comlad_deploy.keys._invitations import invite
 from comlad_deploy.local import module_command
@@ -76,6 +77,7 @@ def test_a_copy_is_refused_without_disturbing_the_first_machine(
         server.stop()
 
     assert {"invitation-copied", "invitation-without-secret"} <= set(codes(caplog))
+    assert "(accepted by 127.0.0.1 on " in manage_keys(file.parent, as_json=False, list=True)
 
 
 def test_the_server_refuses_an_invitation_after_seven_days(tmp_path: Path) -> None:

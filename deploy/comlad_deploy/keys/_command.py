@@ -15,7 +15,7 @@ from comlad.system.invitations import acceptance_deadline
 from comlad.system.tls import SERVER_IDENTITY
 from comlad_deploy.keys import _authority
 from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocations, valid
-from comlad_deploy.keys._invitations import invite
+from comlad_deploy.keys._invitations import find_acceptance, invite
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request
 from comlad_deploy.keys._x509 import fingerprint, identity_of, load_certificate
 
@@ -71,7 +71,7 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
     lines = []
     if action not in ("devices", "revoke"):
         lines.append(f"CA fingerprint: {ca_fingerprint}")
-    lines += [_describe_certificate(certificate) for certificate in listing.certificates]
+    lines += [_describe_certificate(directory, each) for each in listing.certificates]
     if action == "sign":
         lines.append(f"Send {options['sign'].with_suffix('.crt')} to the host for --install.")
     lines += _describe_keys(directory, listing.keys, listing.revoked)
@@ -173,13 +173,16 @@ def _to_json(directory: Path, listing: _KeyListing, ca_fingerprint: str) -> str:
     return json.dumps(document, indent=2, default=datetime.isoformat)
 
 
-def _describe_certificate(certificate: x509.Certificate) -> str:
+def _describe_certificate(directory: Path, certificate: x509.Certificate) -> str:
     identity = identity_of(certificate)
     expires = certificate.not_valid_after_utc
     key_fingerprint = fingerprint(certificate.public_key())
     validity = f"valid until {expires:%Y-%m-%d}"
     if accept_by := _accept_by(certificate):
-        validity = f"invitation, {validity} if accepted by {accept_by:%Y-%m-%d %H:%M} UTC"
+        status = f"if accepted before {accept_by:%Y-%m-%d %H:%M} UTC"
+        if acceptance := find_acceptance(directory, certificate):
+            status = f"accepted by {acceptance.host} on {acceptance.date}"
+        validity = f"invitation, {validity} ({status})"
     return f"{identity}: {validity}, key fingerprint {key_fingerprint}"
 
 

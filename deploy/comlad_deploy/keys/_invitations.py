@@ -10,9 +10,10 @@ from comlad.config import parse_ids
 from comlad.errors import ConfigError
 from comlad.system.files import write_key_file
 from comlad.system.invitations import Invitation, check_server_address, format_invitation
-from comlad.system.tls import PeerIdentity
+from comlad.system.tls import SERVER_IDENTITY, PeerIdentity
 from comlad_deploy.keys import _authority, _x509
 from comlad_deploy.keys._x509 import identity_of, to_pem
+from comlad_server.security.invitations import Acceptance, Invitations
 
 # An invitation that no machine has accepted expires after this time.
 _TIME_TO_ACCEPT = timedelta(days=7)
@@ -82,6 +83,14 @@ def invite(
     file = directory / f"{identity.directory}.invitation"
     write_key_file(file, format_invitation(invitation).encode(), 0o600)
     return IssuedInvitation(file, certificate, operator_keys)
+
+
+def find_acceptance(directory: Path, certificate: x509.Certificate) -> Acceptance | None:
+    """The machine that has accepted an invitation, if the server's record is readable from here."""
+    try:
+        return Invitations(directory / SERVER_IDENTITY.directory).find(certificate.serial_number)
+    except OSError:
+        return None
 
 
 def _conflicting_certificates(

@@ -43,11 +43,11 @@ class Guest(NamedTuple):
     host: str  # its IP address
 
 
-class _Acceptance(msgspec.Struct, frozen=True):
+class Acceptance(msgspec.Struct, frozen=True):
     """The machine that has accepted an invitation."""
 
     secret_sha256: str
-    host: str
+    host: str  # its IP address at that time
     date: str
 
 
@@ -75,7 +75,7 @@ class Invitations:
             raise _refusal(f"{problem}; pass the invitation file as --invitation")
 
         try:
-            acceptance = self._find(guest) or self._accept(guest)
+            acceptance = self.find(guest.serial_number) or self._accept(guest)
         except OSError as error:
             notice = Notice(
                 "invitation-not-saved",
@@ -98,15 +98,15 @@ class Invitations:
             problem = f"{name} was already accepted by a different machine"
             raise _refusal(f"{problem}, or with a different state directory; {_ASK_AGAIN}")
 
-    def _find(self, guest: Guest) -> _Acceptance | None:
+    def find(self, serial_number: int) -> Acceptance | None:
         """Read the record of an invitation; raises OSError if it may exist but is unreadable."""
         for directory in self._directories:
             if os.path.isdir(directory):  # unlike Path.is_dir, false in a hidden home directory
                 with suppress(FileNotFoundError):
-                    return _read_record(_record_file(directory, guest))
+                    return _read_record(_record_file(directory, serial_number))
         return None
 
-    def _accept(self, guest: Guest) -> _Acceptance:
+    def _accept(self, guest: Guest) -> Acceptance:
         """Save the guest as the invitation's machine, and return the record that now exists."""
         name = f"the invitation of {guest.identity}"
         if time.time() > guest.deadline:
@@ -117,10 +117,10 @@ class Invitations:
             self._warn(guest, notice)
             raise _refusal(f"{problem}; {_ASK_AGAIN}")
 
-        acceptance = _Acceptance(_digest(guest.secret), guest.host, _format_time(time.time()))
+        acceptance = Acceptance(_digest(guest.secret), guest.host, _format_time(time.time()))
         errors = []
         for directory in self._directories:
-            file = _record_file(directory, guest)
+            file = _record_file(directory, guest.serial_number)
             try:
                 is_first = _create_record(file, acceptance)
             except OSError as error:
@@ -140,7 +140,7 @@ class Invitations:
             log_notice(logger, notice)
 
 
-def _create_record(file: Path, acceptance: _Acceptance) -> bool:
+def _create_record(file: Path, acceptance: Acceptance) -> bool:
     """Write a record to disk, or return False if it exists. A failure leaves no file behind."""
     file.parent.mkdir(parents=True, exist_ok=True)
     try:
@@ -161,15 +161,15 @@ def _create_record(file: Path, acceptance: _Acceptance) -> bool:
     return True
 
 
-def _read_record(file: Path) -> _Acceptance:
+def _read_record(file: Path) -> Acceptance:
     try:
-        return msgspec.json.decode(file.read_bytes(), type=_Acceptance)
+        return msgspec.json.decode(file.read_bytes(), type=Acceptance)
     except ValueError as error:
         raise OSError(f"{file} is damaged, so the guest needs a new invitation") from error
 
 
-def _record_file(directory: Path, guest: Guest) -> Path:
-    return directory / f"{guest.serial_number:x}.json"
+def _record_file(directory: Path, serial_number: int) -> Path:
+    return directory / f"{serial_number:x}.json"
 
 
 def _digest(secret: str) -> str:
