@@ -1,18 +1,21 @@
 """Start a child process in its own process group, forward its stderr, and stop it."""
 
 import asyncio
+import logging
 import os
 import re
 import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 
 from comlad_deploy.fork_server import RUN_MODULE, ForkedProcess, ForkRequest, ForkServer
 from comlad_deploy.namespaces import command_in
 from comlad_device import ATTACK_FAILED
 from comlad_server.side_process import process_environment
+
+logger = logging.getLogger(__name__)
 
 Process = asyncio.subprocess.Process | ForkedProcess
 
@@ -77,7 +80,12 @@ async def start(
 
 
 async def wait_for_failure(
-    process: Process, *, name: str, program: str, has_script: bool
+    process: Process,
+    *,
+    name: str,
+    program: str,
+    has_script: bool,
+    log: Callable[[str], None] | None = None,
 ) -> str | None:
     """Wait for a process to exit, and return the reason if it failed.
 
@@ -89,8 +97,12 @@ async def wait_for_failure(
         program: The name with which the process prefixes its own errors.
         has_script: Whether a training script also writes to this stderr. If so, only a line with
             the `program` prefix can become the reason.
+        log: Receives every line. Log lines below the level ERROR are then forwarded only if this
+            process logs at the level INFO.
     """
-    last_line = await _forward_stderr(process, name=name, program=program, has_script=has_script)
+    last_line = await _forward_stderr(
+        process, name=name, program=program, has_script=has_script, log=log
+    )
     status = await process.wait()
     if status == 0:
         if last_line:
@@ -134,7 +146,14 @@ async def kill_orphans(process: Process) -> None:
     _signal_group(process, signal.SIGKILL)
 
 
-async def _forward_stderr(process: Process, *, name: str, program: str, has_script: bool) -> str:
+async def _forward_stderr(
+    process: Process,
+    *,
+    name: str,
+    program: str,
+    has_script: bool,
+    log: Callable[[str], None] | None,
+) -> str:
     """Print the stderr of a process until the pipe closes.
 
     A line that may be an error message is held back until the next line arrives.
@@ -152,6 +171,10 @@ async def _forward_stderr(process: Process, *, name: str, program: str, has_scri
         line = data.decode(errors="replace").rstrip()
         if not line:
             continue
+        if log is not None:
+            log(line)
+            if _LOG_LINE.match(line) and not logger.isEnabledFor(logging.INFO):
+                continue
 
         if held_back:
             print(held_back, file=sys.stderr)

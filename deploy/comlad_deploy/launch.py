@@ -19,6 +19,9 @@ from comlad_device.launcher.launcher import identity_variables
 Program = Literal["comlad-device", "comlad-byzantine"]
 Groups = tuple[tuple[int, ...], ...]  # the device IDs of each process
 
+# A launcher runs these modules with its own interpreter, whose environment need not be activated.
+PROGRAM_MODULES = {"comlad-device": "comlad_device", "comlad-byzantine": "comlad_device.byzantine"}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
@@ -125,6 +128,12 @@ def attacker_ids(experiment: Experiment) -> list[int]:
     """The IDs of the devices that run the attack, in some rounds or in all."""
     _, groups = process_groups(experiment.devices, experiment.seed, per_process=1)
     return list(chain.from_iterable(groups))
+
+
+def describe_devices(ids: Sequence[int]) -> str:
+    """Name devices in a message: "device 3" or "devices 0-2,5"."""
+    noun = "devices" if len(ids) > 1 else "device"
+    return f"{noun} {format_ids(ids)}"
 
 
 def container_placement(

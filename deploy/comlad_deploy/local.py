@@ -13,15 +13,18 @@ from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
 from comlad.system.filters import program_search_path
 from comlad_deploy.fork_server import RUN_MODULE
-from comlad_deploy.launch import DeviceLaunch, Placement, attacker_ids, device_launch
+from comlad_deploy.launch import (
+    PROGRAM_MODULES,
+    DeviceLaunch,
+    Placement,
+    attacker_ids,
+    device_launch,
+)
 from comlad_device import SHARES_GROUP
 from comlad_server.setup import PreparedRun
 from comlad_server.side_process import process_environment
 
 logger = logging.getLogger(__name__)
-
-# The programs run as modules of this interpreter, whose environment need not be activated.
-_MODULES = {"comlad-device": "comlad_device", "comlad-byzantine": "comlad_device.byzantine"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +51,7 @@ class LocalDevices:
 
         command = launch.command
         if launch.program is not None:
-            command = tuple(module_command(_MODULES[launch.program], *command[1:]))
+            command = tuple(module_command(PROGRAM_MODULES[launch.program], *command[1:]))
         variables = {**launch.variables, SHARES_GROUP: "1"}
         if launch.has_script:
             variables = _script_variables() | variables

@@ -11,7 +11,7 @@ from comlad.experiment import Experiment
 from comlad.system.watchdog import watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy.local import module_command
-from comlad_deploy.processes import ProcessError
+from comlad_deploy.server_process import ProcessError
 from comlad_server.records import read_summary
 from comlad_server.storage.result_files import write_experiment_file
 

@@ -12,6 +12,7 @@ from comlad_deploy import processes
 from comlad_deploy.launch import DeviceLaunch
 from comlad_deploy.processes import _Cluster
 from comlad_deploy.scripts import ScriptFailures
+from comlad_deploy.server_process import ServerProcess
 from comlad_device import ATTACK_FAILED, SCRIPT_FAILED
 from comlad_server.records import Finding
 
@@ -26,16 +27,15 @@ def ends_run(
 ) -> bool:
     """Return True if an exit ends a run of five devices, which can spare one script."""
     experiment = read_experiment(tables())
+    server = ServerProcess(experiment, directory, watch=lambda _: None)
+    server.has_started = has_started
     cluster = _Cluster(
-        directory,
-        watch=lambda _: None,
+        server,
         network=None,
-        keys=None,
         failures=ScriptFailures(experiment, strict=False),
         watchdog_variables={},
         fork_server=None,
     )
-    cluster._has_started = has_started
     device = DeviceLaunch(ids, "comlad-byzantine", command=(), variables={}, has_script=has_script)
     process = Mock(returncode=status, wait=AsyncMock(return_value=status))
     process.stderr.at_eof.return_value = True

@@ -10,7 +10,8 @@ import pytest
 
 import comlad
 from comlad.experiment import read_experiment
-from comlad_deploy.processes import ProcessError, run_processes
+from comlad_deploy.processes import run_processes
+from comlad_deploy.server_process import ProcessError
 from comlad_server.setup import prepare
 
 pytestmark = [

@@ -1,0 +1,177 @@
+"""The server process of a run whose devices are started by comlad, on this machine or over SSH."""
+
+import asyncio
+import json
+import logging
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from subprocess import PIPE
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from comlad.errors import ComladError, Notice, log_notice
+from comlad.experiment import Experiment
+from comlad_deploy import _subprocesses
+from comlad_deploy.fork_server import ForkedProcess, ForkServer
+from comlad_deploy.launch import describe_devices
+from comlad_deploy.local import server_command
+from comlad_server.records import Summary, parse_summary, read_summary
+from comlad_server.storage.result_files import write_experiment_file
+
+logger = logging.getLogger(__name__)
+
+# A callback that receives each event of a run, such as {"event": "round", ...}.
+Watch = Callable[[dict[str, Any]], None]
+
+
+class ProcessError(ComladError):
+    """A server or device process failed; `status` is the exit status to pass on."""
+
+    def __init__(self, reason: str, status: int = 1) -> None:
+        super().__init__(reason)
+        self.status = status
+
+
+class ServerProcess:
+    """Starts the server, and follows its events.
+
+    Args:
+        experiment: The experiment to serve.
+        directory: The output directory.
+        watch: Called with each event.
+
+    Attributes:
+        has_started: Whether the first round has begun.
+        first_round: The number of the first round, which is positive if the run was resumed.
+    """
+
+    def __init__(self, experiment: Experiment, directory: Path, watch: Watch) -> None:
+        self.directory = directory
+        self.has_started = False
+        self.first_round = 0
+        self._experiment = experiment
+        self._watch = watch
+        self._process: _subprocesses.Process | None = None
+
+    async def start(
+        self,
+        options: Sequence[str],
+        *,
+        variables: Mapping[str, str],
+        fork_server: ForkServer | None,
+        namespace: int | None = None,
+        log: Callable[[str], None] | None = None,
+    ) -> int:
+        """Start the server, and return its port.
+
+        Args:
+            options: Options of comlad-server. They must include --listen.
+            variables: Additional environment variables.
+            fork_server: Starts the process if possible.
+            namespace: The holder PID of a network namespace to run in.
+            log: Receives each line of the server's stderr.
+
+        Raises:
+            ProcessError: The server refused to start. The output directory is then unchanged.
+        """
+        with TemporaryDirectory(prefix="comlad-") as scratch:
+            file = write_experiment_file(Path(scratch), self._experiment)
+            self._process = process = await _subprocesses.start(
+                server_command(file, self.directory, options),
+                stdout=PIPE,
+                cwd=None,
+                variables={**variables, "COMLAD_STARTS_SCRIPTS": "1"},
+                namespace=namespace,
+                fork_server=fork_server,
+                name="comlad-server",
+            )
+            failure = _subprocesses.wait_for_failure(
+                process, name="the server", program="comlad-server", has_script=False, log=log
+            )
+            self._exit = asyncio.create_task(failure)
+
+            assert process.stdout is not None
+            self._events = (json.loads(line) async for line in process.stdout)
+            event = await anext(self._events, None)
+
+        if event is None:
+            await self._check_exit()
+            raise ProcessError("the server exited before the run started")
+        self._watch(event)
+        return int(event["address"].rpartition(":")[2])
+
+    async def pass_events(self) -> None:
+        """Pass on the events until the server exits, and warn about long waits."""
+        async for event in self._events:
+            match event:
+                case {"event": "started"}:
+                    self.has_started = True
+                case {"event": "resumed", "round": round}:
+                    # A finished run has no "started" event.
+                    self.has_started = round >= self._experiment.rounds
+                    self.first_round = round
+            if notice := _describe_wait(event):
+                log_notice(logger, notice)
+            self._watch(event)
+
+    async def wait(self) -> bool:
+        """Wait for the server to exit. Return False if it has not offered a final model.
+
+        Raises:
+            ProcessError: The server failed. A bad verdict on the model is not a failure.
+        """
+        summary = read_summary(self.directory)
+        if summary is not None and summary.has_judged_model and summary.error():
+            await self._exit  # its status is 1, but the results are complete
+            return summary.stopped is None  # otherwise the run has diverged
+        await self._check_exit()
+        return True
+
+    def summary(self) -> Summary:
+        """The summary of the run; raises ComladError if the server has written none."""
+        summary = parse_summary(self.directory)
+        if summary is None:
+            raise ComladError(f"the server has not written {self.directory / 'summary.json'}")
+        return summary
+
+    def terminate(self) -> None:
+        """Ask the server to stop, without waiting for it."""
+        assert self._process is not None
+        with suppress(ProcessLookupError):
+            self._process.terminate()
+
+    async def stop(self) -> None:
+        """Stop the server, which then writes its results. If cancelled, kill it."""
+        if self._process is None:
+            return
+        try:
+            await _subprocesses.stop([self._process])
+        except asyncio.CancelledError:
+            await _subprocesses.stop([self._process], first_signal=signal.SIGKILL)
+            raise
+        finally:
+            if isinstance(self._process, ForkedProcess):
+                self._process.close()
+
+    async def _check_exit(self) -> None:
+        reason = await self._exit
+        if reason is not None:
+            assert self._process is not None
+            status = max(self._process.returncode or 1, 1)  # a signal gives a negative return code
+            raise ProcessError(reason, status)
+
+
+def _describe_wait(event: dict[str, Any]) -> Notice | None:
+    match event:
+        case {"event": "waiting", "devices": ids} if ids:
+            text = f"still waiting for {describe_devices(ids)} to connect"
+            return Notice("processes-not-connected", text, devices=tuple(ids))
+        case {"event": "paused", "round": round, "devices": ids}:
+            text = f"round {round} is paused for {describe_devices(ids)}"
+            return Notice("processes-paused", text, devices=tuple(ids))
+        # Once everything is sent, the devices are only loading their model.
+        case {"event": "downloading", "mb": sent, "of_mb": total} if sent < total:
+            return Notice("sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB")
+    return None
