@@ -39,10 +39,13 @@ class _Closable(Protocol):
 
 
 @contextmanager
-def watchdog() -> Iterator[dict[str, str]]:
+def watchdog(scratch: str | None = None) -> Iterator[dict[str, str]]:
     """Start a watchdog that ends the marked children if this process dies inside the block.
 
     Leaving the block ends only the watchdog, so the caller must stop its own children.
+
+    Args:
+        scratch: A temporary directory, which the watchdog deletes after ending the children.
 
     Yields:
         The environment variables that mark a child. They are empty on systems other than POSIX.
@@ -53,6 +56,8 @@ def watchdog() -> Iterator[dict[str, str]]:
 
     marker = f"COMLAD_WATCHDOG_{secrets.token_hex(8)}"
     command = [sys.executable, "-P", "-m", __name__, marker]
+    if scratch is not None:
+        command.append(scratch)
     if shell := shutil.which("sh"):
         # "sh" becomes the script's $0, and the Python command becomes its "$@".
         command = [shell, "-c", _WAIT_SCRIPT, "sh", *command]
@@ -183,3 +188,5 @@ def _find_running(marker: str, known: "set[psutil.Process]") -> "set[psutil.Proc
 if __name__ == "__main__":
     sys.stdin.read()  # returns when the owner has died
     end_marked_processes(sys.argv[1])
+    for directory in sys.argv[2:]:
+        shutil.rmtree(directory, ignore_errors=True)

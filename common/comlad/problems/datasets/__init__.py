@@ -31,13 +31,21 @@ from comlad.problems.datasets._sample_data import (
     weights_by_samples,
 )
 from comlad.problems.datasets._samples import Samples, data_error
-from comlad.problems.datasets._sources import read_new_samples, read_samples, source_files
+from comlad.problems.datasets._sources import (
+    NAMED,
+    PACKAGED,
+    read_new_samples,
+    read_samples,
+    source_files,
+)
 from comlad.problems.datasets._splits import dirichlet_split
 from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
     "IGNORED",
+    "NAMED",
+    "PACKAGED",
     "PADDING",
     "SCALE_KEYS",
     "Arrays",

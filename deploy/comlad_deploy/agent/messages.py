@@ -1,0 +1,103 @@
+"""The messages between the launcher and an agent, each of which is one line of JSON.
+
+After the bootstrap, the agent sends `Ready`, and then answers these requests in this order:
+
+    Prepare   Prepared
+    Certify   no reply
+    Probe     Probed; repeated if the host cannot reach the server directly
+    Start     one Exited for each process, whenever it exits
+
+The launcher never learns a path or an address from a host. Its commands contain placeholders
+instead, which the agent fills in.
+"""
+
+from msgspec import Struct
+
+# The agent's private directory. It contains keys/INDEX for each process, experiment.toml on a host
+# with attackers, and the link `FILES` to the bundle with the experiment's files.
+RUN_DIRECTORY = "<comlad-run>"
+FILES = "files"
+STATE_DIRECTORY = "<comlad-state>"  # outlives the run
+SERVER_HOST = "comlad-launcher.invalid"  # the address of the last successful `Probe`
+
+
+class Message(Struct, frozen=True, kw_only=True, tag=True):
+    """The base class of all messages. The key "type" names the class."""
+
+
+class Platform(Message, frozen=True):
+    """The facts that select the wheels for a host."""
+
+    system: str  # as in `sys.platform`
+    machine: str  # as in `platform.machine()`
+    glibc: str  # its version, or "" for a different C library
+    abi: str  # such as "cpython-311-x86_64-linux-gnu"
+
+
+class Missing(Message, frozen=True):
+    bundles: list[int]  # the positions of the bundles that are not in the host's cache
+
+
+class Received(Message, frozen=True):
+    """Acknowledges a chunk of a bundle."""
+
+
+class Ready(Message, frozen=True):
+    """The agent has started, so the installed software works."""
+
+
+class Prepare(Message, frozen=True):
+    """Check that the host has everything that its devices need, and create their keys."""
+
+    marker: str  # an environment variable that marks this run's processes on this host
+    process_count: int
+    experiment: str | None  # the text of experiment.toml, which only attackers need
+    modules: list[str]  # to import from the host's own environment
+    programs: list[str]
+    data: list[str]  # the data sources of the devices
+
+
+class Prepared(Message, frozen=True):
+    public_keys: list[bytes]  # of each process, as points on the curve P-256
+    import_error: str  # empty if all modules can be imported
+    versions: dict[str, str]  # of the modules
+    missing_programs: list[str]
+    missing_data: list[str]
+
+
+class Certify(Message, frozen=True):
+    ca: bytes
+    certificates: list[bytes]  # of each process
+
+
+class Probe(Message, frozen=True):
+    """Try a TLS connection to the server."""
+
+    port: int
+    is_tunnel: bool  # selects the loopback address instead of the address of the SSH client
+
+
+class Probed(Message, frozen=True):
+    is_reachable: bool
+
+
+class ProcessRequest(Struct, frozen=True):
+    """A `DeviceLaunch` with placeholders. The process starts in the home directory."""
+
+    name: str  # for messages, such as "device 3"
+    program: str | None
+    command: list[str]
+    variables: dict[str, str]
+    has_script: bool
+
+
+class Start(Message, frozen=True):
+    processes: dict[int, ProcessRequest]  # by index; finished processes are not started again
+
+
+class Exited(Message, frozen=True):
+    process: int  # its index
+    failure: str | None  # the reason, or None for the exit status 0
+
+
+Request = Prepare | Certify | Probe | Start
