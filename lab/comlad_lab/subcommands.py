@@ -81,6 +81,12 @@ _SPLIT_KEYS = {
     "problem.held_out": "held_out",
 }
 _JSON = flag("--json", "print the output as JSON", dest="as_json")
+_HOSTS = option(
+    "--hosts",
+    "A,B,C",
+    "run the server here, and the devices on these SSH hosts, each written as "
+    "[USER@]HOST[:PORT][=PYTHON]; a host needs only Python 3.11",
+)
 _JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)", type=int)
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
 _RUN_DIRECTORY = option("directory", "DIR", "output directory of the run", type=Path)
@@ -132,6 +138,7 @@ COMMANDS = (
             default="processes",
         ),
         add_change_options,
+        _HOSTS,
         option("--out", "DIR", "output directory (default: out/NAME, out/NAME-2, ...)", type=Path),
         option("--data", "DATA", "local data of the devices, such as hospital-{device}.csv"),
         flag("--report", "make honest devices hold out part of --data and report metrics on it"),

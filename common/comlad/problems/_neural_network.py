@@ -34,6 +34,7 @@ class NeuralNetwork(SampleData):
     """
 
     EVALUATION_KEYS: ClassVar[tuple[str, ...]] = (*SampleData.EVALUATION_KEYS, "metric")
+    MODULES: ClassVar[tuple[str, ...]] = ("torch",)  # the optional packages that devices import
 
     model: str
     device: Literal["auto", "cpu", "cuda"] = "auto"

@@ -92,6 +92,8 @@ class Pretrained(NeuralNetwork):
             their forward passes sequentially.
     """
 
+    MODULES: ClassVar[tuple[str, ...]] = ("torch", "transformers", "peft")
+
     model: str
     revision: str | None = None
     sha256: str | None = None
@@ -122,6 +124,15 @@ class Pretrained(NeuralNetwork):
     def directories(self) -> list[Path]:
         """The local model and tokenizer directories, which devices need copies of."""
         return [Path(name) for name in self._source_names.values() if _is_directory(name)]
+
+    @property
+    def local_files(self) -> list[Path]:
+        """The files in `directories` that belong to the model or its tokenizer."""
+        paths: list[Path] = []
+        for key, name in self._source_names.items():
+            if _is_directory(name):
+                paths += _files_in(Path(name), key)
+        return paths
 
     def resolve_paths(self, directory: PurePath) -> Self:
         problem = NeuralNetwork.resolve_paths(self, directory)
@@ -260,15 +271,19 @@ def check_model_files(name: str, directory: Path) -> None:
         raise setting_error("model", name, problem)
 
 
+def _files_in(directory: Path, key: str) -> list[Path]:
+    """The files of the "model" or the "tokenizer" in a directory."""
+    paths: set[Path] = set()
+    for pattern in _FILE_PATTERNS[key]:
+        paths.update(directory.glob(pattern))
+    return sorted(paths)
+
+
 def _files_digest(directories: Mapping[str, Path]) -> str:
     """The SHA-256 of the names and contents of the model's and the tokenizer's files."""
     digest = sha256()
     for key, directory in directories.items():
-        paths: set[Path] = set()
-        for pattern in _FILE_PATTERNS[key]:
-            paths.update(directory.glob(pattern))
-
-        for path in sorted(paths):
+        for path in _files_in(directory, key):
             try:
                 status = path.stat()
                 digest.update(path.name.encode())

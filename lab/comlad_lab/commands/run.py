@@ -33,6 +33,7 @@ def run_file(
     path: Path,
     *,
     assignments: Sequence[str],
+    hosts: str | None,
     out: Path | None,
     replay: Path | None,
     track: Kind | None,
@@ -44,6 +45,7 @@ def run_file(
     Args:
         path: The experiment file.
         assignments: Overrides from --set, such as "rounds=20".
+        hosts: The value of --hosts.
         out: The output directory, or None for a directory under out/.
         replay: The rounds.jsonl of a run whose missing and rejected replies are to be repeated.
         track: The experiment tracker to log to, if any.
@@ -51,6 +53,10 @@ def run_file(
         options: Fields of `RunSettings`.
     """
     settings = RunSettings(**options)
+    if hosts is not None:
+        from comlad_deploy.hosts import parse_hosts  # most runs need not load cryptography
+
+        settings = replace(settings, hosts=parse_hosts(hosts))
     if settings.resume_from is not None:
         settings = replace(settings, resume=True)
     _check_options(settings, replay)
@@ -116,3 +122,8 @@ def _check_options(settings: RunSettings, replay: Path | None) -> None:
         raise ConfigError("--report requires --data", key="--report", code="conflict")
     if settings.keys and settings.engine != "processes":
         raise ConfigError("--keys requires --engine processes", key="--keys", code="conflict")
+    if settings.hosts and settings.engine != "processes":
+        raise ConfigError("--hosts requires --engine processes", key="--hosts", code="conflict")
+    if settings.hosts and settings.keys:
+        message = "--hosts creates its own certificates for each run; remove --keys"
+        raise ConfigError(message, key="--keys", code="conflict")

@@ -5,6 +5,7 @@ files. Neither engine reads the states of the other.
 """
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -75,6 +76,19 @@ def networked_resume(
     return Resume(chosen, has_states=False)
 
 
+def has_states_on_hosts(
+    experiment: Experiment, out: Path, found: Checkpoint, hosts: Sequence[str]
+) -> bool:
+    """Return True if the devices resume on the hosts on which they have saved their states.
+
+    Such devices save after every round. The server reports any state that a host has lost since.
+    """
+    from comlad_deploy.hosts import has_same_placement  # most runs need not load cryptography
+
+    is_inprocess = bool(found.snapshot.device_states())
+    return not is_inprocess and has_same_placement(experiment, hosts, out)
+
+
 def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -> None:
     """Warn if a run that resumes without its devices' states may give a different model."""
     experiment = prepared.experiment
@@ -85,7 +99,8 @@ def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -
     if are_large:
         hint = "large states are kept only for unfinished runs resumed with the same --engine"
     else:
-        hint = "to keep that state, start and resume a run with the same --engine and --per-process"
+        options = "--engine, --hosts and --per-process"
+        hint = f"to keep that state, start and resume a run with the same {options}"
     notice = Notice(
         "resumed-without-device-states",
         f"resumed after {round} rounds without the devices' {' and '.join(lost)} state, so the "

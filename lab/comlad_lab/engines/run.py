@@ -16,9 +16,15 @@ from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import process_groups
 from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.local import check_per_process
-from comlad_deploy.processes import Watch, run_processes
+from comlad_deploy.processes import run_processes
 from comlad_deploy.scripts import running_scripts
-from comlad_lab.engines.device_states import networked_resume, state_directory, warn_of_lost_states
+from comlad_deploy.server_process import Watch
+from comlad_lab.engines.device_states import (
+    has_states_on_hosts,
+    networked_resume,
+    state_directory,
+    warn_of_lost_states,
+)
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.engines.needs import resource_warnings
@@ -28,7 +34,7 @@ from comlad_server.events import event_notice
 from comlad_server.records import EngineFacts, Participation, RoundRecord, Summary, to_json_values
 from comlad_server.records.notices import RunNotices
 from comlad_server.records.restarts import Restart
-from comlad_server.setup import PreparedRun, with_device_data
+from comlad_server.setup import PreparedRun, with_device_data, with_remote_data
 from comlad_server.storage.checkpoint_files import drop_sent_model, remove_device_states
 from comlad_server.storage.checkpoints import (
     Checkpoint,
@@ -57,6 +63,7 @@ class RunSettings:
     Args:
         engine: "inprocess" simulates the devices; "processes" runs them over gRPC.
         per_process: The number of devices that one process runs.
+        hosts: The SSH hosts on which the device processes run (default: this machine).
         data: The devices' local data, such as "hospital-{device}.csv".
         report: Whether honest devices hold out part of `data` and report metrics on it.
         checkpoint_every: The largest number of rounds between checkpoints. None selects the default
@@ -73,6 +80,7 @@ class RunSettings:
 
     engine: Engine = "inprocess"
     per_process: int = 1
+    hosts: Sequence[str] = ()
     data: str | None = None
     report: bool = False
     checkpoint_every: int | None = 0
@@ -101,6 +109,8 @@ def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) 
         prepared = with_checkpoint_scales(directory, prepared, settings.resume_from)
     if data is not None and recorded is not None:
         prepared = with_recorded_data(prepared, data, recorded)
+    elif data is not None and settings.hosts:
+        prepared = with_remote_data(prepared, data)
     elif data is not None:
         prepared = with_local_data(prepared, data, report=settings.report)
 
@@ -157,7 +167,9 @@ def run_prepared(
         return _run_simulated(prepared, directory, settings, watch, resumed)
 
     has_states = True
-    if resumed is not None:
+    if resumed is not None and settings.hosts:
+        has_states = has_states_on_hosts(prepared.experiment, directory, resumed, settings.hosts)
+    elif resumed is not None:
         resume_from, has_states = networked_resume(
             prepared, directory, resumed, settings.per_process, chosen=settings.resume_from
         )
@@ -197,22 +209,48 @@ def _run_networked(
         if event["event"] == "listening" and settings.dashboard and is_emulated:
             _serve_dashboard(dashboard_stack, directory, watch)
 
-    saves_checkpoints = settings.checkpoint_every != 0
-    work = run_processes(
-        prepared,
-        directory,
-        settings.per_process,
-        observe,
-        server_options=options,
-        state=state_directory(prepared.experiment, directory) if saves_checkpoints else None,
-        keys=settings.keys,
-        strict=settings.strict,
-        fork_server=settings.fork_server,
-    )
     with dashboard_stack:
-        summary = run_until_signal(work)
+        summary = run_until_signal(_launch(prepared, directory, settings, observe, options))
     _drop_large_states(prepared, directory, summary)
     return summary
+
+
+async def _launch(
+    prepared: PreparedRun,
+    directory: Path,
+    settings: RunSettings,
+    watch: Watch,
+    server_options: Sequence[str],
+) -> Summary:
+    """Run the server on this machine, and the devices on this machine or on SSH hosts."""
+    saves_checkpoints = settings.checkpoint_every != 0
+    state = state_directory(prepared.experiment, directory) if saves_checkpoints else None
+    if not settings.hosts:
+        return await run_processes(
+            prepared,
+            directory,
+            settings.per_process,
+            watch,
+            server_options=server_options,
+            state=state,
+            keys=settings.keys,
+            strict=settings.strict,
+            fork_server=settings.fork_server,
+        )
+
+    from comlad_deploy.hosts import run_on_hosts  # most runs need not load cryptography
+
+    return await run_on_hosts(
+        prepared,
+        directory,
+        settings.hosts,
+        watch,
+        per_process=settings.per_process,
+        reports=settings.report,
+        saves_states=state is not None,
+        server_options=server_options,
+        strict=settings.strict,
+    )
 
 
 def _run_simulated(

@@ -9,6 +9,7 @@ from comlad_server.setup._membership_changes import check_membership_change
 from comlad_server.setup._on_devices import (
     with_device_data,
     with_earlier_scales,
+    with_remote_data,
     with_reported_scales,
 )
 from comlad_server.setup._prepare import method_for_layout, prepare
@@ -28,5 +29,6 @@ __all__ = [
     "reassigns_subsets",
     "with_device_data",
     "with_earlier_scales",
+    "with_remote_data",
     "with_reported_scales",
 ]

@@ -80,9 +80,8 @@ def with_device_data(
     problem = prepared.experiment.problem
     device_count = prepared.experiment.devices.count
     members = prepared.experiment.devices.members
-    if not is_on_devices(problem):
-        message = '--data requires [problem] data = "devices"; set that key or remove the option'
-        raise ConfigError(message, key="--data", code="conflict")
+    _check_takes_device_data(problem)
+    assert is_on_devices(problem)
 
     samples_by_device = read_device_samples(problem, source, devices or members)
     if columns_without_scales(problem):
@@ -120,6 +119,22 @@ def with_device_data(
     )
     prepared.check_features()
     return prepared
+
+
+def with_remote_data(prepared: PreparedRun, source: str) -> PreparedRun:
+    """Note the location of the devices' samples on their own hosts, without reading them.
+
+    Raises:
+        ConfigError: The experiment has central data.
+    """
+    _check_takes_device_data(prepared.experiment.problem)
+    return replace(prepared, device_source=source)
+
+
+def _check_takes_device_data(problem: Problem) -> None:
+    if not is_on_devices(problem):
+        message = '--data requires [problem] data = "devices"; set that key or remove the option'
+        raise ConfigError(message, key="--data", code="conflict")
 
 
 def _without_empty_subsets(arrays: Arrays) -> Arrays:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from math import sqrt
-from typing import Any
+from typing import Any, ClassVar
 
 from comlad.algorithms.optimizers._interface import Vector
 from comlad.arrays.blocks import blocks
@@ -37,6 +37,8 @@ class Optimizer(Validated, ABC):
         clip: The maximum gradient norm; 0 turns clipping off.
         weight_decay: λ, the weight decay, which applies to all parameters.
     """
+
+    MODULES: ClassVar[tuple[str, ...]] = ()  # the optional packages that devices import
 
     learning_rate: PositiveFloat
     warmup: NonNegativeInt = 0
@@ -118,6 +120,7 @@ class LocalAdamW(Optimizer):
     beta2: MomentumFactor = 0.999
     epsilon: PositiveFloat = 1e-8
 
+    MODULES = ("torch",)
     moment_names = ("first_moment", "second_moment")
 
     def load(self) -> None:

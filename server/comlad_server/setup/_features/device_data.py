@@ -32,7 +32,7 @@ class DeviceData(Feature):
             raise ConfigError(message, key="problem", code="conflict")
 
     def check_local_devices(self) -> None:
-        if not self.run.device_data:
+        if not self.run.device_source:
             message = (
                 "the devices hold their own data, so --data is required; for example, "
                 "--data 'hospital-{device}.csv' reads one file per device id "

@@ -1,0 +1,27 @@
+"""`--hosts`: run the server on this machine, and start the devices on other hosts over SSH.
+
+    _run          the course of a run; read it first
+    _destination  parses the option
+    _plan         the devices of each host, and their needs
+    _files        selects the experiment's files, and rewrites their paths
+    _bundles      packs comlad, its dependencies and those files
+    _authority    the certificates of one run
+    _setup        takes a host from the login to a tested route to the server
+    _host         follows the processes of one host, and reconnects
+    _connection   one SSH connection
+    _log          the log files
+    _supervision  decides when a run cannot continue
+
+`comlad_deploy.agent` is the program on the hosts. Hosts are untrusted, so these rules hold:
+
+- A host gets only the code and files that its devices need. It never gets the CA's key, this
+  process's environment, or the use of an SSH agent or of the user's forwarded ports.
+- A host's replies only select among this package's own values. They never become paths or options.
+- A host's text is sanitized, and its size and rate are limited.
+- Every wait for a host has a limit, and no report of a host can end a run that has started.
+"""
+
+from comlad_deploy.hosts._destination import parse_hosts
+from comlad_deploy.hosts._run import check_hosts, has_same_placement, run_on_hosts
+
+__all__ = ["check_hosts", "has_same_placement", "parse_hosts", "run_on_hosts"]

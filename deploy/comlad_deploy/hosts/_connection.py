@@ -1,0 +1,302 @@
+"""One connection to a host, through the system's OpenSSH. Nothing that the host sends is trusted.
+
+The user's SSH configuration selects the account, the port, the keys and the jump hosts, and it
+checks the host's key. It cannot forward anything to the host.
+"""
+
+import asyncio
+import os
+import re
+import signal
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from subprocess import DEVNULL, PIPE
+from typing import Self, TypeVar
+
+import msgspec
+
+from comlad.errors import ComladError
+from comlad.system.printable import printable
+from comlad_deploy.agent import bootstrap
+from comlad_deploy.agent.messages import Message
+from comlad_deploy.hosts._destination import Destination
+from comlad_deploy.hosts._log import LogFile
+
+M = TypeVar("M", bound=Message)
+
+# Both sides give up a connection after this many seconds without a sign of life.
+SILENCE_S = 60
+_HEARTBEATS_PER_SILENCE = 6
+
+# These options override the user's configuration.
+_SSH_OPTIONS = {
+    # Give the host nothing.
+    "ForwardAgent": "no",
+    "ForwardX11": "no",
+    "ClearAllForwardings": "yes",
+    "GSSAPIDelegateCredentials": "no",
+    "Tunnel": "no",
+    # Fail instead of asking, and explain only failures.
+    "BatchMode": "yes",
+    "ConnectTimeout": "20",
+    "LogLevel": "ERROR",
+    # Keep the streams free for the agent.
+    "RequestTTY": "no",
+    "RemoteCommand": "none",
+    "PermitLocalCommand": "no",
+    # Do not share the user's connections, which may forward ports. `open_tunnel` needs the socket.
+    "ControlMaster": "yes",
+    "ControlPersist": "no",
+}
+# ssh and its helpers need these variables, even if the configuration has SendEnv *.
+_SSH_VARIABLES = ("HOME", "PATH", "SSH_AUTH_SOCK")
+
+_PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+_NO_PYTHON = 90  # the exit status of `_remote_command` if it finds no suitable interpreter
+_SSH_FAILED = 255
+# Maps a part of ssh's error to the fix.
+_SSH_FIXES = {
+    "Host key verification failed": "run {ssh} once, and check the host's key",
+    "Permission denied": "add your key to ssh-agent and to the host, until {ssh} needs no password",
+}
+# ssh prints these lines after the real reason.
+_FOLLOW_UP_ERROR = re.compile(r"kex_exchange_identification|stdio forwarding|.* by UNKNOWN port")
+
+_MAX_REPLY_BYTES = 2**20
+_MAX_STRAY_LINES = 1000  # on stdout, as from a login script
+# The log is read no faster than this, so that a flood cannot keep this process busy.
+_LOG_BYTES_PER_S = 2**20
+_LOG_LINES_PER_S = 10_000
+_LOG_CHUNK_BYTES = 2**14
+_DRAIN_S = 2.0
+
+
+class HostError(ComladError):
+    """A host cannot be used, or its connection has ended. The message omits the host's name."""
+
+
+class Connection:
+    """A running ssh process, at whose other end are first the bootstrap and then the agent."""
+
+    def __init__(
+        self, destination: Destination, ssh: asyncio.subprocess.Process, socket: Path, log: LogFile
+    ) -> None:
+        assert ssh.stdin is not None
+        assert ssh.stdout is not None
+        self._destination = destination
+        self._ssh = ssh
+        self._input = ssh.stdin
+        self._output = ssh.stdout
+        self._socket = socket
+        self._log = log
+        self._stray_line_count = 0
+        self._has_replied = False
+        self._last_error = ""  # the last line of stderr since the last reply
+        self._log_reader = asyncio.create_task(self._read_log())
+        self._heartbeat = asyncio.create_task(self._send_heartbeats())
+
+    @classmethod
+    async def open(
+        cls, destination: Destination, socket: Path, log: LogFile, marking: Mapping[str, str]
+    ) -> Self:
+        """Start ssh, and send the bootstrap. A failed login shows in the first `receive`.
+
+        Args:
+            destination: The host.
+            socket: A private path for ssh's control socket.
+            log: Receives everything that the host prints.
+            marking: The environment variables that mark ssh for this process's watchdog.
+        """
+        source = Path(bootstrap.__file__).read_bytes()
+        options = {
+            **_SSH_OPTIONS,
+            "ServerAliveInterval": max(SILENCE_S // _HEARTBEATS_PER_SILENCE, 1),
+            "ServerAliveCountMax": _HEARTBEATS_PER_SILENCE,
+        }
+        command = ["ssh", *(f"-o{name}={value}" for name, value in options.items())]
+        command += ["-S", str(socket), *destination.ssh_arguments]
+        command.append(_remote_command(destination.python, len(source)))
+
+        socket.unlink(missing_ok=True)  # a killed ssh leaves it behind
+        ssh = await asyncio.create_subprocess_exec(
+            *command,
+            stdin=PIPE,
+            stdout=PIPE,
+            stderr=PIPE,
+            env=await _ssh_environment(destination) | dict(marking),
+            limit=_MAX_REPLY_BYTES,
+            start_new_session=True,  # without a terminal, even a jump host cannot prompt
+        )
+        connection = cls(destination, ssh, socket, log)
+        connection.write(source)
+        return connection
+
+    def send(self, request: object) -> None:
+        self.write(msgspec.json.encode(request) + b"\n")
+
+    def write(self, data: bytes) -> None:
+        """Queue data for the host. If the connection has ended, the next `receive` says so."""
+        if not self._input.is_closing():
+            self._input.write(data)
+
+    async def receive(self, kind: type[M], timeout_s: float | None) -> M:
+        """Return the next reply; raises HostError if it is late, or is not of this kind."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                reply = msgspec.json.decode(await self._read_reply(), type=kind)
+        except TimeoutError:
+            raise HostError(f"no answer for {timeout_s:.0f} s") from None
+        except (ValueError, RecursionError):  # also raised for a line that is too long
+            raise invalid_reply() from None
+        self._has_replied = True
+        self._last_error = ""
+        return reply
+
+    async def open_tunnel(self, port: int) -> int | None:
+        """Forward a loopback port of the host to a local port. Return it, or None if refused."""
+        forwarding = f"-R127.0.0.1:0:127.0.0.1:{port}"
+        # This ssh only instructs the running one. A configuration would add its own forwardings.
+        output = await _ssh_output("-Fnone", "-S", str(self._socket), "-Oforward", forwarding, "x")
+        if not re.fullmatch(r"[1-9][0-9]{0,4}\s*", output) or int(output) >= 2**16:
+            return None
+        return int(output)
+
+    async def close(self, grace_s: float) -> None:
+        """Tell the agent to stop, and end ssh after at most `grace_s` seconds."""
+        self._heartbeat.cancel()
+        self._input.close()
+        try:
+            await asyncio.wait([self._log_reader], timeout=grace_s)
+        finally:
+            self._log_reader.cancel()
+            if self._ssh.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(self._ssh.pid, signal.SIGKILL)  # with its jump hosts
+        await asyncio.wait([self._log_reader])
+        with suppress(TimeoutError):  # the pipes close only once they have been read
+            await asyncio.wait_for(self._ssh.communicate(), _DRAIN_S)
+
+    async def _read_reply(self) -> bytes:
+        prefix = bootstrap.REPLY_PREFIX.encode()
+        blank_line_count = 0
+        while line := await self._output.readline():
+            if line.startswith(prefix):
+                return line.removeprefix(prefix)
+
+            if line.strip():
+                self._stray_line_count += 1
+                self._log.write(line.decode(errors="replace").rstrip())
+            else:
+                blank_line_count += 1
+            if self._stray_line_count + blank_line_count > _MAX_STRAY_LINES:
+                raise HostError("it prints too much text; check its login scripts")
+        raise HostError(await self._describe_end())
+
+    async def _describe_end(self) -> str:
+        """Explain why the host's output has ended."""
+        await asyncio.wait([self._log_reader], timeout=_DRAIN_S)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._ssh.wait(), _DRAIN_S)
+
+        status = self._ssh.returncode
+        reason = printable(self._last_error, 300).rstrip(".")
+        if self._has_replied:
+            # While devices run, the last line is usually an unrelated line of their log.
+            is_explained = reason and (status or 0) > 0
+            return reason if is_explained else "the connection was closed"
+
+        name = self._destination.name
+        if status == _NO_PYTHON:
+            problem = f"found no Python 3.11 or newer ({reason})"
+            return f"{problem}; install it, or name an interpreter as in {name}=/path/to/python"
+        if status == _SSH_FAILED:
+            fixes = (fix for error, fix in _SSH_FIXES.items() if error in reason)
+            fix = next(fixes, "check that {ssh} works")
+            return f"{reason or 'ssh failed'}; {fix.format(ssh=self._destination.ssh_command)}"
+        return f"cannot start Python ({reason or 'no error message'})"
+
+    async def _read_log(self) -> None:
+        assert self._ssh.stderr is not None
+        unfinished = b""
+        while chunk := await self._ssh.stderr.read(_LOG_CHUNK_BYTES):
+            *lines, unfinished = re.split(rb"[\r\n]", unfinished + chunk)
+            unfinished = unfinished[:_LOG_CHUNK_BYTES]
+            self._add_to_log(lines)
+            await asyncio.sleep(max(len(chunk) / _LOG_BYTES_PER_S, len(lines) / _LOG_LINES_PER_S))
+        self._add_to_log([unfinished])
+
+    def _add_to_log(self, lines: list[bytes]) -> None:
+        texts = [line.decode(errors="replace") for line in lines if line.strip()]
+        self._log.write(*texts)
+        for text in texts:
+            if not (self._last_error and _FOLLOW_UP_ERROR.match(text)):
+                self._last_error = text
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            await asyncio.sleep(SILENCE_S / _HEARTBEATS_PER_SILENCE)
+            self.write(b"\n")
+
+
+def invalid_reply() -> HostError:
+    return HostError("it sent an invalid reply; remove it from --hosts")
+
+
+def _remote_command(python: str | None, source_size: int) -> str:
+    """The command that finds a Python on the host, and runs the source code on its input."""
+    if python is None:
+        # This machine's own version is the most likely to give the same results.
+        own_version = f"{sys.version_info.major}.{sys.version_info.minor}"
+        versions = dict.fromkeys([own_version, *_PYTHON_VERSIONS, "3"])
+        candidates = [f"python{version}" for version in versions]
+    else:
+        candidates = [f"{python}/bin/python", python]
+
+    is_too_old = "import sys; sys.exit(sys.version_info < (3, 11))"
+    run_source = (
+        f"import signal, sys; signal.alarm({SILENCE_S}); exec(sys.stdin.buffer.read({source_size}))"
+    )
+    script = (
+        f"for python in {' '.join(candidates)}; do "
+        f'"$python" -I -c "{is_too_old}" </dev/null >/dev/null 2>&1 && '
+        f'exec "$python" -I -c "{run_source}" {SILENCE_S}; done; '
+        f'"$python" -V </dev/null >&2; exit {_NO_PYTHON}'
+    )
+    # The login shell may be csh or fish. Single quotes mean the same in all shells, as long as they
+    # contain no line break, backslash or exclamation mark.
+    return f"exec sh -c '{script}'"
+
+
+async def _ssh_environment(destination: Destination) -> dict[str, str]:
+    """This process's environment, without the variables that the configuration would send.
+
+    No option can override SendEnv. The other variables stay, because a ProxyCommand may need them.
+    """
+    configuration = await _ssh_output("-G", *destination.ssh_arguments)
+    patterns = re.findall(r"^sendenv (\S+)", configuration, re.MULTILINE)
+
+    environment = {}
+    for name, value in os.environ.items():
+        is_sent = any(fnmatchcase(name, pattern) for pattern in patterns)
+        if name in _SSH_VARIABLES or not is_sent:
+            environment[name] = value
+    return environment | {"SSH_ASKPASS_REQUIRE": "never"}
+
+
+async def _ssh_output(*arguments: str) -> str:
+    """Run a short ssh command, and return its output, which is empty after an error."""
+    ssh = await asyncio.create_subprocess_exec(
+        "ssh", *arguments, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
+    )
+    try:
+        output, _ = await asyncio.wait_for(ssh.communicate(), SILENCE_S)
+    except TimeoutError:
+        raise HostError(f"no answer for {SILENCE_S} s") from None
+    finally:
+        if ssh.returncode is None:
+            ssh.kill()
+            await ssh.wait()
+    return output.decode(errors="replace")

@@ -1,0 +1,267 @@
+"""Decide which devices run on which host, and what each host needs for them.
+
+The hosts get equal shares of the device IDs, in order. The placement depends on nothing else, so a
+device finds its data on the same host whichever devices attack.
+"""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+
+from comlad.algorithms.attacks import runs_program
+from comlad.config import DEVICE_ID, require
+from comlad.errors import ConfigError, Notice, join_names
+from comlad.experiment import Experiment, ExternalAttack
+from comlad.problems.datasets import PACKAGED
+from comlad_deploy.agent.messages import RUN_DIRECTORY, SERVER_HOST, STATE_DIRECTORY, ProcessRequest
+from comlad_deploy.hosts import _files
+from comlad_deploy.hosts._destination import Destination
+from comlad_deploy.hosts._files import HostFiles
+from comlad_deploy.launch import (
+    Groups,
+    Placement,
+    describe_devices,
+    device_launch,
+    device_processes,
+)
+from comlad_deploy.local import check_per_process
+from comlad_server.setup import PreparedRun
+
+# comlad sends these packages if the experiment's code imports their modules.
+_OPTIONAL_PACKAGES = {"sklearn": "scikit-learn", "scipy": "scipy", "pyarrow": "pyarrow"}
+# These depend on PyTorch, whose build must match the host's hardware. The host must have them.
+_HOST_MODULES = {"torch", "torchvision", "transformers", "peft", "timm"}
+_PYTHON_PROGRAMS = re.compile(r"python[\d.]*|torchrun")
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceOptions:
+    """The settings of a run that apply to all device processes.
+
+    Attributes:
+        per_process: The largest number of devices that one process runs.
+        reports: Whether honest devices hold out a part of their data, and report metrics on it.
+        saves_states: Whether devices save their states, so that they can restart.
+        caches_datasets: Whether devices keep the server's dataset for the next run.
+    """
+
+    per_process: int = 1
+    reports: bool = False
+    saves_states: bool = False
+    caches_datasets: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostPlan:
+    """The part of a run on one host.
+
+    Attributes:
+        processes: The device IDs of each process.
+        attackers: The IDs of the devices that run the attack.
+        files: The experiment's files that the host gets.
+        attacker_experiment: The text of the experiment file, if the host's attackers need it.
+        packages: The packages that the host gets in addition to comlad's dependencies.
+        modules: The modules that the host's own Python environment must have.
+        programs: The programs that the host must have.
+        data: The data sources that the host must have.
+    """
+
+    destination: Destination
+    experiment: Experiment
+    processes: Groups
+    attackers: tuple[int, ...]
+    files: HostFiles
+    attacker_experiment: str | None
+    packages: frozenset[str]
+    modules: frozenset[str]
+    programs: tuple[str, ...]
+    data: tuple[str, ...]
+    placement: Placement
+
+    @property
+    def devices(self) -> tuple[int, ...]:
+        return tuple(sorted(chain.from_iterable(self.processes)))
+
+    def request(self, index: int, port: int) -> ProcessRequest:
+        """The request to start a process, for a server that the host reaches at this port."""
+        ids = self.processes[index]
+        placement = replace(
+            self.placement, server=f"{SERVER_HOST}:{port}", keys=f"{RUN_DIRECTORY}/keys/{index}"
+        )
+        launch = device_launch(self.experiment, ids, placement)
+
+        variables = dict(launch.variables)
+        directory = _files.script_directory(self.experiment)
+        if "-m" in launch.command and self.files.contains(directory):
+            variables["PYTHONPATH"] = self.files.remote(directory)
+        return ProcessRequest(
+            name=describe_devices(ids),
+            program=launch.program,
+            command=list(launch.command),
+            variables=variables,
+            has_script=launch.has_script,
+        )
+
+
+def plan_hosts(
+    prepared: PreparedRun, hosts: Sequence[str], options: DeviceOptions
+) -> list[HostPlan]:
+    """Plan the run on each host; raises ConfigError if it cannot run on hosts."""
+    experiment = prepared.experiment
+    _check_experiment(prepared, options)
+    honest, byzantine = device_processes(experiment, options.per_process)
+
+    plans = []
+    for host, devices in place_devices(experiment, hosts).items():
+        attackers = _groups_on(devices, byzantine)
+        processes = tuple(sorted([*_groups_on(devices, honest), *attackers]))
+        plans.append(_plan_host(prepared, Destination.parse(host), processes, attackers, options))
+    return plans
+
+
+def place_devices(experiment: Experiment, hosts: Sequence[str]) -> dict[str, list[int]]:
+    """The devices of each host. Hosts whose devices are all retired are left out."""
+    count = experiment.devices.count
+    hint = "remove some hosts, or increase devices.count"
+    requirement = f"must not name more hosts than the {count} devices"
+    require(len(hosts) <= count, "--hosts", ",".join(hosts), requirement, hint, code="conflict")
+
+    placement: dict[str, list[int]] = {}
+    for device in experiment.devices.members:
+        host = hosts[device * len(hosts) // count]
+        placement.setdefault(host, []).append(device)
+    return placement
+
+
+def tolerance_warning(experiment: Experiment, plans: Sequence[HostPlan]) -> Notice | None:
+    """Warn if a single malicious host would control more devices than the run tolerates."""
+    f = experiment.devices.tolerated
+    names = [plan.destination.name for plan in plans if len(plan.devices) > f]
+    if not names:
+        return None
+
+    verb = "runs" if len(names) == 1 else "each run"
+    problem = f"{join_names(names)} {verb} more devices than the f = {f} that the run tolerates"
+    largest_count = max(len(plan.devices) for plan in plans)
+    fixes = []
+    if f > 0:
+        fixes.append(f"use at least {-(-experiment.devices.count // f)} hosts")
+    if 2 * largest_count < experiment.devices.member_count:
+        fixes.append(f"set devices.tolerate = {largest_count}")
+    fix = " or ".join(fixes) or "use at least 3 hosts and set devices.tolerate"
+    return Notice(
+        "host-exceeds-tolerance",
+        f"{problem}, so one malicious host could control the model; to prevent that, {fix}",
+    )
+
+
+def _check_experiment(prepared: PreparedRun, options: DeviceOptions) -> None:
+    experiment = prepared.experiment
+    if experiment.network is not None:
+        message = "--hosts cannot be combined with [network], which emulates links; remove one"
+        raise ConfigError(message, key="--hosts", code="conflict")
+    check_per_process(experiment, options.per_process)
+    experiment.check_compatibility("processes")
+    prepared.check_device_data()
+
+
+def _groups_on(devices: Sequence[int], groups: Groups) -> Groups:
+    """The parts of the process groups that lie on one host."""
+    parts = (tuple(device for device in group if device in devices) for group in groups)
+    return tuple(part for part in parts if part)
+
+
+def _plan_host(
+    prepared: PreparedRun,
+    destination: Destination,
+    processes: Groups,
+    attackers: Groups,
+    options: DeviceOptions,
+) -> HostPlan:
+    experiment = prepared.experiment
+    files = _files.select_files(prepared, attackers)
+    remote = _with_remote_commands(experiment, files, has_attackers=bool(attackers))
+    needs_experiment = attackers and not isinstance(experiment.attack, ExternalAttack)
+
+    # The processes start in the home directory.
+    source = prepared.device_source.removeprefix("~/")
+    data = []
+    if source:
+        data = [source.replace(DEVICE_ID, str(device)) for device in chain(*processes)]
+    packages, modules = _python_needs(remote, files)
+    for name in (*data, *_files.attacker_data(prepared, attackers)):
+        if name in PACKAGED:
+            packages.add("scikit-learn")
+        elif name.endswith(".parquet"):
+            packages.add("pyarrow")
+
+    placement = Placement(
+        experiment_file=f"{RUN_DIRECTORY}/experiment.toml",
+        code=_files.remote_code_directories(experiment, files),
+        data=source or None,
+        reports=options.reports,
+        cache=None if options.caches_datasets else "none",
+        options=[f"--state={STATE_DIRECTORY if options.saves_states else 'none'}"],
+    )
+    return HostPlan(
+        destination=destination,
+        experiment=remote,
+        processes=processes,
+        attackers=tuple(sorted(chain(*attackers))),
+        files=files,
+        attacker_experiment=(
+            _files.attacker_experiment(experiment, files) if needs_experiment else None
+        ),
+        packages=frozenset(packages),
+        modules=frozenset(modules),
+        programs=_host_programs(remote, files, has_attackers=bool(attackers)),
+        data=tuple(dict.fromkeys(data)),
+        placement=placement,
+    )
+
+
+def _with_remote_commands(
+    experiment: Experiment, files: HostFiles, *, has_attackers: bool
+) -> Experiment:
+    """Rewrite the commands that the host starts: the script, and an external attacker."""
+    if experiment.devices.command is not None:
+        command = files.command(experiment.devices.command, _files.script_directory(experiment))
+        experiment = replace(experiment, devices=replace(experiment.devices, command=command))
+    if has_attackers and isinstance(experiment.attack, ExternalAttack):
+        command = files.command(experiment.attack.command, Path.cwd())
+        experiment = replace(experiment, attack=ExternalAttack(command))
+    return experiment
+
+
+def _python_needs(experiment: Experiment, files: HostFiles) -> tuple[set[str], set[str]]:
+    """The packages to send, and the modules that the host must have itself."""
+    at_start, anywhere = _files.imported_modules(files)
+    packages = {_OPTIONAL_PACKAGES[name] for name in anywhere & _OPTIONAL_PACKAGES.keys()}
+
+    modules = set(getattr(experiment.problem, "MODULES", ()))
+    if experiment.local.optimizer is not None:
+        modules.update(experiment.local.optimizer.MODULES)
+    # A script with a different program, such as a container, may bring its own packages.
+    command = experiment.devices.command
+    if command is None or _PYTHON_PROGRAMS.fullmatch(command[0]):
+        modules.update(at_start & _HOST_MODULES)
+    return packages, modules
+
+
+def _host_programs(
+    experiment: Experiment, files: HostFiles, *, has_attackers: bool
+) -> tuple[str, ...]:
+    """The programs of the experiment's commands, except for those that the host is sent."""
+    programs = []
+    if experiment.devices.command is not None:
+        programs.append(experiment.devices.command[0])
+
+    attack = experiment.attack
+    if has_attackers and isinstance(attack, ExternalAttack):
+        programs.append(attack.command[0])
+    elif has_attackers and runs_program(attack):
+        attack_directory = Path(attack.directory or "")
+        programs.append(files.command(attack.command, attack_directory)[0])
+    return tuple(program for program in programs if not program.startswith(RUN_DIRECTORY))

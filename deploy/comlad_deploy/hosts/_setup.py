@@ -1,0 +1,213 @@
+"""Take a host from the login to a tested route to the server. `agent/messages.py` has the steps."""
+
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from packaging.version import InvalidVersion, Version
+
+from comlad.errors import join_names
+from comlad.system.printable import printable
+from comlad_deploy.agent import messages
+from comlad_deploy.hosts import _connection
+from comlad_deploy.hosts._authority import RunAuthority
+from comlad_deploy.hosts._bundles import Bundle, FileBundle, Packer, Target, Wheel, required_version
+from comlad_deploy.hosts._connection import Connection, HostError, invalid_reply
+from comlad_deploy.hosts._plan import HostPlan
+
+# A host must acknowledge each chunk within `SILENCE_S`, so the slowest usable link has 17 kbit/s.
+_CHUNK_BYTES = 2**17
+# This many chunks may be unacknowledged. That fills a link with 100 Mbit/s and a 160 ms round trip.
+_WINDOW_CHUNKS = 16
+# Unpacking or importing large packages on a network file system can take minutes.
+_SLOW_STEP_SILENCES = 5
+# A host that keeps asking for software would otherwise fill the server's link.
+_MAX_TRANSFERS_PER_BUNDLE = 3
+_PROGRESS_INTERVAL_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The port at which a host reaches the server, and whether it belongs to an SSH tunnel."""
+
+    port: int
+    is_tunnel: bool
+
+
+@dataclass(slots=True)
+class HostSetup:
+    """Sets up the connections of one host during a run.
+
+    Attributes:
+        plan: The host's part of the run.
+        packer: Provides the software.
+        authority: Certifies the keys of the host's processes.
+        server_port: The server's port on this machine.
+        marker: An environment variable that is unique to this host and run.
+    """
+
+    plan: HostPlan
+    packer: Packer
+    authority: RunAuthority
+    server_port: int
+    marker: str
+    _transfers: Counter[str] = field(default_factory=Counter)  # by the name of the bundle
+
+    async def complete(self, connection: Connection, platform: messages.Platform) -> Route:
+        """Prepare a host that has replied with its platform; raises HostError if it is unusable."""
+        await self._install(connection, Target.of(platform))
+        await connection.receive(messages.Ready, _slow_step_s())
+        await self._prepare(connection)
+        return await self._find_route(connection)
+
+    async def _install(self, connection: Connection, target: Target) -> None:
+        files = FileBundle("files", self.plan.files.by_name())
+        wheels = await self.packer.dependencies(target, self.plan.packages)
+        bundles: list[Bundle] = [files, self.packer.comlad, *wheels]
+        connection.send({"bundles": [bundle.name for bundle in bundles]})
+
+        reply = await connection.receive(messages.Missing, _connection.SILENCE_S)
+        missing = [bundle for index, bundle in enumerate(bundles) if index in reply.bundles]
+        if len(missing) != len(reply.bundles):
+            raise invalid_reply()
+        if any(self._transfers[bundle.name] >= _MAX_TRANSFERS_PER_BUNDLE for bundle in missing):
+            raise HostError("it keeps losing its software; check its ~/.cache/comlad")
+
+        for bundle in missing:
+            if isinstance(bundle, Wheel) and bundle.local_version:
+                versions = f"{bundle.package} {bundle.version} instead of {bundle.local_version}"
+                self._show(f"gets {versions}, which is not built for it")
+        if any(isinstance(bundle, Wheel) for bundle in missing):
+            self._show(f"packing the software for Python {target.python} on {target.platform}")
+        archives = {bundle.name: await self.packer.archive(bundle) for bundle in missing}
+
+        contents = []
+        if any(bundle is not files for bundle in missing):
+            contents.append("software")
+        if files in missing:
+            contents += sorted(path.name for path in self.plan.files.paths)
+        await self._send_archives(connection, archives, join_names(contents))
+
+    async def _send_archives(
+        self, connection: Connection, archives: Mapping[str, Path], contents: str
+    ) -> None:
+        total = sum(archive.stat().st_size for archive in archives.values())
+        if contents:
+            self._show(f"sending {contents} ({_format_size(total)})")
+
+        unacknowledged: list[int] = []  # the sizes of the chunks
+        received = 0
+        shown_at = time.monotonic()
+
+        async def await_acknowledgement() -> None:
+            nonlocal received, shown_at
+            size = unacknowledged.pop(0)
+            timeout_s = _connection.SILENCE_S if size else _slow_step_s()
+            await connection.receive(messages.Received, timeout_s)
+            received += size
+            if time.monotonic() - shown_at > _PROGRESS_INTERVAL_S:
+                shown_at = time.monotonic()
+                self._show(f"received {received / 1e6:.1f} of {total / 1e6:.1f} MB")
+
+        for name, archive in archives.items():
+            self._transfers[name] += 1
+            for chunk in _chunks_of(archive):
+                if len(unacknowledged) == _WINDOW_CHUNKS:
+                    await await_acknowledgement()
+                connection.write(b"%d\n%b" % (len(chunk), chunk))
+                unacknowledged.append(len(chunk))
+        while unacknowledged:
+            await await_acknowledgement()
+
+    async def _prepare(self, connection: Connection) -> None:
+        plan = self.plan
+        request = messages.Prepare(
+            marker=self.marker,
+            process_count=len(plan.processes),
+            experiment=plan.attacker_experiment,
+            modules=sorted(plan.modules),
+            programs=list(plan.programs),
+            data=list(plan.data),
+        )
+        connection.send(request)
+        timeout_s = _slow_step_s() if plan.modules else _connection.SILENCE_S
+        reply = await connection.receive(messages.Prepared, timeout_s)
+        if problems := _describe_problems(plan, reply):
+            raise HostError("; ".join(problems))
+
+        try:
+            keys = zip(reply.public_keys, plan.processes, strict=True)
+            certificates = [self.authority.certify(key, ids) for key, ids in keys]
+        except ValueError:
+            raise invalid_reply() from None
+        connection.send(messages.Certify(ca=self.authority.certificate, certificates=certificates))
+
+    async def _find_route(self, connection: Connection) -> Route:
+        direct = Route(self.server_port, is_tunnel=False)
+        if await _is_usable(connection, direct):
+            return direct
+
+        port = await connection.open_tunnel(self.server_port)
+        if port is not None and await _is_usable(connection, Route(port, is_tunnel=True)):
+            return Route(port, is_tunnel=True)
+        raise HostError(
+            "it cannot connect to this machine, and its sshd refuses a tunnel; let it through this "
+            "machine's firewall, or set AllowTcpForwarding yes in its sshd_config"
+        )
+
+    def _show(self, progress: str) -> None:
+        print(f"{self.plan.destination.name}: {progress}", file=sys.stderr, flush=True)
+
+
+async def _is_usable(connection: Connection, route: Route) -> bool:
+    connection.send(messages.Probe(port=route.port, is_tunnel=route.is_tunnel))
+    reply = await connection.receive(messages.Probed, _connection.SILENCE_S)
+    return reply.is_reachable
+
+
+def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:
+    """Explain everything that the host lacks, each with its fix."""
+    problems = []
+    name_environment = f"name an environment on the host, as in {plan.destination.name}=~/venv"
+    if reply.import_error and plan.modules:
+        problem = f"it cannot import {join_names(sorted(plan.modules))}, which comlad does not send"
+        problems.append(f"{problem} ({printable(reply.import_error)}); {name_environment}")
+
+    for module in sorted(plan.modules & reply.versions.keys()):
+        requirement = required_version(module)
+        with suppress(InvalidVersion):
+            version = Version(reply.versions[module][:50])
+            if requirement and not requirement.specifier.contains(version, prereleases=True):
+                problem = f"it has {module} {version}, but needs {module}{requirement.specifier}"
+                problems.append(f"{problem}; upgrade it, or {name_environment}")
+
+    if programs := _among(plan.programs, reply.missing_programs):
+        problems.append(f"it has no program {programs}; install it there")
+    if data := _among(plan.data, reply.missing_data):
+        problems.append(f"it has no data at {data}; --data starts from its home directory")
+    return problems
+
+
+def _among(own_names: Sequence[str], reported: Sequence[str]) -> str:
+    """List those of this machine's own strings that a host has reported."""
+    return join_names([name for name in own_names if name in reported])
+
+
+def _chunks_of(archive: Path) -> Iterator[bytes]:
+    """The contents of a file, followed by the empty chunk."""
+    with archive.open("rb") as file:
+        while chunk := file.read(_CHUNK_BYTES):
+            yield chunk
+    yield b""
+
+
+def _format_size(size: int) -> str:
+    return f"{size / 1e6:.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
+
+
+def _slow_step_s() -> float:
+    return _SLOW_STEP_SILENCES * _connection.SILENCE_S

@@ -1,0 +1,120 @@
+"""Decide when a run on hosts cannot start or continue, and when to stop waiting after it.
+
+Before the first round, a host whose process fails is unusable. Afterward, only the server decides
+whether a round has enough replies. A host's reports can then only cut short a hopeless wait: the
+server lacks replies, and all devices that it is waiting for have exited.
+
+The functions have no I/O, and time is an argument.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from comlad.rounds import Devices
+from comlad_deploy.launch import describe_devices
+
+# The devices have this long to connect. A dataset download has its own limit on the server.
+CONNECT_S = 600.0
+# After one process has failed to start, the others get this long to fail for the same reason.
+_FAILURE_WINDOW_S = 3.0
+
+# After the server has exited, processes get this long to report their exits.
+_EXIT_WAIT_S = 3.0
+# Scripts that have the final model get longer, unless devices.final_wait_s is set. The last f
+# scripts may be Byzantine, so the wait for them is shorter.
+_SCRIPT_WAIT_S = 600.0
+_LAST_SCRIPTS_WAIT_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class HostStatus:
+    """The reports of a host; see `Host` for the fields."""
+
+    name: str
+    devices: Sequence[int]
+    exits: Mapping[tuple[int, ...], str | None]
+
+
+class Supervision:
+    """Follows the server's events."""
+
+    def __init__(self, devices: Devices) -> None:
+        self._connect_s = math.inf if devices.waits_without_limit else CONNECT_S
+        self._connect_by = math.inf
+        self._downloaded_mb = 0.0
+        self._first_failure_at = math.inf
+        self._awaited: set[int] = set()  # the devices without which the server cannot continue
+
+    def observe(self, event: Mapping[str, Any], now: float) -> None:
+        match event:
+            case {"event": "listening"}:
+                self._connect_by = now + self._connect_s
+            case {"event": "waiting" | "repeated" | "paused" | "delivering", "devices": ids}:
+                self._awaited = set(ids)
+            case {"event": "started" | "round"}:
+                self._awaited = set()
+            case {"event": "downloading", "mb": sent} if sent > self._downloaded_mb:
+                self._downloaded_mb = sent
+                self._connect_by = now + self._connect_s
+
+    def start_problems(self, hosts: Sequence[HostStatus], now: float) -> dict[str, str]:
+        """Before the first round: the reason for each host that prevents the start, by name."""
+        problems: dict[str, str] = {}
+        for host in hosts:
+            for ids, failure in host.exits.items():
+                early_exit = f"{describe_devices(ids)} exited before the run started"
+                problems.setdefault(host.name, failure or early_exit)
+        if problems:
+            self._first_failure_at = min(self._first_failure_at, now)
+            return problems if now >= self._first_failure_at + _FAILURE_WINDOW_S else {}
+
+        if now >= self._connect_by:
+            for host in hosts:
+                if absent := sorted(self._awaited.intersection(host.devices)):
+                    problems[host.name] = (
+                        f"{describe_devices(absent)} did not connect within {CONNECT_S:.0f} s; "
+                        'to wait without limit, set devices.too_few = "wait"'
+                    )
+        return problems
+
+    def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
+        """During the run: if the server is waiting in vain, the reason for each host, by name."""
+        problems: dict[str, str] = {}
+        running = set(self._awaited)
+        for host in hosts:
+            for ids, failure in host.exits.items():
+                if not self._awaited.isdisjoint(ids):
+                    running.difference_update(ids)
+                    problems.setdefault(host.name, failure or f"{describe_devices(ids)} exited")
+        return {} if running else problems
+
+
+class FinalWait:
+    """The wait for the device processes after the server has exited at the time `now`."""
+
+    def __init__(self, devices: Devices, now: float) -> None:
+        self._devices = devices
+        self._exits_by = now + _EXIT_WAIT_S
+        self._scripts_by = now + (devices.final_wait_s or _SCRIPT_WAIT_S)
+
+    def is_over(self, running: set[int], saving: set[int], now: float) -> bool:
+        """Return True if the remaining processes should be stopped.
+
+        Args:
+            running: The devices whose processes have not exited.
+            saving: The devices whose scripts have received the final model.
+            now: The current time.
+        """
+        if not running:
+            return True
+        saving = saving & running
+        if not saving:
+            return now >= self._exits_by
+
+        devices = self._devices
+        is_awaited = devices.final_wait_s is not None or not saving.isdisjoint(devices.always_await)
+        if len(saving) <= devices.tolerated and not is_awaited:
+            self._scripts_by = min(self._scripts_by, now + _LAST_SCRIPTS_WAIT_S)
+        return now >= self._scripts_by
