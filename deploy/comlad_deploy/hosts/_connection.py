@@ -78,6 +78,10 @@ class HostError(ComladError):
     """A host cannot be used, or its connection has ended. The message omits the host's name."""
 
 
+class ConnectionEnded(HostError):
+    """The host's output has ended. The message quotes its last error, if there is one."""
+
+
 class Connection:
     """A running ssh process, at whose other end are first the bootstrap and then the agent."""
 
@@ -193,7 +197,7 @@ class Connection:
                 blank_line_count += 1
             if self._stray_line_count + blank_line_count > _MAX_STRAY_LINES:
                 raise HostError("it prints too much text; check its login scripts")
-        raise HostError(await self._describe_end())
+        raise ConnectionEnded(await self._describe_end())
 
     async def _describe_end(self) -> str:
         """Explain why the host's output has ended."""
@@ -204,9 +208,7 @@ class Connection:
         status = self._ssh.returncode
         reason = printable(self._last_error, 300).rstrip(".")
         if self._has_replied:
-            # While devices run, the last line is usually an unrelated line of their log.
-            is_explained = reason and (status or 0) > 0
-            return reason if is_explained else "the connection was closed"
+            return reason or "the connection was closed"
 
         name = self._destination.name
         if status == _NO_PYTHON:

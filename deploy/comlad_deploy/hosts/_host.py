@@ -15,7 +15,7 @@ from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
 from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
-from comlad_deploy.hosts._connection import Connection, HostError, invalid_reply
+from comlad_deploy.hosts._connection import Connection, ConnectionEnded, HostError, invalid_reply
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._setup import HostSetup, Route
 from comlad_deploy.launch import describe_devices
@@ -180,11 +180,13 @@ class Host:
             self._warn(Notice("host-process-failed", text + self._caveat(ids), devices=ids))
 
     def _report_loss(self, error: HostError) -> None:
-        self._log.write(f"{_now()} lost the connection: {error}")
+        # After devices have run, the last line of stderr is usually a part of their log.
+        reason = "the connection has ended" if isinstance(error, ConnectionEnded) else str(error)
+        self._log.write(f"{_now()} lost the host: {reason}")
         unfinished = [ids for ids in self.plan.processes if self.exits.get(ids, "") is not None]
         ids = tuple(sorted(device for group in unfinished for device in group))
         if ids:
-            text = f"lost {self.name} with {describe_devices(ids)} ({error})"
+            text = f"lost {self.name} with {describe_devices(ids)} ({reason})"
             text += "; a host rejoins when SSH works again"
             self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
 

@@ -246,10 +246,12 @@ async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervi
             for host in cluster.hosts:
                 host.report_failures(server.directory)
             if problems := supervision.hopeless_wait(cluster.statuses):
-                if read_summary(server.directory) is None:
+                summary = read_summary(server.directory)
+                if summary is None:
                     heading = f"too few devices remain; fix them, and pass --resume (see {logs})"
                     raise ProcessError(_with_reasons(heading, problems))
-                server.terminate()  # only ends the server's wait for the final model
+                if summary.provisional:
+                    server.terminate()  # only ends the server's wait for the final model
                 await events
         events.result()
     finally:

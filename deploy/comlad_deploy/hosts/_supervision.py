@@ -2,7 +2,7 @@
 
 Before the first round, a host whose process fails is unusable. Afterward, only the server decides
 whether a round has enough replies. A host's reports can then only cut short a hopeless wait: the
-server lacks replies, and all devices that it is waiting for have exited.
+server cannot continue without certain devices, and all of these have exited.
 
 The functions have no I/O, and time is an argument.
 """
@@ -41,6 +41,7 @@ class Supervision:
     """Follows the server's events."""
 
     def __init__(self, devices: Devices) -> None:
+        self._devices = devices
         self._connect_s = math.inf if devices.waits_without_limit else CONNECT_S
         self._connect_by = math.inf
         self._downloaded_mb = 0.0
@@ -51,8 +52,11 @@ class Supervision:
         match event:
             case {"event": "listening"}:
                 self._connect_by = now + self._connect_s
-            case {"event": "waiting" | "repeated" | "paused" | "delivering", "devices": ids}:
+            case {"event": "waiting" | "paused" | "delivering", "devices": ids}:
                 self._awaited = set(ids)
+            case {"event": "repeated", "devices": ids}:
+                may_be_skipped = self._devices.skips_rounds or len(ids) <= self._devices.tolerated
+                self._awaited = set() if may_be_skipped else set(ids)
             case {"event": "started" | "round"}:
                 self._awaited = set()
             case {"event": "downloading", "mb": sent} if sent > self._downloaded_mb:
@@ -81,14 +85,19 @@ class Supervision:
 
     def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
         """During the run: if the server is waiting in vain, the reason for each host, by name."""
+        running = {device for host in hosts for device in host.devices}
+        for host in hosts:
+            running.difference_update(*host.exits)
+        is_hopeless = not running or (self._awaited and self._awaited.isdisjoint(running))
+        if not is_hopeless:
+            return {}
+
         problems: dict[str, str] = {}
-        running = set(self._awaited)
         for host in hosts:
             for ids, failure in host.exits.items():
-                if not self._awaited.isdisjoint(ids):
-                    running.difference_update(ids)
-                    problems.setdefault(host.name, failure or f"{describe_devices(ids)} exited")
-        return {} if running else problems
+                if failure is not None and not (running and self._awaited.isdisjoint(ids)):
+                    problems.setdefault(host.name, failure)
+        return problems
 
 
 class FinalWait:
