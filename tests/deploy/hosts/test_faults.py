@@ -1,0 +1,180 @@
+"""Interruptions, lost hosts and malicious hosts during a run on real SSH hosts."""
+
+import signal
+import subprocess
+from contextlib import suppress
+
+import psutil
+import pytest
+from support.cluster import summary_in, wait_until
+from support.ssh_hosts import BareHost, Bed
+from support.ssh_runs import ENDLESS, IMPATIENT, SIX_DEVICES, leftovers, live_run
+
+pytestmark = [pytest.mark.integration, pytest.mark.long]
+
+
+def processes_with(word: str, host: BareHost) -> list[psutil.Process]:
+    found = []
+    for process in host.processes():
+        with suppress(psutil.Error):
+            if word in " ".join(process.cmdline()):
+                found.append(process)
+    return found
+
+
+def agent_of(host: BareHost) -> psutil.Process:
+    (agent,) = processes_with("-m comlad_deploy.agent", host)
+    return agent
+
+
+def test_ctrl_c_ends_only_the_processes_of_its_own_run(bed: Bed) -> None:
+    with live_run(bed, ENDLESS) as first, live_run(bed, ENDLESS, out="second") as second:
+        first.wait_for_round(missing=[])
+        second.wait_for_round(missing=[])
+
+        assert first.interrupt() == 130
+        second.wait_for_round(missing=[])
+        assert second.interrupt() == 130
+
+    assert leftovers(bed) == []
+    summary = summary_in(second.out)
+    assert summary["faults"]["missing"] == 0
+    assert [host["name"] for host in summary["hosts"]] == ["host-a", "host-b", "host-c"]
+
+
+def test_nothing_stays_after_the_launcher_is_killed(bed: Bed) -> None:
+    with live_run(bed, ENDLESS) as run:
+        run.wait_for_round(missing=[])
+
+        run.process.send_signal(signal.SIGKILL)
+
+        wait_until(lambda: not leftovers(bed), "the end of all processes")
+
+
+def test_hosts_clean_up_after_the_network_is_lost(bed: Bed) -> None:
+    with live_run(bed, IMPATIENT, constants="_connection.SILENCE_S = 12") as run:
+        run.wait_for_round(missing=[])
+
+        bed.laptop.cut_link()
+
+        for host in bed.hosts:
+            wait_until(lambda: not host.processes(), f"the end of {host.name}")  # noqa: B023
+            assert not list((host.directory / "tmp").iterdir())
+
+        bed.laptop.restore_link()
+        run.wait_for_output("host-c is back")
+        run.wait_for_round(missing=[])
+
+
+def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
+    with live_run(bed, IMPATIENT) as run:
+        run.wait_for_round(missing=[])
+
+        bed["host-b"].stop_sshd()
+        bed["host-b"].drop_connections()
+        run.wait_for_round(missing=[2, 3])
+        bed["host-b"].start_sshd()
+        run.wait_for_round(missing=[])
+
+        run.interrupt()
+
+    assert run.output.count("lost host-b with devices 2-3") == 1
+    assert "host-b is back" in run.output
+    assert leftovers(bed) == []
+
+
+def test_a_new_agent_ends_the_devices_of_a_connection_that_only_the_launcher_has_lost(
+    bed: Bed,
+) -> None:
+    with live_run(bed, IMPATIENT) as run:
+        run.wait_for_round(missing=[])
+        old_devices = processes_with("-m comlad_device", bed["host-a"])
+        assert len(old_devices) == 2
+
+        agent_of(bed["host-a"]).suspend()  # it cannot notice the end of its connection
+        bed["host-a"].drop_connections()
+
+        run.wait_for_output("host-a is back")
+        assert not set(old_devices) & set(processes_with("-m comlad_device", bed["host-a"]))
+        run.wait_for_round(missing=[])
+
+
+def test_a_killed_agent_leaves_no_device_or_key(bed: Bed) -> None:
+    host = bed["host-a"]
+    with live_run(bed, IMPATIENT) as run:
+        run.wait_for_round(missing=[])
+        host.stop_sshd()
+
+        agent_of(host).kill()
+
+        wait_until(lambda: not host.processes(), "the end of the devices")
+        assert not list((host.directory / "tmp").iterdir())
+        run.wait_for_round(missing=[0, 1])
+
+
+def test_a_crashed_attacker_does_not_end_the_run_but_marks_its_results(bed: Bed) -> None:
+    lines = [
+        "from dataclasses import dataclass",
+        "@dataclass(frozen=True)",
+        "class Crash:",
+        "    def __call__(self, view):",
+        "        return view.honest * (1 // (3 - view.round))",
+    ]
+    (bed.laptop.home / "crash.py").write_text("\n".join(lines))
+    tables = IMPATIENT | {"rounds": 10, "attack": {"kind": "crash.py:Crash"}}
+
+    with live_run(bed, tables) as run:
+        assert run.wait() == 0, run.output
+
+    summary = summary_in(run.out)
+    assert summary["rounds"] == 10
+    (warning,) = (each for each in summary["notices"] if each["code"] == "host-process-failed")
+    assert "ZeroDivisionError" in warning["text"]
+    assert "understate the attack" in warning["text"]
+
+
+def test_false_reports_and_floods_do_not_disturb_a_run(bed: Bed) -> None:
+    with live_run(bed, IMPATIENT) as run:
+        run.wait_for_round(missing=[])
+        agent = agent_of(bed["host-a"])
+        exit_report = '{"type": "Exited", "process": 0, "failure": "\\u001b[2J\\rverdict: bad"}'
+
+        with open(f"/proc/{agent.pid}/fd/1", "w") as replies:
+            replies.write(f"@comlad {exit_report}\n")
+        run.wait_for_output("host-a reports")
+        with open(f"/proc/{agent.pid}/fd/2", "w") as log:
+            flood = subprocess.Popen(["yes", "\x1b[2J"], stdout=log)
+        with flood:
+            try:
+                log_file = run.out / "logs/host-a.log"
+                wait_until(lambda: log_file.stat().st_size > 10**5, "the flood")
+                run.wait_for_round(missing=[])
+            finally:
+                flood.kill()
+
+    assert "\x1b" not in run.output + log_file.read_text()
+    assert "\nverdict" not in run.output
+
+
+def test_a_host_that_never_starts_its_devices_cannot_stall_the_start(bed: Bed) -> None:
+    (bed.laptop.home / "idle.sh").write_text("#!/bin/sh\nexec sleep infinity\n")
+    (bed.laptop.home / "idle.sh").chmod(0o755)
+    tables = SIX_DEVICES | {"attack": {"command": ["./idle.sh"]}}
+    tables["devices"] = tables["devices"] | {"deadline_s": 1}  # the interval of "waiting" events
+
+    with live_run(bed, tables, constants="_supervision.CONNECT_S = 1") as run:
+        assert run.wait() == 1
+
+    assert "\n  host-c: device" in run.output
+    assert "did not connect" in run.output
+    assert leftovers(bed) == []
+
+
+def test_a_host_that_ignores_the_end_cannot_hold_up_the_command(bed: Bed) -> None:
+    with live_run(bed, IMPATIENT, constants="_host._STOP_S = 1") as run:
+        run.wait_for_round(missing=[])
+        agent_of(bed["host-a"]).suspend()
+
+        assert run.interrupt() == 130
+
+        wait_until(lambda: not bed.laptop.processes(), "the end of ssh")

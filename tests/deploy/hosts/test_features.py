@@ -1,0 +1,223 @@
+"""Plugins, filters, scripts, local data and resuming on real SSH hosts."""
+
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.cluster import DIGITS, run_summary, summary_in, write_experiment_file
+from support.example_copies import EXAMPLES
+from support.ssh_hosts import Bed
+from support.ssh_runs import (
+    ENDLESS,
+    SIX_DEVICES,
+    leftovers,
+    live_run,
+    run_on_hosts,
+    simulated_digest,
+)
+
+import comlad
+
+pytestmark = [pytest.mark.integration, pytest.mark.long]
+
+SCRIPTS = Path(__file__).parents[2] / "scripts"
+
+
+def assert_gives_the_simulated_model(bed: Bed, tables: dict[str, Any]) -> None:
+    done = run_on_hosts(bed, tables)
+
+    assert done.returncode == 0, done.stderr
+    summary = summary_in(bed.laptop.home / "out")
+    assert summary["faults"]["missing"] == 0
+    assert summary["model_sha256"] == simulated_digest(bed, tables)
+    assert leftovers(bed) == []
+
+
+def script_experiment(bed: Bed, *command: str) -> dict[str, Any]:
+    """Six devices that run stateful_script.py, which is in the laptop's home directory."""
+    shutil.copy(SCRIPTS / "stateful_script.py", bed.laptop.home)
+    model = {"body": np.zeros(256, np.float32)}
+    comlad.save_initial(model, bed.laptop.home / "initial.safetensors")
+    tables = SIX_DEVICES | {
+        "devices": SIX_DEVICES["devices"] | {"command": list(command)},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
+        "preset": "fedavg",
+    }
+    del tables["step"]
+    return tables
+
+
+def test_honest_hosts_get_the_compressor_but_not_the_attack(bed: Bed) -> None:
+    shutil.copytree(EXAMPLES / "plugins", bed.laptop.home / "plugins")
+    plugins = {
+        "compressor": {"kind": "plugins/int8.py:Int8"},
+        "attack": {"kind": "plugins/edge.py:Edge"},
+    }
+
+    assert_gives_the_simulated_model(bed, SIX_DEVICES | plugins)
+
+    def sent_to(host: str) -> list[str]:
+        files = bed[host].home.glob(".cache/comlad/bundles/files-*/**/*.py")
+        return sorted(file.name for file in files)
+
+    assert sent_to("host-a") == sent_to("host-b") == ["int8.py"]
+    assert sent_to("host-c") == ["edge.py", "int8.py"]
+
+
+def test_runs_a_filter(bed: Bed) -> None:
+    command = [sys.executable, str(SCRIPTS / "filter_program.py"), "flip"]
+    attack = {"kind": "filter", "command": command, "timeout_s": 60}
+
+    assert_gives_the_simulated_model(bed, SIX_DEVICES | {"attack": attack})
+
+
+@pytest.mark.parametrize("data", ["digits", "samples.npz"])
+def test_an_omniscient_attacker_gets_the_data_of_the_others(bed: Bed, data: str) -> None:
+    rng = np.random.default_rng(0)
+    samples = {"features": rng.normal(size=(200, 5)), "labels": rng.integers(3, size=200)}
+    np.savez(bed.laptop.home / "samples.npz", **samples)  # type: ignore[arg-type]
+    tables = DIGITS | {
+        "rounds": 5,
+        "devices": {"count": 10, "byzantine": [8, 9]},
+        "problem": {"kind": "softmax-regression", "data": data, "split": "iid"},
+        "coding": {"load": 1},  # the server sends each device only its own subset
+        "attack": {"kind": "alie"},
+    }
+
+    assert_gives_the_simulated_model(bed, tables)
+
+    assert not list(bed["host-a"].home.rglob("samples.npz"))
+
+
+def test_runs_a_whole_device_as_the_attack(bed: Bed) -> None:
+    program = bed.laptop.home / "attacker.sh"
+    program.write_text("#!/bin/sh\nexec python -m comlad_device.byzantine --attack sign-flip\n")
+    program.chmod(0o755)
+
+    done = run_on_hosts(bed, SIX_DEVICES | {"attack": {"command": ["./attacker.sh"]}})
+
+    assert done.returncode == 0, done.stderr
+    assert summary_in(bed.laptop.home / "out")["model_sha256"] == simulated_digest(bed, SIX_DEVICES)
+
+
+@pytest.mark.parametrize("words", [["stateful_script.py"], ["-m", "stateful_script"]])
+def test_a_script_runs_in_the_home_directory_of_its_host(bed: Bed, words: list[str]) -> None:
+    tables = script_experiment(bed, "python", *words)
+
+    assert_gives_the_simulated_model(bed, tables)
+
+    saved = sorted(path.name for path in bed["host-b"].home.glob("final-*"))
+    assert saved == ["final-2.npz", "final-3.npz"]
+
+
+def test_a_script_that_cannot_start_gives_the_reason_for_each_host(bed: Bed) -> None:
+    tables = script_experiment(bed, "python", "broken.py")
+    (bed.laptop.home / "broken.py").write_text("import a_missing_package\n")
+
+    done = run_on_hosts(bed, tables)
+
+    assert done.returncode == 1
+    assert "cannot start the devices on all hosts" in done.stderr
+    for host in bed.hosts:
+        assert f"\n  {host.name}: device " in done.stderr
+        log = bed.laptop.home / f"out/logs/{host.name}.log"
+        assert "No module named 'a_missing_package'" in log.read_text()
+    assert leftovers(bed) == []
+
+
+def test_a_run_ends_once_it_waits_only_for_failed_scripts(bed: Bed) -> None:
+    tables = script_experiment(bed, "python", "stateful_script.py", "kill:0:2")
+    tables["devices"] |= {"too_few": "wait", "quorum": 6, "deadline_s": 1}
+
+    done = run_on_hosts(bed, tables)
+
+    assert done.returncode == 1
+    assert "too few devices remain" in done.stderr
+    assert "\n  host-a: device 0 failed" in done.stderr
+    assert leftovers(bed) == []
+
+    resumed = run_on_hosts(bed, tables, "--resume")  # the script fails only once
+
+    assert resumed.returncode == 0, resumed.stderr
+    assert summary_in(bed.laptop.home / "out")["rounds"] == 10
+
+
+def test_a_script_that_never_exits_cannot_hold_up_the_command(bed: Bed) -> None:
+    tables = script_experiment(bed, "python", "lingering.py")
+    lines = [
+        "import os, signal, stateful_script",
+        "stateful_script.main()",
+        "if os.environ['COMLAD_DEVICE'] == '3':",
+        "    signal.pause()",
+    ]
+    (bed.laptop.home / "lingering.py").write_text("\n".join(lines))
+
+    with live_run(bed, tables, constants="_supervision._LAST_SCRIPTS_WAIT_S = 1") as run:
+        assert run.wait() == 0, run.output
+
+    assert "stopping the unfinished script of device 3" in run.output
+    assert leftovers(bed) == []
+
+
+class TestLocalData:
+    TABLES: dict[str, Any] = SIX_DEVICES | {
+        "problem": {"kind": "softmax-regression", "data": "devices", "test": "test.csv"},
+        "step": {"learning_rate": 0.1},
+    }
+
+    @staticmethod
+    def table(seed: int) -> str:
+        rows = np.random.default_rng(seed).normal(size=(30, 2))
+        return "x,y,label\n" + "".join(f"{x},{y},{int(x > y)}\n" for x, y in rows)
+
+    def test_is_read_on_the_hosts(self, bed: Bed, tmp_path: Path) -> None:
+        (bed.laptop.home / "test.csv").write_text(self.table(seed=6))
+        for device in range(6):
+            bed.hosts[device // 2].write(f"data/{device}.csv", self.table(device))
+            (tmp_path / f"{device}.csv").write_text(self.table(device))
+        file = write_experiment_file(bed.laptop.home, self.TABLES)
+        local_options = ["--engine=inprocess", "--report", f"--data={tmp_path}/{{device}}.csv"]
+        simulated = run_summary(file, tmp_path / "simulated", *local_options)
+
+        done = run_on_hosts(bed, self.TABLES, "--data", "~/data/{device}.csv", "--report")
+
+        assert done.returncode == 0, done.stderr
+        summary = summary_in(bed.laptop.home / "out")
+        assert summary["model_sha256"] == simulated["model_sha256"]
+        assert summary["sites"] == simulated["sites"]
+
+    def test_is_checked_before_the_run(self, bed: Bed) -> None:
+        (bed.laptop.home / "test.csv").write_text(self.table(seed=6))
+        for device in (0, 1, 2):
+            bed.hosts[device // 2].write(f"{device}.csv", self.table(device))
+
+        done = run_on_hosts(bed, self.TABLES, "--data", "{device}.csv")
+
+        assert "cannot use 2 of 3 hosts" in done.stderr
+        assert "host-b: it has no data at 3.csv;" in done.stderr
+        assert "host-c: it has no data at 4.csv, 5.csv;" in done.stderr
+        assert not (bed.laptop.home / "out").exists()
+
+
+def test_resumes_with_the_states_that_the_hosts_have_saved(bed: Bed) -> None:
+    # The server cannot restore the momentum of a device.
+    tables = ENDLESS | {"estimator": {"kind": "momentum"}}
+    with live_run(bed, tables) as run:
+        run.wait_for_round(missing=[])
+        run.interrupt()
+    rounds = summary_in(run.out)["rounds"] + 5
+    tables |= {"rounds": rounds}
+
+    done = run_on_hosts(bed, tables, "--resume")
+
+    assert done.returncode == 0, done.stderr
+    assert "without the devices'" not in done.stderr
+    assert summary_in(run.out)["model_sha256"] == simulated_digest(bed, tables)
+    assert (run.out / "logs/host-a.log").read_text().count("starting host-a") == 2
+
+    moved = run_on_hosts(bed, tables | {"rounds": rounds + 1}, "--resume", hosts="host-b,host-a")
+
+    assert "without the devices' [estimator] momentum state" in moved.stderr

@@ -1,0 +1,112 @@
+"""Hosts that deviate from the protocol while they are set up. A script replaces ssh."""
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import psutil
+import pytest
+from support.ssh_runs import SIX_DEVICES
+
+from comlad.experiment import read_experiment
+from comlad_deploy.hosts import _connection, _host
+from comlad_deploy.hosts._authority import RunAuthority
+from comlad_deploy.hosts._bundles import Packer
+from comlad_deploy.hosts._connection import HostError
+from comlad_deploy.hosts._host import Host
+from comlad_deploy.hosts._log import LogFile
+from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
+from comlad_deploy.hosts._setup import HostSetup
+from comlad_server.setup import prepare
+
+SCRIPT = Path(__file__).parents[2] / "scripts/hostile_host.py"
+
+
+@pytest.fixture(autouse=True)
+def fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ssh = tmp_path / "ssh"
+    ssh.write_text(f'#!/bin/sh\nexec "{sys.executable}" -I -S "{SCRIPT}" "$@"\n')
+    ssh.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(Packer, "dependencies", AsyncMock(return_value=[]))
+    monkeypatch.setattr(_host, "_IDLE_STOP_S", 0)
+
+
+def connect(mode: str, directory: Path) -> None:
+    prepared = prepare(read_experiment(SIX_DEVICES))
+    plan, *_ = plan_hosts(prepared, [mode, "b", "c"], DeviceOptions())
+    setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), server_port=1, marker="M")
+
+    async def connect_and_close() -> None:
+        host = Host(setup, directory / "socket", marking={}, logins=asyncio.Semaphore())
+        try:
+            await host.connect()
+        finally:
+            await host.close()
+
+    asyncio.run(connect_and_close())
+
+
+@pytest.mark.parametrize("mode", ["obedient", "invents"])
+def test_accepts_a_host_and_ignores_its_answers_to_questions_that_nobody_asked(
+    tmp_path: Path, mode: str
+) -> None:
+    connect(mode, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("mode", "reason"),
+    [
+        ("escapes", "cannot start Python"),
+        ("long-line", "invalid reply"),
+        ("flood", "too much text"),
+        ("blank-lines", "too much text"),
+        ("nested", "invalid reply"),
+        ("other-process", "invalid reply"),
+        ("path", "neither Linux nor macOS"),
+        ("option", "not a standard CPython"),
+        ("index", "invalid reply"),
+        ("repetition", "invalid reply"),
+        ("key", "invalid reply"),
+        ("extra-key", "invalid reply"),
+    ],
+)
+def test_refuses_a_host_without_obeying_or_echoing_it(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], mode: str, reason: str
+) -> None:
+    with pytest.raises(HostError, match=reason) as refusal:
+        connect(mode, tmp_path)
+
+    assert str(refusal.value).isprintable()
+    assert capfd.readouterr() == ("", "")
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["keys", "ssh"]
+    assert not any(str(SCRIPT) in child.cmdline() for child in running_children())
+
+
+def running_children() -> list[psutil.Process]:
+    children = psutil.Process().children()
+    return [child for child in children if child.status() != psutil.STATUS_ZOMBIE]
+
+
+def test_gives_up_on_a_silent_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_connection, "SILENCE_S", 1)
+
+    with pytest.raises(HostError, match="no answer for 1 s"):
+        connect("silent", tmp_path)
+
+
+def test_a_log_is_sanitized_and_limited(tmp_path: Path) -> None:
+    log = LogFile(max_length=20)
+
+    log.write("\x1b[2Jearly")
+    log.save_in(tmp_path / "logs/a.log")
+    log.write("0123456789", "dropped")
+
+    assert (tmp_path / "logs/a.log").read_text("utf-8").splitlines() == [
+        "�[2Jearly",
+        "0123456789",
+        "the log is too large, so all further lines are dropped",
+    ]

@@ -1,0 +1,135 @@
+"""The devices, files and needs of each host."""
+
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.ssh_runs import SIX_DEVICES
+
+import comlad
+from comlad.errors import ConfigError
+from comlad.experiment import read_experiment
+from comlad_deploy.hosts._plan import DeviceOptions, HostPlan, plan_hosts, tolerance_warning
+from comlad_server.setup import prepare
+
+ATTACK = """
+from dataclasses import dataclass
+import attack_helper
+
+@dataclass(frozen=True)
+class Attack:
+    def __call__(self, view):
+        return view.honest
+"""
+
+
+def plans(
+    changes: dict[str, Any], directory: Path | None = None, hosts: str = "abc", per_process: int = 1
+) -> list[HostPlan]:
+    tables = {name: table for name, table in (SIX_DEVICES | changes).items() if table is not None}
+    prepared = prepare(read_experiment(tables, directory))
+    return plan_hosts(prepared, list(hosts), DeviceOptions(per_process))
+
+
+def script_plans(directory: Path, *command: str) -> list[HostPlan]:
+    comlad.save_initial({"weights": np.zeros(4, np.float32)}, directory / "initial.safetensors")
+    changes = {
+        "devices": SIX_DEVICES["devices"] | {"command": list(command)},
+        "problem": {"kind": "script", "initial": "initial.safetensors"},
+        "preset": "fedavg",
+        "step": None,
+    }
+    return plans(changes, directory)
+
+
+def names(plan: HostPlan) -> list[str]:
+    return sorted(path.name for path in plan.files.paths)
+
+
+@pytest.mark.parametrize("byzantine", [[], [0], [4, 9]])
+@pytest.mark.parametrize("per_process", [1, 3, 10])
+def test_the_placement_depends_only_on_the_numbers_of_devices_and_hosts(
+    byzantine: list[int], per_process: int
+) -> None:
+    devices = {"count": 10, "byzantine": byzantine}
+
+    planned = plans({"devices": devices}, per_process=per_process)
+
+    assert [plan.devices for plan in planned] == [(0, 1, 2, 3), (4, 5, 6), (7, 8, 9)]
+    assert [device for plan in planned for device in plan.attackers] == byzantine
+
+
+def test_refuses_more_hosts_than_devices() -> None:
+    with pytest.raises(ConfigError, match="more hosts than the 6 devices"):
+        plans({}, hosts="abcdefg")
+
+
+def test_refuses_emulated_links() -> None:
+    with pytest.raises(ConfigError, match=r"cannot be combined with \[network\]"):
+        plans({"network": {"uplink": "1mbit"}})
+
+
+@pytest.mark.parametrize(
+    ("hosts", "tolerate", "fix"),
+    [
+        ("abc", 2, None),  # two devices per host
+        ("abc", 1, "use at least 6 hosts or set devices.tolerate = 2"),
+        ("ab", 2, "to prevent that, use at least 3 hosts"),  # f = 3 is not below half of 6
+        ("abc", 0, "to prevent that, set devices.tolerate = 2"),
+    ],
+)
+def test_warns_if_a_host_has_more_than_f_devices(
+    hosts: str, tolerate: int, fix: str | None
+) -> None:
+    planned = plans({"devices": {"count": 6, "tolerate": tolerate}}, hosts=hosts)
+
+    warning = tolerance_warning(planned[0].experiment, planned)
+
+    assert (warning is None) if fix is None else (warning and warning.text.endswith(fix))
+
+
+def test_only_the_attackers_host_gets_the_attack_and_the_seed(tmp_path: Path) -> None:
+    (tmp_path / "hosted_attack.py").write_text(ATTACK)
+    for name in ("attack_helper.py", "unrelated.py", ".env"):
+        (tmp_path / name).touch()
+
+    honest, _, attacking = plans({"attack": {"kind": "hosted_attack.py:Attack"}}, tmp_path)
+
+    assert names(honest) == []
+    assert honest.attacker_experiment is None
+    assert "--experiment" not in " ".join(honest.request(0, port=1).command)
+    assert names(attacking) == ["attack_helper.py", "hosted_attack.py"]
+    kind = tomllib.loads(attacking.attacker_experiment or "")["attack"]["kind"]
+    assert kind == f"./files/{tmp_path.name}/hosted_attack.py:Attack"
+
+
+def test_a_script_is_sent_with_its_imports_but_without_the_data_that_it_names(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "train.py").write_text("import torch\nimport net\n")
+    (tmp_path / "net.py").write_text("def load():\n    import sklearn, timm\n")
+    (tmp_path / "patients.csv").touch()
+
+    plan, *_ = script_plans(tmp_path, "python", "train.py", "--data", "patients.csv", ".")
+
+    assert names(plan) == ["net.py", "train.py"]
+    script = f"<comlad-run>/files/{tmp_path.name}/train.py"
+    assert plan.request(0, port=1).command[-5:] == ["python", script, "--data", "patients.csv", "."]
+    assert plan.packages == {"scikit-learn"}
+    assert plan.modules == {"torch"}  # the script may never call the function that imports timm
+
+
+def test_a_script_that_only_the_hosts_have_keeps_its_command(tmp_path: Path) -> None:
+    plan, *_ = script_plans(tmp_path, "site/env/bin/python", "site/train.py")
+
+    assert names(plan) == []
+    assert plan.programs == ("site/env/bin/python",)
+
+
+def test_devices_get_no_variable_of_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COMLAD_TOKEN", "secret")
+
+    for plan in plans({}):
+        assert "secret" not in repr(plan.request(1, port=1))

@@ -1,0 +1,99 @@
+"""The decisions to give up on a run, or on its processes."""
+
+from typing import Any
+
+import pytest
+
+from comlad.rounds import Devices
+from comlad_deploy.hosts._supervision import FinalWait, HostStatus, Supervision
+
+
+def statuses(*failed: int) -> list[HostStatus]:
+    """Three hosts with two devices each."""
+    hosts = []
+    for name, devices in {"a": (0, 1), "b": (2, 3), "c": (4, 5)}.items():
+        exits = {(device,): "crashed" for device in devices if device in failed}
+        hosts.append(HostStatus(name, devices, exits))
+    return hosts
+
+
+def after(*events: dict[str, Any], **settings: Any) -> Supervision:
+    supervision = Supervision(Devices(count=6, tolerate=2, **settings))
+    for now, event in enumerate([{"event": "listening"}, *events]):
+        supervision.observe(event, now)
+    return supervision
+
+
+def test_collects_the_failures_of_three_seconds_before_the_start() -> None:
+    supervision = after()
+
+    assert supervision.start_problems(statuses(0), now=10) == {}
+    assert supervision.start_problems(statuses(0, 4), now=13) == {"a": "crashed", "c": "crashed"}
+
+
+def test_waits_ten_minutes_for_devices_to_connect() -> None:
+    supervision = after({"event": "waiting", "devices": [3]})
+
+    assert supervision.start_problems(statuses(), now=599) == {}
+    assert list(supervision.start_problems(statuses(), now=600)) == ["b"]
+
+
+def test_only_the_progress_of_a_download_extends_the_wait() -> None:
+    download = {"event": "downloading", "mb": 1.0}
+    supervision = after(download, download, {"event": "waiting", "devices": [3]})
+
+    assert supervision.start_problems(statuses(), now=600) == {}
+    assert supervision.start_problems(statuses(), now=601)  # 600 s after the first event
+
+
+def test_waits_without_limit_if_the_experiment_says_so() -> None:
+    supervision = after({"event": "waiting", "devices": [3]}, too_few="wait", quorum=6)
+
+    assert supervision.start_problems(statuses(), now=1e9) == {}
+
+
+@pytest.mark.parametrize(
+    ("event", "awaited", "failed", "settings", "hosts"),
+    [
+        ("round", [], (0, 1, 2, 3, 4), {}, ""),  # the server is content
+        ("round", [], (0, 1, 2, 3, 4, 5), {}, "abc"),
+        ("repeated", [0, 1, 2], (0, 1, 2), {}, "ab"),
+        ("repeated", [0, 1, 2], (0, 1), {}, ""),  # device 2 may return
+        ("repeated", [0, 1], (0, 1), {}, ""),  # if a script declines, the round is skipped
+        ("repeated", [0, 1, 2], (0, 1, 2), {"per_round": 5}, ""),  # it is skipped in the end
+        ("paused", [0], (0, 4), {"too_few": "wait", "quorum": 6}, "a"),
+    ],
+)
+def test_reports_of_failures_end_only_a_run_that_cannot_continue(
+    event: str, awaited: list[int], failed: tuple[int, ...], settings: dict[str, Any], hosts: str
+) -> None:
+    supervision = after({"event": event, "devices": awaited}, **settings)
+
+    assert "".join(supervision.hopeless_wait(statuses(*failed))) == hosts
+
+
+def test_a_finished_round_ends_the_wait_for_its_devices() -> None:
+    supervision = after({"event": "paused", "devices": [0]}, {"event": "round"})
+
+    assert supervision.hopeless_wait(statuses(0)) == {}
+
+
+@pytest.mark.parametrize(
+    ("saving", "settings", "seconds"),
+    [
+        (set(), {}, 3),
+        ({0, 1}, {}, 30),  # these may be the f Byzantine devices
+        ({0, 1, 2}, {}, 600),
+        ({0}, {"always_await": (0,)}, 600),
+        ({0}, {"final_wait_s": 5000.0}, 5000),
+    ],
+)
+def test_the_wait_after_the_run_has_a_limit(
+    saving: set[int], settings: dict[str, Any], seconds: float
+) -> None:
+    wait = FinalWait(Devices(count=6, tolerate=2, **settings), now=0)
+    running = {0, 1, 2}
+
+    assert not wait.is_over(running, saving, now=0)
+    assert not wait.is_over(running, saving, now=seconds - 1)
+    assert wait.is_over(running, saving, now=seconds)
