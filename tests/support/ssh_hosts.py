@@ -101,9 +101,28 @@ class Machine:
         self.network(f"tc qdisc replace dev eth0 {queue}")
         _output(command_in(self._switch, f"tc qdisc replace dev {self._port} {queue}".split()))
 
+    @contextmanager
+    def shaped(self, rate: str) -> Iterator[None]:
+        """Like `shape`, but only during the block."""
+        self.shape(rate)
+        try:
+            yield
+        finally:
+            self.network("tc qdisc delete dev eth0 root")
+            _output(command_in(self._switch, f"tc qdisc delete dev {self._port} root".split()))
+
     def block(self, other: "Machine", action: str = "DROP") -> None:
         """Let a firewall DROP or REJECT the TCP connections that `other` opens to this machine."""
         self.network(f"iptables -A INPUT -s {other.address} -p tcp --syn -j {action}")
+
+    @contextmanager
+    def blocking(self, other: "Machine", action: str = "DROP") -> Iterator[None]:
+        """Like `block`, but the firewall's rules are removed after the block."""
+        self.block(other, action)
+        try:
+            yield
+        finally:
+            self.network("iptables --flush INPUT")
 
     def received_bytes(self) -> int:
         """The size of all packets that the machine has received."""
@@ -335,6 +354,7 @@ def ssh_bed(
 
         hosts = []
         for number, name in enumerate(names, start=2):
+            stack.callback(_delete_caches, directory / name)
             pid = stack.enter_context(_booted(name, directory / name))
             host = BareHost(name, number, directory / name, pid=pid, switch=switch)
             host.write(".ssh/authorized_keys", laptop.public_key)
@@ -376,6 +396,12 @@ def _booted(name: str, root: Path) -> Iterator[int]:
         assert holder.stdout.readline() == b"ready\n"
         (first_process,) = psutil.Process(holder.pid).children()
         yield first_process.pid
+
+
+def _delete_caches(root: Path) -> None:
+    """Free the 100 MB of a host's software, which pytest would keep with its temporary files."""
+    for cache in root.glob("home/*/.cache"):
+        shutil.rmtree(cache, ignore_errors=True)
 
 
 def _make_key(path: Path) -> str:
