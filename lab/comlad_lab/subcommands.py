@@ -231,6 +231,7 @@ COMMANDS = (
         partial(add_change_options, note="The axes of the study take precedence"),
         option("--seeds", "K", "number of seeds (default: from the file)", type=int),
         option("--engine", None, "see comlad run (default: from the file)", choices=_ENGINES),
+        _HOSTS,
         option("--on", "dask://HOST:PORT", "run on the Dask cluster with this scheduler"),
         option("--shard", "I/N", "run only the I-th of N shards; all shards must share --out"),
         option(
@@ -272,11 +273,11 @@ COMMANDS = (
         "bandwidth",
         "comlad_lab.bandwidth.command:bandwidth",
         "estimate or measure time and traffic on slow links",
-        "Run several methods on emulated links, and compare the time and the bytes that they need "
-        "to reach a target. Also shows how much of a round is download, computation, upload and "
-        "latency. Without experiment files, built-in methods train on handwritten digits. Requires "
-        "Linux, except with --loopback. With --parameters or a safetensors file, run nothing, and "
-        "estimate the bytes and transfer times of each preset instead.",
+        "Run several methods on emulated links, or on real ones with --hosts, and compare the time "
+        "and the bytes that they need to reach a target. Emulated links require Linux, and also "
+        "show how much of a round is download, computation, upload and latency. Without experiment "
+        "files, built-in methods train on handwritten digits. With --parameters or a safetensors "
+        "file, run nothing, and estimate the bytes and transfer times of each preset instead.",
         option(
             "files",
             "FILE",
@@ -300,6 +301,7 @@ COMMANDS = (
             "and satellite)",
             dest="links",
         ),
+        _HOSTS,
         flag("--loopback", "emulate no links, and only compare bytes"),
         option("--accuracy", "A", "target accuracy (default: the best all runs reach)", type=float),
         option("--target", "LOSS", "use a target loss instead of an accuracy", type=float),

@@ -19,6 +19,7 @@ from comlad.experiment import (
 )
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
+from comlad_deploy.hosts import parse_hosts
 from comlad_deploy.local import check_can_run
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
 from comlad_lab.study import (
@@ -39,7 +40,10 @@ logger = logging.getLogger(__name__)
 
 # The metrics that the tables of bandwidth.toml name.
 _USUAL_METRICS = ("loss", "accuracy")
-# The table for runs on emulated links that have no target to reach.
+_MAX_LABEL_LENGTH = 30
+# The sentence in time-to-accuracy.toml that does not apply to hosts.
+_ABOUT_EMULATION = " Every device has its own emulated link."
+# The table for timed runs that have no target to reach.
 _TOTALS = TableOptions(value=("seconds", "uplink_bytes"), title="Equal rounds")
 
 
@@ -49,8 +53,10 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
     if options["files"]:
         _check_methods(study, needs_accuracy=options["accuracy"] is not None)
 
+    # Real links change over time, so an earlier measurement cannot stand in for a new one.
+    run_options = RunOptions(hidden=as_json, use_cache=not study.hosts)
     # The tables are chosen after the runs, because only a run shows what a script reports.
-    results = complete_study(replace(study, tables=()), out, RunOptions(hidden=as_json))
+    results = complete_study(replace(study, tables=()), out, run_options)
     tables = study.tables
     if results.finished:
         choose_tables = _byte_tables if options["loopback"] else _target_tables
@@ -65,6 +71,7 @@ def bandwidth_study(
     files: Sequence[Path] = (),
     *,
     links: Sequence[str] = (),
+    hosts: str | None = None,
     loopback: bool = False,
     accuracy: float | None = None,
     target: float | None = None,
@@ -77,6 +84,7 @@ def bandwidth_study(
         files: Experiment files that replace the built-in methods.
         links: The links to compare. Each is a profile name, a comma-separated list of [network]
             settings, or a TOML file with a [network] table.
+        hosts: The value of --hosts. The real links to these hosts replace the emulated ones.
         loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
@@ -93,12 +101,16 @@ def bandwidth_study(
     if loopback and (links or has_goal):
         message = "--loopback only compares bytes; it cannot be combined with links or a target"
         raise ConfigError(message, key="--loopback", code="conflict")
+    if hosts is not None and (links or loopback):
+        other = "--link" if links else "--loopback"
+        message = f"--hosts measures real links, so it cannot be combined with {other}"
+        raise ConfigError(f"{message}; remove one of them", key=other, code="conflict")
 
     assignments = []
     if rounds is not None:
         require(rounds >= 1, "--rounds", rounds, "must be at least 1")
         assignments.append(f"rounds={rounds}")
-    changes = Changes(assignments, seed=seed)
+    changes = Changes(assignments, seed=seed, hosts=() if hosts is None else parse_hosts(hosts))
     study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
 
     axes = dict(study.axes)
@@ -108,6 +120,10 @@ def bandwidth_study(
         study = replace(
             study, experiment={}, text="", title="Bandwidth", seeds=(common_seed,), curves=()
         )
+    if study.hosts:  # a method keeps any [network], so that the study refuses it
+        axes["link"] = {_label_of(study.hosts): {}}
+        study = replace(study, text=study.text.replace(_ABOUT_EMULATION, ""))
+    elif files:
         networks = [method.pop("network", None) for method in methods.values()]
         has_network = any(network is not None for network in networks)
         if has_network and not loopback and not links:
@@ -125,6 +141,14 @@ def bandwidth_study(
     return replace(study, axes=axes, tables=tables)
 
 
+def _label_of(hosts: Sequence[str]) -> str:
+    """The heading of the hosts' column in the tables."""
+    listing = ",".join(hosts)
+    if len(listing) <= _MAX_LABEL_LENGTH:
+        return listing
+    return f"{len(hosts)} hosts" if len(hosts) > 1 else "1 host"
+
+
 def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
     """Raise ConfigError if a method cannot run, so that no other method is trained in vain."""
     # One link per method suffices.
@@ -133,10 +157,10 @@ def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
         tables, _ = study.run_of(variant, study.seeds[0])
         with error_context(f"{method}:"):
             experiment = read_experiment(tables, study.directory)
-            _check_method(experiment, needs_accuracy=needs_accuracy)
+            _check_method(experiment, is_local=not study.hosts, needs_accuracy=needs_accuracy)
 
 
-def _check_method(experiment: Experiment, *, needs_accuracy: bool) -> None:
+def _check_method(experiment: Experiment, *, is_local: bool, needs_accuracy: bool) -> None:
     if is_on_devices(experiment.problem):
         problem = "comlad bandwidth cannot give the devices their own data"
         fix = "count the bytes with comlad run --data 'hospital-{device}.csv'"
@@ -146,7 +170,8 @@ def _check_method(experiment: Experiment, *, needs_accuracy: bool) -> None:
     prepared = prepare(experiment)
     prepared.check_device_data()
     prepared.check_weights()
-    check_can_run(prepared)
+    if is_local:  # hosts are checked before their first run
+        check_can_run(prepared)
 
     may_report_accuracy = experiment.uses_scripts
     if needs_accuracy and not may_report_accuracy:

@@ -39,6 +39,7 @@ class Changes:
         seed: The only seed to run; takes precedence over `seeds`.
         pdf: Whether to write the figures as PDF too.
         federation: The real federation that computes the runs.
+        hosts: The entries of --hosts, on which the devices run.
     """
 
     assignments: Sequence[str] = ()
@@ -47,10 +48,11 @@ class Changes:
     seed: int | None = None
     pdf: bool = False
     federation: WaitingDevices | None = None
+    hosts: tuple[str, ...] = ()
 
     def read(self, path: Path | Tables) -> Study:
         """Read a study from a file or from tables, and apply the overrides."""
-        study = read_study(path, self.assignments)
+        study = read_study(path, self.assignments, hosts=self.hosts)
         if self.seeds is not None:
             require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
             study = replace(study, seeds=tuple(range(self.seeds)))
@@ -86,6 +88,8 @@ class Changes:
             words += ["--engine", self.engine]
         if self.federation is not None:
             words += self.federation.options()
+        if self.hosts:
+            words += ["--hosts", ",".join(self.hosts)]
         return shlex.join(words)
 
 
@@ -100,7 +104,7 @@ def run_studies(
         dry_run: Whether to list the runs instead of computing them.
         as_json: Whether to print the results as JSON instead of tables.
         settings: The fields `jobs`, `on` and `shard` of `RunOptions`, the fields of
-            `WaitingDevices`, and any other fields of `Changes`.
+            `WaitingDevices`, the text of --hosts, and any other fields of `Changes`.
     """
     if all(path.is_dir() for path in paths):
         inapplicable_values = [
@@ -112,11 +116,12 @@ def run_studies(
         compare_runs(paths, out or Path("out", "comparison"), as_json=as_json, pdf=settings["pdf"])
         return
 
+    hosts = _take_hosts(settings)
     federation = _take_federation(settings)
     options = RunOptions(
         jobs=settings.pop("jobs"), on=settings.pop("on"), shard=settings.pop("shard")
     )
-    changes = Changes(**settings, federation=federation)
+    changes = Changes(**settings, federation=federation, hosts=hosts)
     for path in map(find_study, paths):
         study = changes.read_checked(path)
         if out is None:
@@ -139,6 +144,29 @@ def run_studies(
             if study.tune is not None:
                 fix = "start all shards again to run it with the tuned values"
                 print(f"this study uses [tune]: {fix}")
+
+
+def _take_hosts(settings: dict[str, Any]) -> tuple[str, ...]:
+    """Remove --hosts from `settings`, and refuse the options that contradict it."""
+    text = settings.pop("hosts", None)
+    if text is None:
+        return ()
+
+    if settings.get("engine") == "inprocess":
+        message = "--hosts cannot be combined with --engine inprocess, which starts no devices"
+        raise ConfigError(f"{message}; remove one of them", key="--engine", code="conflict")
+    for name in ("on", "listen"):
+        if settings.get(name) is not None:
+            message = f"--hosts and --{name} both choose where the devices run"
+            raise ConfigError(f"{message}; remove one of them", key=f"--{name}", code="conflict")
+    for name in ("keys", "insecure"):
+        if settings.get(name):
+            message = f"--{name} does not apply to --hosts, which creates keys for each run"
+            raise ConfigError(f"{message}; remove it", key=f"--{name}", code="conflict")
+
+    from comlad_deploy.hosts import parse_hosts  # most studies need not load cryptography
+
+    return parse_hosts(text)
 
 
 def _take_federation(settings: dict[str, Any]) -> WaitingDevices | None:

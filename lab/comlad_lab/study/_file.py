@@ -107,6 +107,8 @@ class Study(_Settings):
             choice and the overrides that apply it.
         federation: The real federation that computes the runs; None if the study starts its own
             devices.
+        hosts: The entries of --hosts, on which the study starts its devices over SSH. If there are
+            none, it starts them on this machine.
 
     Raises:
         ConfigError: The seeds, axes and tables are inconsistent.
@@ -122,6 +124,7 @@ class Study(_Settings):
     search: Search | None = None
     chosen: Mapping[tuple[str, ...], tuple[str, Tables]] = field(default_factory=dict)
     federation: WaitingDevices | None = None
+    hosts: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         require(Path(self.name).name == self.name, "name", self.name, "must be a valid file name")
@@ -141,6 +144,17 @@ class Study(_Settings):
         self._check_axis_roles()
         if self.federation is not None:
             self._check_keys_for_federation()
+        if self.hosts:
+            self._check_keys_for_hosts()
+
+    def _check_keys_for_hosts(self) -> None:
+        if self.histogram and self.data is not None:
+            problem = "histogram cannot be combined with --hosts, because the data is on the hosts"
+            raise ConfigError(f"{problem}; remove the key", key="histogram", code="conflict")
+        if self.search is not None:
+            problem = "[search] cannot be combined with --hosts, because it simulates its trials"
+            fix = "search without --hosts, and put the attacks that it finds on an axis"
+            raise ConfigError(f"{problem}; {fix}", key="search", code="conflict")
 
     def _check_keys_for_federation(self) -> None:
         for key, value in (("data", self.data), ("search", self.search)):
@@ -286,12 +300,15 @@ def find_study(path: Path) -> Path:
     return built_in if built_in.exists() else path
 
 
-def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
+def read_study(
+    source: Path | Tables, assignments: Sequence[str] = (), *, hosts: Sequence[str] = ()
+) -> Study:
     """Read a study, and load the Python files of its claims and table values.
 
     Args:
         source: A study file, or its tables with paths relative to the current directory.
         assignments: Overrides of the study's experiment, such as "rounds=20".
+        hosts: The entries of --hosts. The study's `data` is then a path on these hosts.
 
     Raises:
         ConfigError: The study is invalid. Its experiments are checked later, by `Runner`.
@@ -332,7 +349,10 @@ def read_study(source: Path | Tables, assignments: Sequence[str] = ()) -> Study:
         settings["name"] = keys.name or path.stem
         if isinstance(keys.seeds, int):
             settings["seeds"] = tuple(range(keys.seeds))
-        if keys.data:
+        if hosts:
+            settings["hosts"] = tuple(hosts)
+            settings["engine"] = "processes"
+        elif keys.data:
             settings["data"] = str(directory / keys.data)
         settings["tables"] = tuple(_table_options(table, directory) for table in result_tables)
 

@@ -355,6 +355,7 @@ def result_key(
     digest_of: Callable[[Path], str] = sha256_of,
     report: bool = False,
     on_federation: bool = False,
+    hosts: Sequence[str] = (),
 ) -> str:
     """The cache key of a run: a digest of every setting and file that determines its result.
 
@@ -366,6 +367,8 @@ def result_key(
         report: Whether honest devices report metrics on held-out local data.
         on_federation: Whether a real federation computes the run. The key cannot cover the scripts
             and the data of its devices.
+        hosts: The entries of --hosts. `data` is then a path on the hosts, so the key cannot cover
+            the contents of its files.
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
@@ -395,7 +398,10 @@ def result_key(
         content["report"] = True
     if data is not None:
         content["data"] = data
-    data_files = _data_files(tables["problem"], data, experiment.devices.members)
+    if hosts:
+        content["hosts"] = list(hosts)
+    local_data = None if hosts else data
+    data_files = _data_files(tables["problem"], local_data, experiment.devices.members)
     data_files += _initial_files(tables["problem"])
     if data_files:
         content["data_files"] = [digest_of(path) for path in data_files]

@@ -20,7 +20,6 @@ from comlad.system.threads import available_cores
 from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.engines.interrupts import interrupt_on_signals
-from comlad_lab.engines.run import Engine
 from comlad_lab.output.progress import progress_bar
 from comlad_lab.study._federation import check_variants, federation_warnings
 from comlad_lab.study._file import (
@@ -33,6 +32,7 @@ from comlad_lab.study._file import (
     with_overrides,
 )
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._hosts import prepare_hosts, require_real_links, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
@@ -48,7 +48,7 @@ _DEFAULT_TASKS_WARNING = Notice(
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
-    """Where and how the runs of a study are computed. None of these options affects the results.
+    """Where and how the runs of a study are computed. None of these options affects the models.
 
     Args:
         jobs: The number of parallel runs on this machine (default: one per core, or a single run
@@ -58,6 +58,7 @@ class RunOptions:
             directory.
         hidden: Whether to hide the progress.
         keep_runs: Whether to keep the output directory of each networked run.
+        use_cache: If false, runs are computed again even if they are in the cache.
     """
 
     jobs: int | None = None
@@ -65,6 +66,7 @@ class RunOptions:
     shard: str | None = None
     hidden: bool = False
     keep_runs: bool = False
+    use_cache: bool = True
 
     def __post_init__(self) -> None:
         require(self.jobs is None or self.jobs >= 1, "--jobs", self.jobs, "must be at least 1")
@@ -133,6 +135,8 @@ class Runner:
         self.jobs = [job for jobs in self._jobs_by_variant.values() for job in jobs]
         if study.federation is not None:
             check_variants([job.experiment() for job in self.jobs])
+        if study.hosts:
+            require_real_links([job.experiment() for job in self.jobs])
         self._warn_of_unequal_defaults()
 
     def _warn_of_unequal_defaults(self) -> None:
@@ -163,7 +167,7 @@ class Runner:
         tables, data = study.run_of(variant, seed)
         experiment = read_experiment(tables, study.directory)
         if study.federation is None:
-            _check_local_devices(experiment, study.engine, data)
+            _check_own_devices(experiment, study, data)
         if not (experiment.uses_scripts or is_on_devices(experiment.problem)):
             self._has_server_data = True
 
@@ -174,6 +178,7 @@ class Runner:
             digest_of=self._cached_digest,
             report=study.report,
             on_federation=study.federation is not None,
+            hosts=study.hosts,
         )
 
         # A variant without Byzantine devices is the usual baseline, so its unused attack does not
@@ -190,7 +195,8 @@ class Runner:
         for warning in warnings:
             self._warnings.setdefault(warning, variant)
 
-        keeps_files = self._options.keep_runs or study.federation is not None
+        has_remote_devices = study.federation is not None or bool(study.hosts)
+        keeps_files = self._options.keep_runs or has_remote_devices
         return RunJob(
             key=key,
             name=f"{variant}, seed {seed}",
@@ -201,6 +207,7 @@ class Runner:
             out=self._cache_directory / key if keeps_files else None,
             report=study.report,
             federation=study.federation,
+            hosts=study.hosts,
         )
 
     def load_cached(self) -> dict[str, RunResult]:
@@ -284,10 +291,14 @@ class Runner:
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
         results = self.load_cached()
+        if not self._options.use_cache:
+            results.clear()
         finished_keys = {key for key, result in results.items() if result.is_reusable}
         missing = [
             job for key, job in jobs.items() if key not in finished_keys and self._is_in_shard(key)
         ]
+        if self._study.hosts and finished_keys:
+            log_notice(logger, reuse_warning(len(finished_keys), self._cache_directory))
         if missing:
             results.update(self._compute(missing, cached_count=len(finished_keys)))
 
@@ -316,6 +327,8 @@ class Runner:
         """Compute and cache runs, with a progress bar or, without a terminal, one line per run."""
         if any("network" in job.tables and job.engine == "processes" for job in jobs):
             check_requirements()
+        if self._study.hosts:
+            prepare_hosts(jobs)
         with writing(self._cache_directory):  # fail before anything is computed
             self._cache_directory.mkdir(parents=True, exist_ok=True)
 
@@ -359,11 +372,12 @@ class Runner:
         return worker_processes(min(self._options.jobs or default, job_count))
 
 
-def _check_local_devices(experiment: Experiment, engine: Engine, data: str | None) -> None:
+def _check_own_devices(experiment: Experiment, study: Study, data: str | None) -> None:
     """Raise ConfigError if the study cannot start its own devices."""
     if isinstance(experiment.attack, ExternalAttack):
-        experiment.check_compatibility(engine)  # only the processes engine can start its command
-    experiment.check_attack_program()
+        experiment.check_compatibility(study.engine)  # only the processes engine can start it
+    if not study.hosts:  # otherwise the program need not exist on this machine
+        experiment.check_attack_program()
     if experiment.uses_scripts and experiment.devices.command is None:
         fix = 'set devices.command = ["python", "train.py"], or serve real sites with --listen'
         message = f"the devices need a script; {fix}"

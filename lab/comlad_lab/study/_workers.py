@@ -46,7 +46,7 @@ from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_server.records import EngineFacts, RecorderFacts
-from comlad_server.setup import PreparedRun, experiment_warnings, prepare
+from comlad_server.setup import PreparedRun, experiment_warnings, prepare, with_remote_data
 from comlad_server.storage.result_files import versions
 
 logger = logging.getLogger(__name__)
@@ -62,11 +62,12 @@ class RunJob:
         tables: The experiment of the run.
         directory: The directory to which paths in `tables` are relative.
         engine: "inprocess" or "processes".
-        data: The devices' local data, if any.
+        data: The devices' local data, if any. With `hosts`, it is a path on the hosts.
         out: The directory in which a networked run keeps its files; None discards them.
         report: Whether honest devices report metrics on held-out local data.
         federation: The real federation that computes the run; None if the job starts its own
             devices.
+        hosts: The entries of --hosts, on which the job starts its devices.
     """
 
     key: str
@@ -78,6 +79,7 @@ class RunJob:
     out: Path | None = None
     report: bool = False
     federation: WaitingDevices | None = None
+    hosts: tuple[str, ...] = ()
 
     def experiment(self) -> Experiment:
         return read_experiment(self.tables, self.directory)
@@ -85,7 +87,9 @@ class RunJob:
     def prepare(self) -> PreparedRun:
         """Load the data; raises ConfigError if the run cannot start."""
         prepared = prepare(self.experiment())
-        if self.data is not None:
+        if self.data is not None and self.hosts:
+            prepared = with_remote_data(prepared, self.data)
+        elif self.data is not None:
             prepared = with_local_data(prepared, self.data, report=self.report)
 
         if self.federation is None:
@@ -124,11 +128,13 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
         job.data,
         report=job.report,
         on_federation=job.federation is not None,
+        hosts=job.hosts,
     )
     if key != job.key:
         return RunResult(failure="an input file or comlad itself changed since the study began")
 
-    if fork_server and job.engine == "processes" and job.federation is None:
+    has_local_devices = job.federation is None and not job.hosts
+    if fork_server and job.engine == "processes" and has_local_devices:
         fork_server.warm_up(libraries_of(experiment))  # while this process loads the data
     prepared = job.prepare()
     if job.engine == "processes":
@@ -204,7 +210,12 @@ def _run_networked(prepared: PreparedRun, job: RunJob, fork_server: ForkServer |
         if job.federation is None:
             # Overwriting is safe: a job runs only if it has no stored result.
             settings = RunSettings(
-                "processes", overwrite=True, strict=True, fork_server=fork_server
+                "processes",
+                hosts=job.hosts,
+                report=job.report,
+                overwrite=True,
+                strict=True,
+                fork_server=fork_server,
             )
             run_prepared(prepared, directory, settings)
         else:

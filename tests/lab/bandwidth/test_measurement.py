@@ -176,3 +176,31 @@ def test_refuses_invalid_options_before_the_first_run(
     (line,) = capsys.readouterr().err.splitlines()
     assert re.search(facts, line)
     assert not Path("out").exists()
+
+
+def test_hosts_replace_the_emulated_links() -> None:
+    study = bandwidth_study(hosts="a,b")
+
+    assert study.axes["link"] == {"a,b": {}}
+    assert study.hosts == ("a", "b")
+    assert "emulated" in bandwidth_study().text
+    assert "emulated" not in study.text
+
+
+@pytest.mark.parametrize(
+    "arguments", [["--link=lte"], ["--loopback"], ["--parameters=1e6"], ["tiny.toml"]]
+)
+def test_hosts_are_refused_with_other_links(
+    arguments: list[str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_experiment_file(tmp_path, TINY | {"network": {"profile": "lte"}})
+
+    with pytest.raises(SystemExit, match="2"):
+        cli.main(["bandwidth", "--hosts=a,b", *arguments])
+
+    assert re.search("--hosts.*remove", capsys.readouterr().err)
+    assert not Path("out").exists()

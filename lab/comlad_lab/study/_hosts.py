@@ -1,0 +1,61 @@
+"""Run the devices of a study on SSH hosts: `comlad study --hosts` and `comlad bandwidth --hosts`.
+
+Each run is a `comlad run --hosts` of its own. The hosts are checked and get their software before
+the first run, so an unusable host gives one error instead of a failure in every run.
+"""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from comlad.errors import ConfigError, Notice
+from comlad.experiment import Experiment
+from comlad_lab.engines.interrupts import run_until_signal
+from comlad_lab.study._workers import RunJob
+
+
+def prepare_hosts(jobs: Sequence[RunJob]) -> None:
+    """Check the hosts, install the software, and show which devices will run where.
+
+    Jobs that differ only in their method, attack or seed share one check.
+
+    Raises:
+        ConfigError: A host is unusable, or a job cannot run on hosts.
+    """
+    from comlad_deploy.hosts import check_hosts  # most studies need not load cryptography
+
+    checked = set()
+    for job in jobs:
+        needs = _needs_of(job)
+        if needs in checked:
+            continue
+        try:
+            prepared = job.prepare()
+        except Exception:
+            continue
+
+        print(f"preparing the hosts for {job.name}", file=sys.stderr, flush=True)
+        run_until_signal(check_hosts(prepared, job.hosts))
+        checked.add(needs)
+
+
+def require_real_links(experiments: Sequence[Experiment]) -> None:
+    """Raise ConfigError if an experiment emulates its links."""
+    if any(experiment.network is not None for experiment in experiments):
+        message = "[network] cannot be combined with --hosts, because hosts have real links"
+        raise ConfigError(f"{message}; remove the table", key="network", code="conflict")
+
+
+def reuse_warning(count: int, cache_directory: Path) -> Notice:
+    """The warning for a study that takes this many runs on hosts from its cache."""
+    runs = f"{count} earlier runs" if count > 1 else "1 earlier run"
+    problem = f"reusing {runs}, although the hosts' links, load and data may have changed"
+    return Notice("host-runs-reused", f"{problem}; to measure again, delete {cache_directory}")
+
+
+def _needs_of(job: RunJob) -> tuple[object, ...]:
+    """The settings that determine the hosts' shares of the devices, their packages and data."""
+    experiment = job.experiment()
+    devices = experiment.devices
+    problem_kind = job.tables.get("problem", {}).get("kind")
+    return devices.count, devices.tolerated, devices.command, problem_kind, job.data

@@ -1,0 +1,92 @@
+"""What `comlad study --hosts` refuses, checks and caches. test_hosts_acceptance.py runs it."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.notices import codes
+from support.study_samples import AXES, result, run_study, written
+
+from comlad.errors import ConfigError
+from comlad_lab.study import Changes, Runner, RunOptions
+from comlad_lab.study._hosts import prepare_hosts
+from comlad_lab.study._run_result import save_result
+from comlad_server.setup import PreparedRun
+
+
+def plan(file: Path, *hosts: str) -> Runner:
+    study = Changes(engine="processes", hosts=hosts).read(file)
+    return Runner(study, file.parent / "out", RunOptions())
+
+
+@pytest.mark.parametrize(
+    ("options", "key"),
+    [
+        ({"engine": "inprocess"}, "--engine"),
+        ({"on": "dask://localhost:1"}, "--on"),
+        ({"listen": "127.0.0.1:5757"}, "--listen"),
+        ({"keys": Path("keys")}, "--keys"),
+        ({"insecure": True}, "--insecure"),
+        ({"assignments": ["network.profile=lte"]}, "network"),
+        ({"hosts": "a,a"}, "--hosts"),
+    ],
+)
+def test_refuses_contradictory_options(tmp_path: Path, options: dict[str, Any], key: str) -> None:
+    with pytest.raises(ConfigError, match="--hosts") as error:
+        run_study(written(tmp_path), tmp_path / "out", **{"hosts": "a,b", **options})
+
+    assert error.value.key == key
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize(
+    ("tables", "keys", "key"),
+    [("[search]", {}, "search"), ("", {"histogram": True, "data": "{device}.csv"}, "histogram")],
+)
+def test_refuses_keys_that_would_not_use_the_hosts(
+    tmp_path: Path, tables: str, keys: dict[str, Any], key: str
+) -> None:
+    with pytest.raises(ConfigError, match="--hosts") as error:
+        plan(written(tmp_path, tables, **keys), "a")
+
+    assert error.value.key == key
+
+
+def test_different_hosts_share_no_cached_run(tmp_path: Path) -> None:
+    file = written(tmp_path, seeds=1)
+    choices = [(), ("a", "b"), ("b", "a"), ("a", "b=~/venv")]
+
+    assert len({plan(file, *hosts).jobs[0].key for hosts in choices}) == len(choices)
+
+
+def test_warns_of_cached_runs_and_needs_no_host_for_them(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    runner = plan(written(tmp_path), "unknown.invalid")
+    for job in runner.jobs:
+        save_result(tmp_path / f"out/runs/{job.key}.json", job.tables, result(loss=[2, 1]))
+
+    assert len(runner.run().finished) == 2
+    assert "host-runs-reused" in codes(caplog)
+
+
+def test_checks_the_hosts_once_for_each_number_of_devices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts = []
+
+    async def check_hosts(prepared: PreparedRun, hosts: tuple[str, ...]) -> None:
+        counts.append(prepared.experiment.devices.count)
+
+    monkeypatch.setattr("comlad_deploy.hosts.check_hosts", check_hosts)
+    axes = AXES + '[axis.n]\n"6" = {}\n"12" = { devices.count = 12 }'
+
+    prepare_hosts(plan(written(tmp_path, axes), "a", "b").jobs)
+
+    assert counts == [6, 12]
+
+
+def test_the_report_quotes_the_hosts() -> None:
+    command = Changes(hosts=("a", "b:2222")).command(Path("study.toml"))
+
+    assert command == "comlad study study.toml --hosts a,b:2222"
