@@ -1,0 +1,152 @@
+"""`run`, `bandwidth` and `study` with `--hosts`, on three bare hosts with a real sshd."""
+
+import json
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.cluster import SMALL, run_summary, write_experiment_file
+from support.example_copies import EXAMPLES
+from support.ssh_hosts import Bed, ssh_bed
+from support.study_samples import written
+
+pytestmark = [pytest.mark.long, pytest.mark.integration]
+
+TINY = SMALL | {"rounds": 2, "devices": {"count": 3}}
+# With the mean, each of these attacks gives a different model.
+ATTACKS = """
+[axis.attack]
+"sign flip" = {}
+"alie" = { attack = { kind = "alie", z = 1.5 } }
+"none" = { devices.byzantine = 0 }
+"""
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
+    """A bed whose hosts already have the software of honest devices."""
+    directory = tmp_path_factory.mktemp("installed")
+    with ssh_bed(directory, cache=tmp_path_factory.getbasetemp() / "laptop-cache") as bed:
+        file = write_experiment_file(directory, TINY)
+        comlad_json(bed, "run", file, "--hosts", bed.names)
+        yield bed
+
+
+def comlad_json(bed: Bed, *arguments: object, **options: Any) -> Any:
+    """Run comlad on the laptop, and return the JSON that it prints."""
+    done = bed.laptop.comlad(*arguments, "--json", **options)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout)
+
+
+def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
+    bed: Bed, tmp_path: Path
+) -> None:
+    file = EXAMPLES / "digits/digits.toml"
+    expected = run_summary(file, tmp_path / "simulated", "--engine=inprocess", "--set=rounds=10")
+
+    received = []
+    for out in ("first", "second"):
+        with bed.laptop.capture("tcp port 22") as ssh:
+            arguments = ["--hosts", bed.names, "--set=rounds=10", "--out", tmp_path / out]
+            summary = comlad_json(bed, "run", file, *arguments)
+        received.append(ssh.tcp_bytes(sender=bed.laptop))
+
+        assert summary["model_sha256"] == expected["model_sha256"]
+        assert summary["faults"]["missing"] == 0
+        assert [host["name"] for host in summary["hosts"]] == ["host-a", "host-b", "host-c"]
+        assert not any(host.processes() for host in bed.hosts)
+
+    # numpy alone has over 10 MB, and comlad's own code over 500 kB.
+    assert received[0] > 3 * 10_000_000
+    assert received[1] < 3 * 100_000
+
+
+def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) -> None:
+    # About 4 MB in each direction, so the uncounted tests of the route (9 kB) do not matter.
+    problem = {"kind": "linear-regression", "dimension": 20_000}
+    tables = TINY | {"rounds": 8, "problem": problem, "step": {"learning_rate": 1e-9}}
+    file = write_experiment_file(tmp_path, tables)
+    laptop = installed.laptop
+
+    with ExitStack() as stack:
+        for host in installed.hosts:
+            stack.enter_context(host.shaped("20mbit"))
+        capture = stack.enter_context(laptop.capture("tcp and not port 22"))
+        options = ["--hosts", installed.names, "--out", tmp_path / "out"]
+        (run,) = comlad_json(installed, "bandwidth", file, *options)["runs"]
+
+    captured = {
+        "up": sum(capture.tcp_bytes(sender=host) for host in installed.hosts),
+        "down": capture.tcp_bytes(sender=laptop),
+    }
+    for direction, expected in captured.items():
+        reported = run["bytes"][direction]["tcp"] + 3 * run["setup"][direction]
+        assert reported == pytest.approx(expected, rel=0.01)
+    assert run["labels"]["link"] == installed.names
+    assert run["tunneled_hosts"] == []
+
+
+def test_bandwidth_measures_again_and_marks_a_tunnel(installed: Bed, tmp_path: Path) -> None:
+    file = write_experiment_file(tmp_path, TINY)
+    command = ["bandwidth", file, "--hosts", installed.names, "--out", tmp_path / "out"]
+
+    direct = installed.laptop.comlad(*command)
+    with installed.laptop.blocking(installed["host-b"], "REJECT"):
+        tunneled = installed.laptop.comlad(*command)
+
+    assert (direct.returncode, tunneled.returncode) == (0, 0), direct.stderr + tunneled.stderr
+    assert "‡" not in direct.stdout
+    assert "‡ omits the overhead of the SSH tunnel to host-b." in " ".join(tunneled.stdout.split())
+
+
+def test_a_study_varies_the_attack(installed: Bed, tmp_path: Path) -> None:
+    file = written(tmp_path, ATTACKS, seeds=1)
+    out = tmp_path / "out"
+    simulated = comlad_json(installed, "study", file, "--jobs=1", "--out", tmp_path / "simulated")
+
+    done = installed.laptop.comlad("study", file, "--hosts", installed.names, "--out", out)
+
+    assert done.returncode == 0, done.stderr
+    runs = json.loads((out / "results.json").read_text())["runs"]
+    models = [run["model_sha256"] for run in runs]
+    assert models == [run["model_sha256"] for run in simulated["runs"]]
+    assert len(set(models)) == 3
+    assert len(list(out.glob("runs/*/logs/server.log"))) == 3
+    assert len(list(out.glob("runs/*/logs/host-a.log"))) == 3
+
+
+def test_unusable_hosts_end_a_study_with_one_error(installed: Bed, tmp_path: Path) -> None:
+    file = written(tmp_path, ATTACKS)
+    hosts = "host-a,host-b:2222,unknown"
+
+    done = installed.laptop.comlad("study", file, "--hosts", hosts, "--out", tmp_path / "out")
+
+    assert done.returncode == 2
+    assert done.stderr.count("Connection refused") == 1
+    assert done.stderr.count("Could not resolve") == 1
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_study_reads_its_data_on_the_hosts(installed: Bed, tmp_path: Path) -> None:
+    for device, host in enumerate(installed.hosts):
+        rows = [f"{index % 2 + device / 10},{index % 2}" for index in range(40)]
+        host.write(f"site-{device}.csv", "\n".join(["x,label", *rows]))
+    file = tmp_path / "sites.toml"
+    file.write_text("""
+        seeds = 1
+        data = "site-{device}.csv"
+        report = true
+        [experiment]
+        rounds = 2
+        devices.count = 3
+        problem = { kind = "softmax-regression", data = "devices", columns = ["x"], classes = 2 }
+        step.learning_rate = 0.5
+    """)
+
+    (run,) = comlad_json(installed, "study", file, "--hosts", installed.names)["runs"]
+
+    assert run["failure"] is None
+    assert "site_accuracy" in run["metrics"]
