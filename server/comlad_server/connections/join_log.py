@@ -54,6 +54,14 @@ class JoinLog:
 
     def add(self, stream: Stream) -> None:
         """Record a stream that has joined."""
+        records = {}
+        for device in stream.devices:
+            record = self._records.get(device, JoinRecord())
+            if not self._has_started:
+                record = JoinRecord(duplicates=record.duplicates)
+            records[device] = record.with_join(stream.host, stream.claim)
+        changed = self._update(records)  # first, so that a logged join survives a crash
+
         event = {
             "event": "joined",
             "devices": list(stream.devices),
@@ -62,14 +70,7 @@ class JoinLog:
             "role": stream.claim.role,
         }
         self._observe(event)
-
-        records = {}
-        for device in stream.devices:
-            record = self._records.get(device, JoinRecord())
-            if not self._has_started:
-                record = JoinRecord(duplicates=record.duplicates)
-            records[device] = record.with_join(stream.host, stream.claim)
-        self._update(records)
+        self._warn(changed)
 
     def add_duplicate(self, duplicate: Duplicate) -> None:
         """Record two processes that run the same devices. Both have already joined."""
@@ -78,7 +79,8 @@ class JoinLog:
         for device in duplicate.devices:
             record = self._records[device]
             records[device] = replace(record, duplicates=record.duplicates or addresses)
-        self._update(records)
+        changed = self._update(records)
+        self._warn(changed)
 
     def start(self) -> None:
         """Save and review the devices with which the rounds begin."""
@@ -94,7 +96,8 @@ class JoinLog:
         """The warnings about all devices that have joined so far."""
         return self._review.warnings(self._records, is_complete=True)
 
-    def _update(self, records: _Records) -> None:
+    def _update(self, records: _Records) -> _Records:
+        """Store some records, and return those that have changed."""
         changed = {
             device: record
             for device, record in records.items()
@@ -103,9 +106,11 @@ class JoinLog:
         self._records |= changed
         if changed and self._has_started:
             self._save(self._file.append, changed)
+        return changed
 
-        # Each device can cause each warning only once, however often it changes its claims.
-        for notice in self._review.warnings(changed, is_complete=False):
+    def _warn(self, records: _Records) -> None:
+        """Log warnings. A device causes each only once, however often it changes its claims."""
+        for notice in self._review.warnings(records, is_complete=False):
             subjects = {(notice.code, device) for device in notice.devices}
             if not subjects <= self._warned:
                 self._warned |= subjects
