@@ -12,12 +12,14 @@ from comlad_device.launcher.process import ScriptProcess
 from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
 from comlad_server.audit._confirmation import Confirmation
+from comlad_server.connections._duplicates import Duplicate, ProcessHistory
 from comlad_server.coordinator import Coordinator, TallyPolicy, events
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
 from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
 from comlad_server.coordinator._stragglers import DelayAccount
+from comlad_server.storage.join_file import JoinFile
 
 _Patch = AbstractContextManager[object]
 
@@ -166,6 +168,22 @@ def _start_of_older_round() -> _Patch:
     return patch.object(OverlappedStart, "add_to", add_to)
 
 
+def _restart_counts_as_duplicate() -> _Patch:
+    """The server reports every change of the process, even if the earlier process is dead."""
+
+    def find_duplicate(history: ProcessHistory, stream: Any) -> Duplicate | None:
+        processes = history._by_device.get(stream.devices[0])
+        if processes is None or processes.latest_key == stream.process_key:
+            return None
+        return Duplicate(stream.devices, stream.address, processes.latest_address)
+
+    return patch.object(ProcessHistory, "find_duplicate", find_duplicate)
+
+
+def _later_joins_not_saved() -> _Patch:
+    return patch.object(JoinFile, "append", lambda *_: None)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -187,4 +205,6 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "script-enters-next-run": _script_enters_next_run,
     "script-keeps-first-subsets": _script_keeps_first_subsets,
     "start-of-older-round": _start_of_older_round,
+    "restart-counts-as-duplicate": _restart_counts_as_duplicate,
+    "later-joins-not-saved": _later_joins_not_saved,
 }

@@ -11,6 +11,7 @@ from random import Random
 
 from comlad.errors import ConfigError
 from comlad.rounds.stages import ScriptSettings
+from simulator.joins import has_certificates
 from simulator.machine import now
 from simulator.network import TIMEOUT_S
 from simulator.oracles import Oracles
@@ -224,18 +225,24 @@ async def _change_members(world: World) -> None:
 
 
 async def _duplicate_ids(world: World) -> None:
-    """Start a second process for a site, which takes over if the first one disconnects."""
+    """Start a second process for a site.
+
+    It takes over at once with certificates, and otherwise if the first process disconnects.
+    """
     device = world.rng.choice(world.devices)
     seconds = world.draw_seconds()
     world.log(f"run a duplicate of {device.name} for {seconds} s")
     twin = device.duplicate()
     world.duplicates.append(twin)
     world.oracles.may_lose_state(device.site)
+    world.oracles.joins.duplicate_started(device.site)
     twin.start()
     if world.rng.random() < 0.5:
         device.link.cut()
     await asyncio.sleep(seconds)
     twin.shut_down()
+    if has_certificates(world.oracles.scenario):
+        await asyncio.sleep(65)  # a site that was refused pauses for up to a minute
 
 
 _FAULTS = [

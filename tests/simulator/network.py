@@ -129,7 +129,8 @@ class Connection:
     def __init__(self, link: Link, listener: Listener, intercept: Any = None) -> None:
         self.link = link
         self.listener = listener
-        self.peer = f"simulated:{len(listener.connections)}"
+        number = len(listener.connections)  # each connection has a new address, as after NAT
+        self.peer = f"ipv4:10.0.{number // 256 % 256}.{number % 256}:{1024 + number % 60_000}"
         self.calls: list[Call] = []
         self.is_broken = False
         self.carried_bytes = 0

@@ -36,6 +36,7 @@ from comlad_server.rounds import Replies
 from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.run_file import RUN_FILE
+from simulator.joins import JoinOracle
 from simulator.limits import honest_devices_suffice, wait_for_needed_device_s
 from simulator.machine import is_alive, now
 from simulator.members import MemberOracle
@@ -80,6 +81,7 @@ class Oracles:
         members: Checks who counts in a round, and with which weight.
         facts: Checks what the scripts know about their run.
         subsets: Checks the subsets and the seeds of the scripts.
+        joins: Checks the records of who took part.
         may_blame_server: A fault has made several of the server's recomputations wrong.
     """
 
@@ -90,6 +92,7 @@ class Oracles:
         self.facts = FactsOracle(partial(self._violate, "run facts"))
         self.subsets = TaskOracle(partial(self._violate, "script tasks"))
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
+        self.joins = JoinOracle(scenario, partial(self._violate, "join records"))
         self.may_blame_server = False
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._verdicts = VerdictOracle(scenario, partial(self._violate, "promise 4"))
@@ -167,6 +170,9 @@ class Oracles:
         self._gone.update(site.devices)
 
     def device_failed(self, site: Site, error: Exception) -> None:
+        if str(error).startswith("ABORTED"):
+            self.joins.duplicate_refused(site)
+            return
         # A script cannot take back a final model, so it asks its operator for a restart.
         is_expected = isinstance(error, ScriptError) or self.members.may_be_refused(site, error)
         if site.is_honest and not is_expected:
@@ -195,10 +201,13 @@ class Oracles:
         self._warning_codes = []
         self._is_first_start = not any(directory.glob("checkpoints/round-*.npz"))
         self._awaited_at_first_start = []
+        # A run that starts again at round 0 replaces the records of the devices that rejoin.
+        self.joins.server_started(keeps_records=not self._is_first_start)
 
     def server_logged(self, event: Mapping[str, Any]) -> None:
         kind = event["event"]
         self._note_suspension(event)
+        self.joins.server_logged(event)
         if kind == "round":
             self._check_recorded_tasks(event["record"])
             self._verdicts.recorded(event["record"])

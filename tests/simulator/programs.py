@@ -23,6 +23,7 @@ from scripts.filter_program import filter_table
 from comlad.algorithms.attacks import ATTACKS, Attack, closing_attack
 from comlad.errors import ConfigError, RoundError
 from comlad.rounds import NO_STATE, Assignment, DeviceGroup, Devices, DeviceStates
+from comlad.wire import starts_with_event
 from comlad_device.client import Client, ClientOptions, keep_running
 from comlad_device.client._attempt import Attempt
 from comlad_device.client._trainer import Trainer
@@ -41,11 +42,13 @@ from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
+from comlad_server.connections.connections import Connections
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
+from simulator.joins import has_certificates, with_false_claims
 from simulator.machine import Process, is_alive, now
-from simulator.network import TIMEOUT_S, Connection, Link, Listener
+from simulator.network import TIMEOUT_S, Call, Connection, Link, Listener
 from simulator.oracles import Oracles
 from simulator.run_changes import Facts
 from simulator.scenario import Site
@@ -163,7 +166,15 @@ class Server(Program):
         """Let `serve` and the clients use the simulated network and the oracles in the block."""
         slots = SimpleNamespace(monitor=lambda: asyncio.sleep(0))
         no_server = Failure(Cause.ABSENT, "nothing listens")
+        may_replace = has_certificates(self._oracles.scenario)
+        real_join = Connections.join
+
+        def join(connections: Connections, stream: Any, **_: bool) -> Any:
+            return real_join(connections, stream, replace=may_replace)
+
         with (
+            patch.object(Connections, "join", join),
+            patch("comlad.system.tcp.ConnectionIndex.find", lambda *_: None),
             patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
             patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),
             patch("comlad_device.connection.reconnect.explain_failure", lambda *_: no_server),
@@ -230,8 +241,9 @@ class Device(Program):
         self._server = server
         self._attacker = None
         if not site.is_honest:
-            rng = Random(f"{site.name} {oracles.scenario.tables['seed']}")
-            self._attacker = Attacker(site.tactics, rng, self.log)
+            seed = f"{site.name} {oracles.scenario.tables['seed']}"
+            self._attacker = Attacker(site.tactics, Random(seed), self.log)
+            self._claim_rng = Random(f"claims {seed}")
 
     def duplicate(self) -> "Device":
         """A second program with the same device IDs, as an operator might start by mistake."""
@@ -258,7 +270,14 @@ class Device(Program):
         listener = self._server.listener
         if not listener.is_listening or not is_alive():
             return None
-        return Connection(self.link, listener, attacker and attacker.intercept)
+        return Connection(self.link, listener, attacker and self._intercept)
+
+    async def _intercept(self, call: Call, message: bytes) -> None:
+        """Send an attacker's message. Most of its Joins have false claims."""
+        assert self._attacker is not None
+        if starts_with_event(message, "join") and self._claim_rng.random() < 0.7:
+            message = with_false_claims(message, self._claim_rng)
+        await self._attacker.intercept(call, message)
 
     async def _run(self) -> bool:
         site = self.site
