@@ -10,11 +10,14 @@ the devices report their retransmissions. The result is the larger of two counts
 
 - The interface's bytes, plus a header for each segment that exceeds its packet count.
 - The connections' TCP bytes, plus a header for each segment, plus the options with which devices
-  acknowledge packets selectively (SACK) after a loss on the downlink.
+  acknowledge packets selectively (SACK) after a loss on the downlink, plus the packets that belong
+  to no counted connection. For example, a device answers each packet of a broken connection with a
+  reset.
 
 Neither count depends on the offload settings. Both are totals since the start, so a packet counts
 once even if an interface and a connection report it in different rounds.
-Lost acknowledgments remain uncounted, as do some headers of short uploads to a virtual machine.
+Lost acknowledgments remain uncounted, as do some headers of lost packets, and of short uploads to a
+virtual machine.
 """
 
 import logging
@@ -132,6 +135,7 @@ class _Flow:
         # The totals of the connections.
         self.lost_bytes = 0  # the part of the TCP bytes that the devices have reported
         self.max_sack_bytes = 0
+        self.lost_segments = 0  # the part of the segments that never reached the interface
         self._tcp_bytes = 0
         self._segments = 0
         self._header_bytes = 0
@@ -157,13 +161,17 @@ class _Flow:
         missing_packets = max(0, self._segments - self._interface_packets)
         from_interface = self._interface_bytes + round(mean_header * missing_packets)
 
-        # Only the interface counts SACK options, but its surplus also contains duplicate packets.
-        expected = self._tcp_bytes - self.lost_bytes + round(mean_header * self._interface_packets)
+        # Only the interface counts SACK options and the packets of no connection. Its surplus also
+        # contains duplicate packets, which the connections have already counted.
+        known_packets = min(self._interface_packets, self._segments - self.lost_segments)
+        other_packets = self._interface_packets - known_packets
+        expected = self._tcp_bytes - self.lost_bytes + round(mean_header * known_packets)
         surplus = max(0, self._interface_bytes - expected)
-        from_connections = self._tcp_bytes + self._header_bytes + min(surplus, self.max_sack_bytes)
+        max_surplus = self.max_sack_bytes + round(mean_header * other_packets)
+        from_connections = self._tcp_bytes + self._header_bytes + min(surplus, max_surplus)
 
         new_bytes = max(0, max(from_interface, from_connections) - self._counted_bytes)
-        new_packets = max(self._interface_packets, self._segments) - self._counted_packets
+        new_packets = max(0, self._segments + other_packets - self._counted_packets)
         self._counted_bytes += new_bytes
         self._counted_packets += new_packets
         return new_bytes, new_packets
@@ -203,6 +211,7 @@ class _Connection:
         self._segments_sent = 0
         self._segments_received = 0
         self._data_segments_received = 0
+        self._lost_segments = 0  # on the uplink
         self._downlink_losses = 0  # in segments
         self._added = _NO_TRAFFIC  # the TCP bytes and segments that the interface already has
 
@@ -232,6 +241,12 @@ class _Connection:
         self._added = total
         self._interface.up.add_segments(new.up_packets, new.up_bytes, self._header_bytes)
         self._interface.down.add_segments(new.down_packets, new.down_bytes, self._header_bytes)
+
+        # The other unseen segments have arrived, but the kernel has merged them.
+        retransmitted_segments = math.ceil(self._retransmitted / max(1, info.max_segment_size))
+        lost_segments = min(unseen_segments, retransmitted_segments)
+        self._interface.up.lost_segments += lost_segments - self._lost_segments
+        self._lost_segments = lost_segments
 
         downlink_losses = info.segments_retransmitted - info.segments_duplicated
         if downlink_losses > self._downlink_losses:

@@ -193,6 +193,11 @@ class TestPacketsThatTheInterfaceMisses:
         # 9,500 bytes need ten segments, each with a header of 66 bytes.
         assert traffic == Traffic(10_160, 0, 10, 0)
 
+    def test_counts_packets_once_if_tcp_has_merged_them(self, counters: Counters) -> None:
+        interface = Traffic(10_660, 0, 10, 0)
+
+        assert Wire(counters).count(interface, **uploaded(10_000, 7)) == interface
+
     def test_counts_a_lost_packet(self, counters: Counters) -> None:
         interface = Traffic(10_660, 0, 10, 0)
 
@@ -216,6 +221,17 @@ class TestPacketsThatTheInterfaceMisses:
         )
 
         assert traffic == Traffic(11_726 + 120, 0, 11, 0)
+
+    @pytest.mark.parametrize("lost", [0, 1])
+    def test_a_lost_packet_does_not_hide_the_resets_of_a_broken_connection(
+        self, counters: Counters, lost: int
+    ) -> None:
+        resets = 5  # of 54 bytes each, because they have no timestamps
+        interface = Traffic(10_660 + 54 * resets, 0, 10 + resets, 0)
+
+        traffic = Wire(counters).count(interface, claimed=1000 * lost, **uploaded(10_000, 10))
+
+        assert traffic == Traffic(interface.up_bytes + 1066 * lost, 0, 10 + resets + lost, 0)
 
     def test_counts_a_needless_retransmission_once(self, counters: Counters) -> None:
         wire = Wire(counters)
