@@ -147,7 +147,7 @@ class Packer:
         return FileBundle("comlad", files)
 
     async def dependencies(self, target: Target, extras: Collection[str]) -> list[Wheel]:
-        """Select this machine's version of each package, or an older one if the host needs that.
+        """Select this machine's version of each package, unless it is not built for the host.
 
         Args:
             target: The host's platform.
@@ -160,13 +160,15 @@ class Packer:
         for line in metadata.requires("comlad") or ():
             if "extra ==" not in line and Requirement(line).name not in _UNUSED_ON_HOSTS:
                 requirements.append(line)
-        limits = [f"{name}<={version}" for name, version in sorted(_installed_versions().items())]
+        preferred = [
+            f"{name}=={version}" for name, version in sorted(_installed_versions().items())
+        ]
 
-        digest = sha256(repr((target, requirements, limits)).encode())
+        digest = sha256(repr((target, requirements, preferred)).encode())
         pins = self._cache / f"pins-{digest.hexdigest()[:24]}.txt"
         async with self._locks[pins.name]:
             if not mark_as_used(pins):
-                write_file(pins, await _resolve(requirements, limits, target))
+                write_file(pins, await _resolve(requirements, preferred, target))
 
         pinned = re.findall(r"^(\S+)==(\S+)", pins.read_text("utf-8"), re.MULTILINE)
         return [Wheel(package, version, target) for package, version in pinned]
@@ -210,12 +212,15 @@ def _installed_versions() -> dict[str, str]:
     return versions
 
 
-async def _resolve(requirements: list[str], limits: list[str], target: Target) -> str:
+async def _resolve(requirements: list[str], preferred: list[str], target: Target) -> str:
     with TemporaryDirectory(prefix="comlad-") as scratch:
         Path(scratch, "requirements.in").write_text("\n".join(requirements), "utf-8")
-        Path(scratch, "limits.txt").write_text("\n".join(limits), "utf-8")
-        arguments = ["compile", "requirements.in", "--constraints=limits.txt", "--no-header"]
-        return await _run_uv_pip(arguments, target, Path(scratch))
+        # uv keeps the versions in an existing output file wherever it can.
+        pins = Path(scratch, "pins.txt")
+        pins.write_text("\n".join(preferred), "utf-8")
+        arguments = ["compile", "requirements.in", f"--output-file={pins.name}"]
+        await _run_uv_pip(arguments, target, Path(scratch))
+        return pins.read_text("utf-8")
 
 
 async def _download(wheel: Wheel, scratch: Path) -> Mapping[str, Path | bytes]:
@@ -232,19 +237,19 @@ async def _download(wheel: Wheel, scratch: Path) -> Mapping[str, Path | bytes]:
     return files
 
 
-async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> str:
-    """Run `uv pip` outside of any project, and return its output."""
+async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> None:
+    """Run `uv pip` outside of any project, whose settings would apply."""
     from uv import find_uv_bin  # an optional package
 
     uv = await asyncio.create_subprocess_exec(
         *[find_uv_bin(), "pip", *arguments, *target.uv_options, "--color=never"],
         stdin=DEVNULL,
-        stdout=PIPE,
+        stdout=DEVNULL,
         stderr=PIPE,
         cwd=scratch,
     )
     try:
-        output, errors = await uv.communicate()
+        _, errors = await uv.communicate()
     finally:
         if uv.returncode is None:
             uv.kill()
@@ -256,7 +261,6 @@ async def _run_uv_pip(arguments: list[str], target: Target, scratch: Path) -> st
             f"this machine cannot fetch packages for Python {target.python} on {target.platform} "
             f"({reason}); if it needs a different package index, set UV_DEFAULT_INDEX"
         )
-    return output.decode()
 
 
 def _write_archive(path: Path, files: Mapping[str, Path | bytes]) -> None:

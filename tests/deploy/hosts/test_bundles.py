@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from importlib import metadata
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -10,6 +11,7 @@ import pytest
 
 from comlad_deploy.agent.bootstrap import delete_unused, mark_as_used
 from comlad_deploy.agent.messages import Platform
+from comlad_deploy.hosts import _bundles
 from comlad_deploy.hosts._bundles import FileBundle, Packer, Target
 from comlad_deploy.hosts._connection import HostError
 
@@ -84,3 +86,22 @@ def test_deletes_only_entries_that_were_unused_for_30_days(tmp_path: Path) -> No
     delete_unused(tmp_path)
 
     assert sorted(path.name for path in tmp_path.iterdir()) == ["recent", "used"]
+
+
+@pytest.mark.parametrize(("python", "version"), [("3.11", "2.0"), ("3.15", "3.0")])
+def test_prefers_the_local_version_if_it_is_built_for_the_host(
+    packer: Packer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, python: str, version: str
+) -> None:
+    for release, tag in (("1.0", "py311"), ("2.0", "cp311"), ("3.0", "py311")):
+        with ZipFile(tmp_path / f"example-{release}-{tag}-none-any.whl", "w") as wheel:
+            facts = f"Metadata-Version: 2.1\nName: example\nVersion: {release}\n"
+            wheel.writestr(f"example-{release}.dist-info/METADATA", facts)
+    (tmp_path / "uv.toml").write_text(f'no-index = true\nfind-links = ["{tmp_path}"]')
+    monkeypatch.setenv("UV_CONFIG_FILE", str(tmp_path / "uv.toml"))
+    monkeypatch.setattr(metadata, "requires", lambda _: ["example"])
+    monkeypatch.setattr(_bundles, "_installed_versions", lambda: {"example": "2.0"})
+
+    (selected,) = asyncio.run(packer.dependencies(Target(python, "x86_64-manylinux_2_34"), []))
+
+    assert selected.version == version
+    assert selected.local_version == (None if version == "2.0" else "2.0")
