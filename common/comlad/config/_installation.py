@@ -18,7 +18,7 @@ from typing import Literal
 
 _Installer = Literal["image", "pipx", "pipx run", "uv tool", "uvx", "uv run", "uv pip", "pip"]
 
-_LAB_PACKAGES = {"matplotlib", "rich", "scikit-learn", "scipy", "shtab", "tensorboardX"}
+_LAB_PACKAGES = {"matplotlib", "rich", "scikit-learn", "scipy", "shtab", "tensorboardX", "uv"}
 _PYTORCH_CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 
 
