@@ -1,7 +1,8 @@
-"""Deploy a cluster with Docker Compose, Kubernetes or local processes, and issue certificates.
+"""Deploy a cluster with Docker Compose, Kubernetes, SSH or local processes, and issue keys.
 
 Read `launch.py` first: it gives every launcher the command and the environment of a device.
 `local.py` places the devices on one machine, where `processes.py` supervises them and
-`fork_server.py` starts them faster. `compose.py` and `kubernetes.py` generate the files that run
-the same programs in containers, with the memory limits of `limits.py`.
+`fork_server.py` starts them faster. `hosts` places them on SSH hosts, each of which runs `agent`.
+`compose.py` and `kubernetes.py` generate the files that run the same programs in containers, with
+the memory limits of `limits.py`.
 """

@@ -94,14 +94,9 @@ _RUN_DIRECTORY = option("directory", "DIR", "output directory of the run", type=
 # The sections of `comlad --help`, with the names of their commands. The three main uses come first.
 COMMAND_GROUPS = {
     "run a cluster with Docker Compose": ("compose", "split"),
-    "deploy on several hosts, with comlad-server and comlad-device": (
-        "keys",
-        "kubernetes",
-        "check",
-        "watch",
-    ),
+    "deploy on several hosts": ("run", "keys", "kubernetes", "check", "watch"),
     "measure bandwidth": ("bandwidth",),
-    "run experiments on this machine": ("demo", "run", "study", "reproduce"),
+    "compare methods": ("demo", "study", "reproduce"),
     "inspect and use results": ("report", "dashboard", "predict", "verify", "track"),
     "get help": ("list", "completion"),
 }
@@ -125,7 +120,7 @@ COMMANDS = (
     Command(
         "run",
         "comlad_lab.commands.run:run_file",
-        "run an experiment",
+        "run an experiment, on this machine or on SSH hosts (--hosts)",
         "Run an experiment and write summary.json, rounds.jsonl, model.npy and the resolved "
         "experiment.toml to the output directory.",
         option("path", "EXPERIMENT.toml", "experiment file", type=Path),

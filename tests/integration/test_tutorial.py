@@ -140,10 +140,8 @@ def test_have_no_other_command() -> None:
     blocks = [block for page in PAGES.values() for block in code_blocks(page, "sh")]
     scripts = [block.replace("\\\n", "") for block in blocks]
 
-    assert {line.split()[0] for script in scripts for line in script.splitlines()} == {
-        *("cd", "make", "source", "wait"),
-        *("comlad", "comlad-server", "comlad-device", "comlad-byzantine"),
-    }
+    programs = {line.split()[0] for script in scripts for line in script.splitlines()}
+    assert programs == {"cd", "make", "source", "comlad"}
     makes = {line for script in scripts for line in script.splitlines() if line[:4] == "make"}
     assert makes == {
         *("make demo", "make test", "make cluster-demo"),

@@ -12,10 +12,12 @@ from support.example_copies import EXAMPLES
 from support.ssh_hosts import Bed
 from support.ssh_runs import (
     ENDLESS,
+    ON_DEVICES,
     SIX_DEVICES,
     leftovers,
     live_run,
     run_on_hosts,
+    sample_table,
     simulated_digest,
 )
 
@@ -163,26 +165,16 @@ def test_a_script_that_never_exits_cannot_hold_up_the_command(bed: Bed) -> None:
 
 
 class TestLocalData:
-    TABLES: dict[str, Any] = SIX_DEVICES | {
-        "problem": {"kind": "softmax-regression", "data": "devices", "test": "test.csv"},
-        "step": {"learning_rate": 0.1},
-    }
-
-    @staticmethod
-    def table(seed: int) -> str:
-        rows = np.random.default_rng(seed).normal(size=(30, 2))
-        return "x,y,label\n" + "".join(f"{x},{y},{int(x > y)}\n" for x, y in rows)
-
     def test_is_read_on_the_hosts(self, bed: Bed, tmp_path: Path) -> None:
-        (bed.laptop.home / "test.csv").write_text(self.table(seed=6))
+        (bed.laptop.home / "test.csv").write_text(sample_table(seed=6))
         for device in range(6):
-            bed.hosts[device // 2].write(f"data/{device}.csv", self.table(device))
-            (tmp_path / f"{device}.csv").write_text(self.table(device))
-        file = write_experiment_file(bed.laptop.home, self.TABLES)
+            bed.hosts[device // 2].write(f"data/{device}.csv", sample_table(device))
+            (tmp_path / f"{device}.csv").write_text(sample_table(device))
+        file = write_experiment_file(bed.laptop.home, ON_DEVICES)
         local_options = ["--engine=inprocess", "--report", f"--data={tmp_path}/{{device}}.csv"]
         simulated = run_summary(file, tmp_path / "simulated", *local_options)
 
-        done = run_on_hosts(bed, self.TABLES, "--data", "~/data/{device}.csv", "--report")
+        done = run_on_hosts(bed, ON_DEVICES, "--data", "~/data/{device}.csv", "--report")
 
         assert done.returncode == 0, done.stderr
         summary = summary_in(bed.laptop.home / "out")
@@ -190,11 +182,11 @@ class TestLocalData:
         assert summary["sites"] == simulated["sites"]
 
     def test_is_checked_before_the_run(self, bed: Bed) -> None:
-        (bed.laptop.home / "test.csv").write_text(self.table(seed=6))
+        (bed.laptop.home / "test.csv").write_text(sample_table(seed=6))
         for device in (0, 1, 2):
-            bed.hosts[device // 2].write(f"{device}.csv", self.table(device))
+            bed.hosts[device // 2].write(f"{device}.csv", sample_table(device))
 
-        done = run_on_hosts(bed, self.TABLES, "--data", "{device}.csv")
+        done = run_on_hosts(bed, ON_DEVICES, "--data", "{device}.csv")
 
         assert "cannot use 2 of 3 hosts" in done.stderr
         assert "host-b: it has no data at 3.csv;" in done.stderr
