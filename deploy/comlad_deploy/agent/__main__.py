@@ -19,6 +19,7 @@ from threading import Thread
 
 import msgspec
 
+from comlad.system.files import state_home
 from comlad.system.watchdog import end_marked_processes, watchdog
 from comlad_deploy import _subprocesses
 from comlad_deploy.agent import _checks, _keys
@@ -140,9 +141,8 @@ class Agent:
         )
 
     def _filled_in(self, text: str) -> str:
-        state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
         text = text.replace(RUN_DIRECTORY, str(self._directory))
-        text = text.replace(STATE_DIRECTORY, str(Path(state_home, "comlad")))
+        text = text.replace(STATE_DIRECTORY, str(state_home()))
         return text.replace(SERVER_HOST, self._server_host)
 
 
