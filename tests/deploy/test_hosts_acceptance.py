@@ -65,10 +65,8 @@ def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
 
 
 def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) -> None:
-    # About 4 MB in each direction, so the uncounted tests of the route (9 kB) do not matter.
-    problem = {"kind": "linear-regression", "dimension": 20_000}
-    tables = TINY | {"rounds": 8, "problem": problem, "step": {"learning_rate": 1e-9}}
-    file = write_experiment_file(tmp_path, tables)
+    # With only about 100 kB in each direction, an uncounted handshake would exceed the tolerance.
+    file = EXAMPLES / "digits/low-bandwidth.toml"
     laptop = installed.laptop
 
     with ExitStack() as stack:
@@ -83,7 +81,7 @@ def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) 
         "down": capture.tcp_bytes(sender=laptop),
     }
     for direction, expected in captured.items():
-        reported = run["bytes"][direction]["tcp"] + 3 * run["setup"][direction]
+        reported = run["bytes"][direction]["tcp"] + 10 * run["setup"][direction]  # per device
         assert reported == pytest.approx(expected, rel=0.01)
     assert run["labels"]["link"] == installed.names
     assert run["tunneled_hosts"] == []

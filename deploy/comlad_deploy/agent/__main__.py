@@ -75,11 +75,11 @@ class Agent:
                 _reply(await self._prepare(request))
             case Certify(ca=ca, certificates=certificates):
                 _keys.save_certificates(self._directory, ca, certificates)
-            case Probe(port=port, is_tunnel=is_tunnel):
+            case Probe(port=port, is_tunnel=is_tunnel, greeting=greeting):
                 client_address = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
                 host = "127.0.0.1" if is_tunnel else client_address
                 self._server_host = f"[{host}]" if ":" in host else host
-                _reply(Probed(is_reachable=_keys.reaches_server(self._directory, host, port)))
+                _reply(Probed(is_reachable=_checks.is_reachable(host, port, greeting)))
             case Start(processes=processes):
                 for index, process in processes.items():
                     self._tasks.append(asyncio.create_task(self._run(index, process)))

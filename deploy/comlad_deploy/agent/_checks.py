@@ -1,8 +1,9 @@
-"""Check before a run that a host has the packages, programs and data that comlad does not send."""
+"""Check before a run that a host has the necessary packages, programs, data and route."""
 
 import asyncio
 import os
 import shutil
+import socket
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -10,6 +11,9 @@ from importlib import metadata
 from subprocess import DEVNULL, PIPE
 
 from comlad.problems.datasets import NAMED, source_files
+
+# A firewall may drop a probe without an answer. This leaves time for a retry on a slow link.
+_PROBE_TIMEOUT_S = 5.0
 
 
 async def import_modules(
@@ -48,3 +52,15 @@ def missing_programs(programs: Sequence[str]) -> list[str]:
 
 def missing_data(sources: Sequence[str]) -> list[str]:
     return [source for source in sources if source not in NAMED and not source_files(source)]
+
+
+def is_reachable(host: str, port: int, greeting: bytes) -> bool:
+    """Return True if a TCP connection to an address succeeds, and begins with these bytes."""
+    try:
+        with (
+            socket.create_connection((host, port), _PROBE_TIMEOUT_S) as connection,
+            connection.makefile("rb") as stream,
+        ):
+            return stream.read(len(greeting)) == greeting
+    except OSError:
+        return False

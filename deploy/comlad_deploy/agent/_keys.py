@@ -1,7 +1,5 @@
 """The keys of a host's device processes. They are created on the host, and never leave it."""
 
-import socket
-import ssl
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,11 +10,6 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     PublicFormat,
 )
-
-from comlad.system.tls import SERVER_NAME
-
-# A firewall may drop the probe without an answer. This leaves time for a retry on a slow link.
-_PROBE_TIMEOUT_S = 5.0
 
 
 def create_keys(directory: Path, count: int) -> list[bytes]:
@@ -38,17 +31,3 @@ def save_certificates(directory: Path, ca: bytes, certificates: Sequence[bytes])
     for index, certificate in enumerate(certificates):
         (directory / f"keys/{index}/ca.pem").write_bytes(ca)
         (directory / f"keys/{index}/cert.pem").write_bytes(certificate)
-
-
-def reaches_server(directory: Path, host: str, port: int) -> bool:
-    """Return True if the holder of this run's server certificate answers at an address."""
-    keys = directory / "keys/0"
-    context = ssl.create_default_context(cafile=keys / "ca.pem")
-    context.load_cert_chain(keys / "cert.pem", keys / "key.pem")
-    context.set_alpn_protocols(["h2"])  # gRPC refuses any other client
-    try:
-        with socket.create_connection((host, port), _PROBE_TIMEOUT_S) as connection:
-            context.wrap_socket(connection, server_hostname=SERVER_NAME).close()
-    except OSError:
-        return False
-    return True

@@ -71,10 +71,11 @@ class Certify(Message, frozen=True):
 
 
 class Probe(Message, frozen=True):
-    """Try a TLS connection to the server."""
+    """Try to connect to the server's port."""
 
     port: int
     is_tunnel: bool  # selects the loopback address instead of the address of the SSH client
+    greeting: bytes  # the bytes that must arrive first; it may be empty
 
 
 class Probed(Message, frozen=True):

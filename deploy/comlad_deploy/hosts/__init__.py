@@ -7,6 +7,7 @@
     _bundles      packs comlad, its dependencies and those files
     _authority    the certificates of one run
     _setup        takes a host from the login to a tested route to the server
+    _route        a direct connection to the server, or a tunnel
     _host         follows the processes of one host, and reconnects
     _connection   one SSH connection
     _log          the log files

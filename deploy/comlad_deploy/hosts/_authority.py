@@ -1,10 +1,6 @@
 """The certificate authority (CA) of one run. Its key exists only in this process's memory."""
 
-import asyncio
-import socket
-import ssl
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -50,28 +46,3 @@ class RunAuthority:
     def _issue(self, key: _x509.PublicKey, identity: PeerIdentity) -> bytes:
         issued = _x509.issue_certificate(self._authority, key, identity, _VALID_FROM, _VALIDITY)
         return _x509.to_pem(issued)
-
-
-@asynccontextmanager
-async def standing_in_for_server(server_keys: Path) -> AsyncIterator[str]:
-    """Answer TLS handshakes on a free port, and yield the HOST:PORT for the server's --listen.
-
-    Hosts can thus test their route before the server has written any result.
-    """
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    context.load_cert_chain(server_keys / "cert.pem", server_keys / "key.pem")
-
-    if socket.has_dualstack_ipv6():
-        host = "[::]"
-        listener = socket.create_server(("::", 0), family=socket.AF_INET6, dualstack_ipv6=True)
-    else:
-        host = "0.0.0.0"
-        listener = socket.create_server((host, 0))
-
-    server = await asyncio.start_server(
-        lambda _, writer: writer.transport.abort(), sock=listener, ssl=context
-    )
-    try:
-        yield f"{host}:{listener.getsockname()[1]}"
-    finally:
-        server.close()

@@ -17,7 +17,8 @@ from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
 from comlad_deploy.hosts._connection import Connection, ConnectionEnded, HostError, invalid_reply
 from comlad_deploy.hosts._log import LogFile
-from comlad_deploy.hosts._setup import HostSetup, Route
+from comlad_deploy.hosts._route import Route
+from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.launch import describe_devices
 from comlad_server.records import SshHost
 from comlad_server.storage.audit_files import read_findings

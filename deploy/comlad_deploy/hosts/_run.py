@@ -13,19 +13,20 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comlad.config import require_packages, split_address
+from comlad.config import require_packages
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
 from comlad_deploy.fork_server import ForkServer, libraries_of
-from comlad_deploy.hosts._authority import RunAuthority, standing_in_for_server
+from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import Packer
 from comlad_deploy.hosts._connection import HostError
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._host import Host
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
+from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import FinalWait, HostStatus, Supervision
 from comlad_deploy.launch import describe_devices
@@ -88,7 +89,7 @@ async def run_on_hosts(
     Raises:
         ConfigError: The experiment cannot run on hosts, or a host is unusable. Nothing is written.
         ProcessError: The server failed, or the devices could not start or continue. With `strict`,
-            it is also raised after a run in which a host's failure has cost replies.
+            it is also raised after a run that has lost a host, or the replies of a failed process.
     """
     experiment = prepared.experiment
     options = DeviceOptions(per_process, reports, saves_states, caches_datasets=not strict)
@@ -114,8 +115,10 @@ async def run_on_hosts(
     if warnings:
         summary = summary.with_warnings(warnings)
         write_summary(directory, summary)
-    if strict and warnings and summary.faults.missing:
-        raise ProcessError(f"the run lacks replies, so it cannot be compared: {warnings[0].text}")
+    # An outage distorts the times, even if the host has returned before it missed a round.
+    distortions = [each for each in warnings if each.code == "host-lost" or summary.faults.missing]
+    if strict and distortions:
+        raise ProcessError(f"the run cannot be compared with others: {distortions[0].text}")
     return summary
 
 
@@ -158,17 +161,17 @@ async def _connected(
         authority = RunAuthority(scratch / "server")
         packer = Packer()
         logins = asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
-        hosts: list[Host] = []
-        stack.push_async_callback(_close_all, hosts)
-        async with standing_in_for_server(authority.server_keys) as address:
-            _, port = split_address(address)
-            for index, plan in enumerate(plans):
-                marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
-                setup = HostSetup(plan, packer, authority, server_port=port, marker=marker)
-                hosts.append(Host(setup, scratch / f"ssh-{index}", marking, logins))
-            await _connect_all(hosts)
+        port = ServerPort()
+        hosts = []
+        for index, plan in enumerate(plans):
+            marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
+            setup = HostSetup(plan, packer, authority, server_port=port, marker=marker)
+            hosts.append(Host(setup, scratch / f"ssh-{index}", marking, logins))
 
-        server_options = [f"--listen={address}", f"--keys={authority.server_keys}"]
+        stack.push_async_callback(_close_all, hosts)
+        async with port.standing_in():
+            await _connect_all(hosts)
+        server_options = [f"--listen={port.address}", f"--keys={authority.server_keys}"]
         yield _Cluster(hosts, server_options, marking, fork_server)
 
 

@@ -18,6 +18,7 @@ from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import Bundle, FileBundle, Packer, Target, Wheel, required_version
 from comlad_deploy.hosts._connection import Connection, HostError, invalid_reply
 from comlad_deploy.hosts._plan import HostPlan
+from comlad_deploy.hosts._route import Route, ServerPort
 
 # A host must acknowledge each chunk within `SILENCE_S`, so the slowest usable link has 17 kbit/s.
 _CHUNK_BYTES = 2**17
@@ -28,14 +29,6 @@ _SLOW_STEP_SILENCES = 5
 # A host that keeps asking for software would otherwise fill the server's link.
 _MAX_TRANSFERS_PER_BUNDLE = 3
 _PROGRESS_INTERVAL_S = 5.0
-
-
-@dataclass(frozen=True, slots=True)
-class Route:
-    """The port at which a host reaches the server, and whether it belongs to an SSH tunnel."""
-
-    port: int
-    is_tunnel: bool
 
 
 @dataclass(slots=True)
@@ -53,7 +46,7 @@ class HostSetup:
     plan: HostPlan
     packer: Packer
     authority: RunAuthority
-    server_port: int
+    server_port: ServerPort
     marker: str
     _transfers: Counter[str] = field(default_factory=Counter)  # by the name of the bundle
 
@@ -62,7 +55,7 @@ class HostSetup:
         await self._install(connection, Target.of(platform))
         await connection.receive(messages.Ready, _slow_step_s())
         await self._prepare(connection)
-        return await self._find_route(connection)
+        return await self.server_port.find_route(connection)
 
     async def _install(self, connection: Connection, target: Target) -> None:
         files = FileBundle("files", self.plan.files.by_name())
@@ -146,27 +139,8 @@ class HostSetup:
             raise invalid_reply() from None
         connection.send(messages.Certify(ca=self.authority.certificate, certificates=certificates))
 
-    async def _find_route(self, connection: Connection) -> Route:
-        direct = Route(self.server_port, is_tunnel=False)
-        if await _is_usable(connection, direct):
-            return direct
-
-        port = await connection.open_tunnel(self.server_port)
-        if port is not None and await _is_usable(connection, Route(port, is_tunnel=True)):
-            return Route(port, is_tunnel=True)
-        raise HostError(
-            "it cannot connect to this machine, and its sshd refuses a tunnel; let it through this "
-            "machine's firewall, or set AllowTcpForwarding yes in its sshd_config"
-        )
-
     def _show(self, progress: str) -> None:
         print(f"{self.plan.destination.name}: {progress}", file=sys.stderr, flush=True)
-
-
-async def _is_usable(connection: Connection, route: Route) -> bool:
-    connection.send(messages.Probe(port=route.port, is_tunnel=route.is_tunnel))
-    reply = await connection.receive(messages.Probed, _connection.SILENCE_S)
-    return reply.is_reachable
 
 
 def _describe_problems(plan: HostPlan, reply: messages.Prepared) -> list[str]:

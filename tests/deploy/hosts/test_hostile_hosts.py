@@ -18,6 +18,7 @@ from comlad_deploy.hosts._connection import HostError
 from comlad_deploy.hosts._host import Host
 from comlad_deploy.hosts._log import LogFile
 from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
+from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_server.setup import prepare
 
@@ -38,7 +39,7 @@ def fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def connect(mode: str, directory: Path) -> None:
     prepared = prepare(read_experiment(SIX_DEVICES))
     plan, *_ = plan_hosts(prepared, [mode, "b", "c"], DeviceOptions())
-    setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), server_port=1, marker="M")
+    setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), ServerPort(), marker="M")
 
     async def connect_and_close() -> None:
         host = Host(setup, directory / "socket", marking={}, logins=asyncio.Semaphore())
