@@ -17,7 +17,7 @@ from comlad_lab.study._workers import RunJob
 def prepare_hosts(jobs: Sequence[RunJob]) -> None:
     """Check the hosts, install the software, and show which devices will run where.
 
-    Jobs that differ only in their method, attack or seed share one check.
+    Jobs that need the same from the hosts share one check.
 
     Raises:
         ConfigError: A host is unusable, or a job cannot run on hosts.
@@ -31,7 +31,7 @@ def prepare_hosts(jobs: Sequence[RunJob]) -> None:
             continue
         try:
             prepared = job.prepare()
-        except Exception:
+        except Exception:  # the run itself reports this as its failure
             continue
 
         print(f"preparing the hosts for {job.name}", file=sys.stderr, flush=True)
@@ -54,8 +54,12 @@ def reuse_warning(count: int, cache_directory: Path) -> Notice:
 
 
 def _needs_of(job: RunJob) -> tuple[object, ...]:
-    """The settings that determine the hosts' shares of the devices, their packages and data."""
+    """The settings that determine the hosts' shares of the devices, their software and data."""
     experiment = job.experiment()
     devices = experiment.devices
     problem_kind = job.tables.get("problem", {}).get("kind")
-    return devices.count, devices.tolerated, devices.command, problem_kind, job.data
+    attack_command = tuple(job.tables.get("attack", {}).get("command", ()))
+    optimizer = experiment.local.optimizer
+    modules = () if optimizer is None else optimizer.MODULES
+    shares = (devices.count, devices.tolerated)
+    return shares, devices.command, attack_command, problem_kind, modules, job.data
