@@ -91,9 +91,9 @@ def test_the_server_and_the_devices_run_in_containers(host: Path) -> None:
         return run_script(f"docker wait {' '.join(containers)}", host).split()
 
     build = BUILD.replace("docker build", f"docker build {BUILD_OPTIONS}")
-    build = build.replace("comlad.tar", str(host / "comlad.tar"))
+    build = build.replace("image.tar", str(host / "image.tar"))
     run_script(build.replace("comlad:local", "comlad:test"), ROOT)
-    run_script("docker load --input comlad.tar && rm comlad.tar", host)
+    run_script("docker load --input image.tar && rm image.tar", host)
     run_script("for guest in a b copy; do mkdir $guest; cp *.invitation $guest; done", host)
     attackers = DOCKER_DEVICE.replace("0-6", "7-9")
     attackers = attackers.replace("comlad-device", "comlad-byzantine --attack sign-flip")
