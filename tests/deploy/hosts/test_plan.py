@@ -128,6 +128,20 @@ def test_a_script_that_only_the_hosts_have_keeps_its_command(tmp_path: Path) -> 
     assert plan.programs == ("site/env/bin/python",)
 
 
+@pytest.mark.torch
+def test_a_local_model_is_sent_without_the_other_files_in_its_directory(tmp_path: Path) -> None:
+    from scripts import tiny_models
+
+    model = tiny_models.save("vit", tmp_path / "vit")
+    (tmp_path / "vit/notes.txt").touch()
+
+    plan, *_ = plans({"problem": {"kind": "vision", "model": model, "data": "digits"}})
+
+    assert names(plan) == ["config.json", "model.safetensors", "preprocessor_config.json"]
+    assert plan.placement.code == ["<comlad-run>/files"]
+    assert plan.modules == {"torch", "transformers", "peft"}
+
+
 def test_devices_get_no_variable_of_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMLAD_TOKEN", "secret")
 
