@@ -20,14 +20,14 @@ def caches(tmp_path_factory: pytest.TempPathFactory, worker_id: str) -> Path:
             directory = tmp_path_factory.mktemp("first-run")
             with ssh_bed(directory, ["host-a"], cache=shared / "laptop") as bed:
                 done = run_on_hosts(bed, SIX_DEVICES)
-            assert done.returncode == 0, done.stderr
-            (bed["host-a"].home / ".cache").rename(shared / "host")
+                assert done.returncode == 0, done.stderr
+                (bed["host-a"].home / ".cache").rename(shared / "host")
     return shared
 
 
 @pytest.fixture
 def bed(tmp_path: Path, caches: Path) -> Iterator[Bed]:
-    """Three new hosts that already have the software, which saves ten seconds for each test."""
+    """Overrides the usual bed: the hosts already have the software, which saves ten seconds."""
     with (
         TemporaryDirectory(dir="/tmp") as short_path,
         ssh_bed(tmp_path, cache=caches / "laptop") as bed,
