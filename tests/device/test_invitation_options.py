@@ -3,11 +3,13 @@
 from argparse import Namespace
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.expected_errors import raises
+from support.notices import codes
 
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import read_keys
@@ -59,30 +61,84 @@ def test_refuses_other_security_options(file: Path, word: str) -> None:
         options_of(f"--invitation={file}", word)
 
 
-def test_a_machine_keeps_its_secret_if_it_adds_a_state_directory(
-    file: Path, tmp_path: Path
+def secret_of(file: Path, state: Path | str | None) -> str | None:
+    words = [] if state is None else [f"--state={state}"]
+    return read_keys(options_of(f"--invitation={file}", *words).keys).machine_secret
+
+
+@pytest.mark.parametrize("first", [None, "none", "run-1"])
+def test_a_machine_keeps_its_secret_with_any_state_directory(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str | None
 ) -> None:
-    first = options_of(f"--invitation={file}")
+    monkeypatch.chdir(tmp_path)
+    secret = secret_of(file, first)
 
-    assert options_of(f"--invitation={file}", f"--state={tmp_path / 'new'}").keys == first.keys
-    assert options_of(f"--invitation={file}", "--state=none").keys == first.keys
+    assert {secret_of(file, state) for state in ("run-2", "none", None)} == {secret}
 
 
-def test_processes_that_race_on_one_machine_share_the_secret(
+def test_a_new_container_finds_the_secret_in_its_state_directory(
     file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    invitation = read_invitation(file)
+    secret = secret_of(file, None)
+    secret_of(file, tmp_path / "volume")
+
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new-home"))
+
+    assert secret_of(file, tmp_path / "volume") == secret
+    assert secret_of(file, tmp_path / "next-run") == secret
+
+
+def test_two_different_secrets_are_both_kept(
+    file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    in_volume = secret_of(file, tmp_path / "volume")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "new-home"))
+    in_home = secret_of(file, None)
+
+    assert secret_of(file, tmp_path / "volume") == in_volume
+    assert secret_of(file, None) == in_home != in_volume
+
+
+@pytest.mark.parametrize("step", [0, 1], ids=["before the first copy", "before the second copy"])
+@pytest.mark.parametrize(
+    "rival_roots",
+    [("state", "home"), ("other-state", "home"), ("home",), ("state", "other-home")],
+    ids=" and ".join,
+)
+def test_processes_that_race_on_one_machine_share_the_secret(
+    file: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    step: int,
+    rival_roots: tuple[str, ...],
+) -> None:
     create_keys = invitations._create_keys
-    winners = []
+    calls = count()
+    secrets = []
 
-    def lose_the_race(directory: Path, *arguments: Any) -> None:
-        create_keys(directory, *arguments)
-        winners.append(read_keys(directory))
-        create_keys(directory, *arguments)
+    def unpack(*names: str) -> None:
+        directory = unpack_invitation(read_invitation(file), [tmp_path / name for name in names])
+        secrets.append(read_keys(directory).machine_secret)
 
-    monkeypatch.setattr(invitations, "_create_keys", lose_the_race)
+    def let_the_rival_overtake(*arguments: Any) -> None:
+        if next(calls) == step:
+            unpack(*rival_roots)
+        create_keys(*arguments)
 
-    assert [read_keys(unpack_invitation(invitation, [tmp_path]))] == winners
+    monkeypatch.setattr(invitations, "_create_keys", let_the_rival_overtake)
+    unpack("state", "home")
+
+    rival_secret, own_secret = secrets
+    assert own_secret == rival_secret
+
+
+def test_warns_if_only_the_default_directory_keeps_the_secret(
+    file: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "volume").touch()  # unlike permissions, this also stops root
+
+    assert secret_of(file, tmp_path / "volume") == secret_of(file, None)
+    assert codes(caplog) == ["invitation-keys-not-copied"]
 
 
 def test_a_forgers_server_does_not_get_the_secret(file: Path, keys: Path, tmp_path: Path) -> None:

@@ -1,8 +1,9 @@
 """Unpack an invitation into an ordinary key directory, together with a secret of this machine.
 
 The server admits an invitation's key only with the first secret that it sees. The secret is
-therefore on disk before the device connects, and all processes that share a state directory get the
-same secret.
+therefore on disk before the device connects. It is kept both in --state and in the default state
+directory, because either may change: a new run may have a new --state, and a new container has a
+new home directory. An existing secret is never overwritten.
 """
 
 import hashlib
@@ -16,7 +17,8 @@ from tempfile import TemporaryDirectory
 
 from cryptography import x509
 
-from comlad.errors import ConfigError
+from comlad.config import read_file
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.files import write_key_file
 from comlad.system.invitations import Invitation
 from comlad.system.portability import sync_directory
@@ -26,41 +28,79 @@ logger = logging.getLogger(__name__)
 
 
 def unpack_invitation(invitation: Invitation, roots: Sequence[Path]) -> Path:
-    """Return the key directory of an invitation, and create it on the first call.
+    """Return the key directory of an invitation, and save the keys in every writable root.
 
     Args:
         invitation: The result of `read_invitation`.
-        roots: The state directories that may already contain the keys. New keys go into the first.
+        roots: The directory of --state, if any, and then the default state directory. If both
+            already have the keys, those in the first are used.
 
     Raises:
-        ConfigError: The certificate has expired, or the keys cannot be saved.
+        ConfigError: The certificate has expired, or the keys cannot be read, or saved in any root.
     """
     _check_not_expired(invitation)
     # The name depends on the CA too, so a forged invitation cannot send the secret to its server.
     contents = invitation.ca + invitation.certificate + invitation.key
     name = f"invitation-{hashlib.sha256(contents).hexdigest()[:32]}"
-    for root in roots:
-        if os.path.isdir(root / name):  # unlike Path.is_dir, false in a hidden home directory
-            return root / name
+    directories = [root / name for root in roots]
 
-    if not roots:
-        raise _unwritable("there is no home directory")
-    directory = roots[0] / name
+    source = _first_existing(directories)
+    if source is None:
+        # Start with the default directory, so that racing processes with different --state
+        # directories all copy the winner's secret.
+        source = _create_secret(directories[::-1], invitation)
+    secret = read_file(source / MACHINE_SECRET_FILE)
+
+    for directory in directories:
+        try:
+            _save_keys(directory, invitation, secret)
+        except OSError as error:
+            if directory == directories[0]:  # a read-only home directory is normal in a container
+                text = (
+                    f"cannot save the keys of the invitation in {directory.parent} ({error}); "
+                    f"make it writable, or keep {source}, which identifies this machine"
+                )
+                log_notice(logger, Notice("invitation-keys-not-copied", text))
+    return _first_existing(directories) or source
+
+
+def _first_existing(directories: Sequence[Path]) -> Path | None:
+    # Unlike Path.is_dir, os.path.isdir is false in a hidden home directory.
+    return next((directory for directory in directories if os.path.isdir(directory)), None)
+
+
+def _create_secret(directories: Sequence[Path], invitation: Invitation) -> Path:
+    """Save the keys with a new secret in the first writable directory, and return it."""
+    secret = secrets.token_hex(16).encode()
+    errors = []
+    for directory in directories:
+        try:
+            _save_keys(directory, invitation, secret)
+        except OSError as error:
+            errors.append(str(error))
+        else:
+            return directory
+    raise _unwritable(", and ".join(errors) or "there is no home directory")
+
+
+def _save_keys(directory: Path, invitation: Invitation, secret: bytes) -> None:
+    """Create a key directory unless it exists; raises OSError if it still does not exist."""
+    if os.path.isdir(directory):
+        return
     try:
-        _create_keys(directory, invitation)
-    except OSError as error:
-        if not os.path.isdir(directory):  # otherwise, a different process was faster
-            raise _unwritable(str(error)) from error
+        _create_keys(directory, invitation, secret)
+    except OSError:
+        if os.path.isdir(directory):  # a different process was faster
+            return
+        raise
     logger.info(
-        "unpacked the invitation of %s into %s; keep that directory, because it identifies this "
-        "machine to the server",
+        "unpacked the invitation of %s into %s, which identifies this machine to the server",
         invitation.identity,
         directory,
     )
-    return directory
 
 
-def _create_keys(directory: Path, invitation: Invitation) -> None:
+def _create_keys(directory: Path, invitation: Invitation, secret: bytes) -> None:
     """Create a key directory atomically; raises OSError if it exists."""
     directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".invitation-", dir=directory.parent) as temporary:
@@ -69,7 +109,7 @@ def _create_keys(directory: Path, invitation: Invitation) -> None:
         write_key_file(draft / "ca.pem", invitation.ca)
         write_key_file(draft / "cert.pem", invitation.certificate)
         write_key_file(draft / "key.pem", invitation.key, 0o600)
-        write_key_file(draft / MACHINE_SECRET_FILE, secrets.token_hex(16).encode(), 0o600)
+        write_key_file(draft / MACHINE_SECRET_FILE, secret, 0o600)
         draft.rename(directory)
     sync_directory(directory.parent)
 
