@@ -15,7 +15,9 @@ from comlad_device.client import ClientOptions
 
 @pytest.mark.parametrize("seconds", [None, 0, 5])
 def test_passes_on_any_connect_timeout_to_be_validated(seconds: int | None) -> None:
-    unset: dict[str, Any] = dict.fromkeys(["server", "device", "keys", "connect_timeout"])
+    unset: dict[str, Any] = dict.fromkeys(
+        ["server", "device", "keys", "invitation", "connect_timeout"]
+    )
     options = Namespace(**unset, insecure=False)
     join_options = {"connect_timeout": seconds, "insecure": False}
 
