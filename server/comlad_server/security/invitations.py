@@ -12,6 +12,7 @@ The server reads them again for each call, because several servers may share the
 import hashlib
 import logging
 import os
+import secrets
 import time
 from collections import defaultdict
 from contextlib import suppress
@@ -22,8 +23,8 @@ from typing import NamedTuple
 import msgspec
 
 from comlad.errors import MessageError, Notice, Status, log_notice
-from comlad.system.files import state_home
-from comlad.system.portability import sync_directory, sync_file
+from comlad.system.files import open_synced, state_home
+from comlad.system.portability import if_supported, sync_directory
 from comlad.system.tls import PeerIdentity
 
 logger = logging.getLogger(__name__)
@@ -51,6 +52,10 @@ class Acceptance(msgspec.Struct, frozen=True):
     date: str
 
 
+class _DamagedRecordError(OSError):
+    """A record exists, but does not say which machine has accepted the invitation."""
+
+
 class Invitations:
     """The accepted invitations of the server whose key directory is `keys`."""
 
@@ -76,6 +81,15 @@ class Invitations:
 
         try:
             acceptance = self.find(guest.serial_number) or self._accept(guest)
+        except _DamagedRecordError as error:
+            notice = Notice(
+                "invitation-record-damaged",
+                f"refused {guest.host}, because the record of {name} is damaged ({error}); "
+                f"restore that file from a backup, or {_replacement(guest)}",
+            )
+            self._warn(guest, notice)
+            reason = f"the server's record of {name} is damaged; {_ASK_AGAIN}"
+            raise MessageError(reason, Status.UNAVAILABLE, code="unavailable") from error
         except OSError as error:
             notice = Notice(
                 "invitation-not-saved",
@@ -141,18 +155,19 @@ class Invitations:
 
 
 def _create_record(file: Path, acceptance: Acceptance) -> bool:
-    """Write a record to disk, or return False if it exists. A failure leaves no file behind."""
+    """Write a record to disk, or return False if it exists. A failure leaves no record behind."""
     file.parent.mkdir(parents=True, exist_ok=True)
+    draft = file.with_suffix(f".{secrets.token_hex(8)}.draft")
     try:
-        stream = file.open("xb")
+        with open_synced(draft) as stream:
+            stream.write(msgspec.json.encode(acceptance))
+        _publish(draft, file)
     except FileExistsError:
         return False
+    finally:
+        draft.unlink(missing_ok=True)
 
     try:
-        with stream:
-            stream.write(msgspec.json.encode(acceptance))
-            stream.flush()
-            sync_file(stream.fileno())
         sync_directory(file.parent)
         sync_directory(file.parent.parent)
     except OSError:
@@ -161,11 +176,27 @@ def _create_record(file: Path, acceptance: Acceptance) -> bool:
     return True
 
 
+def _publish(draft: Path, file: Path) -> None:
+    """Give a complete draft its final name; raises FileExistsError if that name is taken."""
+    with if_supported():
+        os.link(draft, file)
+        return
+
+    # Without hard links, reserve the name, because a rename would replace another server's record.
+    # Only a crash between these two steps leaves an empty record.
+    file.touch(exist_ok=False)
+    try:
+        draft.replace(file)
+    except OSError:
+        file.unlink()
+        raise
+
+
 def _read_record(file: Path) -> Acceptance:
     try:
         return msgspec.json.decode(file.read_bytes(), type=Acceptance)
     except ValueError as error:
-        raise OSError(f"{file} is damaged, so the guest needs a new invitation") from error
+        raise _DamagedRecordError(str(file)) from error
 
 
 def _record_file(directory: Path, serial_number: int) -> Path:

@@ -1,6 +1,7 @@
 """The server binds an invitation to one machine."""
 
 import errno
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -99,24 +100,48 @@ def test_admits_nobody_until_the_record_is_on_disk(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(invitations, "sync_file", fail)
+        patch.setattr(os, "fsync", fail)
         assert refusal(tmp_path, COPY) is Status.UNAVAILABLE
 
     assert "No space left" in only_notice(caplog, "invitation-not-saved").text
     assert refusal(tmp_path, FIRST) is None
 
 
-def test_a_damaged_record_does_not_reopen_the_invitation(tmp_path: Path) -> None:
+def test_a_crash_while_saving_does_not_block_the_guest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def crash(_: Any) -> bytes:
+        raise SystemExit
+
+    with monkeypatch.context() as patch:
+        patch.setattr("msgspec.json.encode", crash)
+        patch.setattr(Path, "unlink", lambda *_, **__: None)  # a killed server cleans nothing up
+        with pytest.raises(SystemExit):
+            refusal(tmp_path, FIRST)
+
+    assert refusal(tmp_path, FIRST) is None
+
+
+def test_a_damaged_record_does_not_reopen_the_invitation(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     assert refusal(tmp_path, FIRST) is None
 
     (tmp_path / "accepted/a1.json").write_text("")
 
     assert refusal(tmp_path, COPY) is Status.UNAVAILABLE
+    assert "accepted/a1.json" in only_notice(caplog, "invitation-record-damaged").text
 
 
+@pytest.mark.parametrize("has_hard_links", [True, False])
 def test_two_servers_that_race_admit_the_same_machine(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_hard_links: bool
 ) -> None:
+    def refuse_link(*_: Path) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", refuse_link)
     create_record = invitations._create_record
 
     def lose_the_race(*arguments: Any) -> bool:
@@ -127,6 +152,7 @@ def test_two_servers_that_race_admit_the_same_machine(
     monkeypatch.setattr(invitations, "_create_record", lose_the_race)
 
     assert refusal(tmp_path, COPY) is Status.PERMISSION_DENIED
+    assert [file.name for file in (tmp_path / "accepted").iterdir()] == ["a1.json"]
 
 
 def test_a_copy_cannot_flood_the_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
