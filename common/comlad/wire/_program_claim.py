@@ -8,10 +8,15 @@ from comlad.v1 import training_pb2 as pb
 Role = Literal["honest", "byzantine", "unknown"]
 # Stands for a version or a role that the process has not stated.
 UNKNOWN: Final = "unknown"
+# Stands for a stated version that is not a version number.
+_INVALID = "invalid"
 
 _MAX_VERSION_LENGTH = 32
-# Versions appear in warnings. Without spaces and markup, they cannot pose as the server's own text.
-_NOT_IN_VERSION = re.compile(r"[^0-9A-Za-z.+!_-]")
+# A normalized version of PEP 440, without an epoch. Versions appear in warnings, so any other text
+# could pose as the server's own.
+_VERSION = re.compile(
+    r"\d+(\.\d+)*((a|b|rc)\d+)?(\.post\d+)?(\.dev\d+)?(\+[a-z\d]+(\.[a-z\d]+)*)?", re.ASCII
+)
 _ROLE_NUMBERS: dict[Role, "pb.Role.ValueType"] = {
     "honest": pb.ROLE_HONEST,
     "byzantine": pb.ROLE_BYZANTINE,
@@ -39,7 +44,13 @@ def set_program_claim(join: pb.Join, claim: ProgramClaim) -> None:
 
 
 def parse_program_claim(join: pb.Join) -> ProgramClaim:
-    """Return the claim of a Join. A malformed claim is sanitized, so it never prevents a join."""
-    version = _NOT_IN_VERSION.sub("?", join.comlad_version[:_MAX_VERSION_LENGTH])
+    """Return the claim of a Join. A malformed claim is replaced, so it never prevents a join."""
     role = _ROLES_BY_NUMBER.get(join.role, UNKNOWN)
-    return ProgramClaim(version or UNKNOWN, role)
+    return ProgramClaim(_parse_version(join.comlad_version), role)
+
+
+def _parse_version(text: str) -> str:
+    if not text:
+        return UNKNOWN
+    is_version = len(text) <= _MAX_VERSION_LENGTH and _VERSION.fullmatch(text) is not None
+    return text if is_version else _INVALID

@@ -6,20 +6,18 @@ A device that states no version or role never causes a warning about it.
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 
-from comlad import __version__
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
-from comlad.wire import UNKNOWN
-from comlad_server.records import JoinRecord, name_devices
+from comlad_server.records import JoinRecord, VersionMismatch, name_devices
 
 _Records = Mapping[int, JoinRecord]
 
-# The number of versions, and of pairs of processes, that one warning names.
+# The number of versions, groups of devices or pairs of processes that a warning lists.
 _MAX_NAMED = 4
 
 
 class JoinReview:
-    """Compares join records, by device ID, with an experiment and with the server's version."""
+    """Compares join records, by device ID, with an experiment."""
 
     def __init__(self, experiment: Experiment) -> None:
         self._devices = experiment.devices
@@ -91,20 +89,28 @@ class JoinReview:
         return f", or start a new run with {setting}"
 
     def _check_versions(self, records: _Records) -> Notice | None:
-        by_version: dict[str, list[int]] = defaultdict(list)
+        # Each group has its own clause, so that no device is named with another device's claims.
+        groups: dict[tuple[VersionMismatch, ...], list[int]] = defaultdict(list)
         for device, record in sorted(records.items()):
-            for version in record.versions:
-                if version not in (__version__, UNKNOWN):
-                    by_version[version].append(device)
-        if not by_version:
+            if record.version_mismatches:
+                groups[record.version_mismatches].append(device)
+        if not groups:
             return None
 
-        devices = sorted({device for ids in by_version.values() for device in ids})
+        # A forgotten upgrade gives few versions on many devices, so such groups come first.
+        ranked = sorted(groups.items(), key=lambda group: (len(group[0]), -len(group[1])))
+        clauses = [
+            f"{self._name(ids)} joined with comlad {_describe_mismatches(mismatches)}"
+            for mismatches, ids in ranked[:_MAX_NAMED]
+        ]
+        if others := [device for _, ids in ranked[_MAX_NAMED:] for device in ids]:
+            clauses.append(f"{self._name(others)} also stated a different version")
+
         text = (
-            f"{self._name(devices)} joined with comlad {join_names(list(by_version), _MAX_NAMED)}, "
-            f"but the server has {__version__}, so a replay may give different results; install "
-            "the same version on all hosts"
+            f"{'; '.join(clauses)}; a replay may give different results, so use the same version "
+            "on all hosts"
         )
+        devices = sorted(device for ids in groups.values() for device in ids)
         return Notice("comlad-versions-differ", text, tuple(devices))
 
     def _check_duplicates(self, records: _Records) -> Notice | None:
@@ -128,3 +134,15 @@ class JoinReview:
 
     def _name(self, ids: Collection[int]) -> str:
         return name_devices(ids, self._devices)
+
+
+def _describe_mismatches(mismatches: Collection[VersionMismatch]) -> str:
+    """Describe the versions of one group, as in "0.3.0 while the server had 0.3.1"."""
+    by_server: dict[str, list[str]] = defaultdict(list)
+    for mismatch in mismatches:
+        by_server[mismatch.server].append(mismatch.device)
+    phrases = [
+        f"{join_names(versions, _MAX_NAMED)} while the server had {server}"
+        for server, versions in by_server.items()
+    ]
+    return ", and with ".join(phrases)

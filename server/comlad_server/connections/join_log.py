@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
+from comlad import __version__
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad_server.connections._duplicates import Duplicate
@@ -59,7 +60,7 @@ class JoinLog:
             record = self._records.get(device, JoinRecord())
             if not self._has_started:
                 record = JoinRecord(duplicates=record.duplicates)
-            records[device] = record.with_join(stream.host, stream.claim)
+            records[device] = record.with_join(stream.host, stream.claim, __version__)
         changed = self._update(records)  # first, so that a logged join survives a crash
 
         event = {

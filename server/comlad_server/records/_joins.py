@@ -7,13 +7,20 @@ from typing import Self, TypeVar
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from comlad.wire import ProgramClaim, Role
+from comlad.wire import UNKNOWN, ProgramClaim, Role
 from comlad_server.records._round_line import DeviceId
 
-_Text = TypeVar("_Text", bound=str)
+_Value = TypeVar("_Value")
 
 # A device can rejoin with ever new addresses and versions, so only the first ones are kept.
 _MAX_VALUES = 8
+
+
+class VersionMismatch(Struct, frozen=True):
+    """The version that a device stated, and the different one that the server had at that time."""
+
+    device: str
+    server: str
 
 
 class JoinRecord(Struct, frozen=True, omit_defaults=True):
@@ -23,14 +30,21 @@ class JoinRecord(Struct, frozen=True, omit_defaults=True):
     versions: tuple[str, ...] = ()  # of comlad; not verified
     roles: tuple[Role, ...] = ()  # not verified
     duplicates: tuple[str, ...] = ()  # HOST:PORT of the first two processes that ran it at once
+    version_mismatches: tuple[VersionMismatch, ...] = ()
 
-    def with_join(self, address: str, claim: ProgramClaim) -> Self:
+    def with_join(self, address: str, claim: ProgramClaim, server_version: str) -> Self:
         """Return a copy that also has the values of a new join."""
+        mismatches = self.version_mismatches
+        if claim.version not in (server_version, UNKNOWN):
+            mismatch = VersionMismatch(device=claim.version, server=server_version)
+            mismatches = _with_value(mismatches, mismatch)
+
         return replace(
             self,
             addresses=_with_value(self.addresses, address),
             versions=_with_value(self.versions, claim.version),
             roles=_with_value(self.roles, claim.role),
+            version_mismatches=mismatches,
         )
 
 
@@ -63,7 +77,7 @@ def duplicated_devices(groups: Iterable[JoinedDevices]) -> set[int]:
     return {device for group in groups if group.duplicates for device in group.devices}
 
 
-def _with_value(values: tuple[_Text, ...], value: _Text) -> tuple[_Text, ...]:
+def _with_value(values: tuple[_Value, ...], value: _Value) -> tuple[_Value, ...]:
     if value in values or len(values) >= _MAX_VALUES:
         return values
     return (*values, value)

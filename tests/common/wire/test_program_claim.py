@@ -2,13 +2,14 @@
 
 import pytest
 
+from comlad import __version__
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import ProgramClaim, encode_join, parse_program_claim
 
 
 @pytest.mark.parametrize(
     "claim",
-    [ProgramClaim(), ProgramClaim("1.2rc1+cpu", "honest"), ProgramClaim("0.3.0", "byzantine")],
+    [ProgramClaim(), ProgramClaim("1.2rc1+cpu", "honest"), ProgramClaim(__version__, "byzantine")],
 )
 def test_a_claim_survives_the_round_trip(claim: ProgramClaim) -> None:
     request = pb.TrainRequest.FromString(encode_join([0], claim=claim))
@@ -25,10 +26,16 @@ def test_the_role_does_not_change_the_byte_count() -> None:
 
 @pytest.mark.parametrize(
     ("version", "expected"),
-    [("", "unknown"), ("1\n\x1b[2J <b>\u202e", "1???2J??b??"), ("9" * 10**6, "9" * 32)],
-    ids=["empty", "escapes", "long"],
+    [
+        ("", "unknown"),
+        ("1\n\x1b[2J <b>\u202e", "invalid"),
+        ("0.3.0-EXPEL-DEVICE-4", "invalid"),
+        ("9" * 32, "9" * 32),
+        ("9" * 33, "invalid"),
+    ],
+    ids=["empty", "escapes", "words", "longest", "too long"],
 )
-def test_a_malformed_claim_is_sanitized(version: str, expected: str) -> None:
+def test_a_malformed_claim_is_replaced(version: str, expected: str) -> None:
     role_77 = b"\x28\x4d"
     join = pb.Join.FromString(pb.Join(comlad_version=version).SerializeToString() + role_77)
 

@@ -15,7 +15,7 @@ from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.join_log import JoinLog
 from comlad_server.events import EventLog
-from comlad_server.records import JoinedDevices
+from comlad_server.records import JoinedDevices, VersionMismatch
 from comlad_server.records.notices import RunNotices
 from comlad_server.storage.join_file import JoinFile
 
@@ -137,6 +137,40 @@ def test_warns_about_a_different_version_but_not_an_unknown_one(tmp_path: Path) 
     assert server.log.warnings() == [warning]
 
 
+def test_invented_versions_neither_hide_nor_change_those_of_other_devices(tmp_path: Path) -> None:
+    server = Server(tmp_path, has_trained=True)
+    for attacker in range(5):
+        for index in range(8):
+            server.join(attacker, version=f"9.{attacker}.{index}")
+
+    server.join(7, version="0.0.9")
+
+    warning = only_notice(server.log.warnings(), "comlad-versions-differ")
+    honest, *invented, others, _ = warning.text.split("; ")
+    assert honest == f"device 7 joined with comlad 0.0.9 while the server had {__version__}"
+    assert invented[1].startswith("device 1 joined with comlad 9.1.0, 9.1.1")
+    assert others.startswith("devices 3-4 also")
+    assert warning.devices == (0, 1, 2, 3, 4, 7)
+
+
+def test_compares_a_version_with_that_of_the_server_at_the_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = Server(tmp_path, has_trained=True)
+    before.join(0, 1)
+    before.join(2, version="9.0")
+
+    monkeypatch.setattr("comlad_server.connections.join_log.__version__", "9.0")
+    upgraded = Server(tmp_path, has_trained=True)
+    upgraded.join(0, 2, version="9.0")
+    upgraded.join(1)
+
+    warning = only_notice(upgraded.log.warnings(), "comlad-versions-differ")
+    assert warning.devices == (1, 2)
+    assert f"device 1 joined with comlad {__version__} while the server had 9.0" in warning.text
+    assert f"device 2 joined with comlad 9.0 while the server had {__version__}" in warning.text
+
+
 @pytest.mark.parametrize("has_started", [False, True])
 def test_forgets_a_wrong_program_only_before_the_first_round(
     tmp_path: Path, has_started: bool
@@ -192,6 +226,7 @@ def test_a_restart_keeps_the_records_despite_a_damaged_line(tmp_path: Path) -> N
             versions=(__version__, "0.0.9"),
             roles=("honest",),
             duplicates=("10.0.0.1:4000", "10.0.0.2:4000"),
+            version_mismatches=(VersionMismatch(device="0.0.9", server=__version__),),
             devices=(2,),
         ),
     ]
