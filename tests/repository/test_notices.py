@@ -12,6 +12,6 @@ def test_no_published_code_disappears() -> None:
 
     current = set()
     for file in ROOT.glob("*/comlad*/**/*.py"):
-        current.update(re.findall(r'Notice\(\s*"([\w-]+)"', file.read_text("utf-8")))
+        current.update(re.findall(r'(?:Notice\(\s*|_CODE = )"([\w-]+)"', file.read_text("utf-8")))
 
     assert [code for code in published if code not in current] == []

@@ -8,7 +8,14 @@ from collections.abc import Collection, Mapping
 
 from comlad.errors import Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
-from comlad_server.records import JoinRecord, VersionMismatch, name_devices
+from comlad_server.records import (
+    DUPLICATES_CODE,
+    ROLES_CODE,
+    VERSIONS_CODE,
+    JoinRecord,
+    VersionMismatch,
+    name_devices,
+)
 
 _Records = Mapping[int, JoinRecord]
 
@@ -61,20 +68,24 @@ class JoinReview:
             claims.append(f"{self._name(extra_attackers)} joined as Byzantine")
             fixes.append(f"{self._name(extra_attackers)} with comlad-device")
 
+        setting = self._describe_setting(missing_attackers | extra_attackers)
         text = (
-            f"{' and '.join(claims)}, but {self._describe_setting()}, so the results name "
+            f"{' and '.join(claims)}, but {setting}, so the results name "
             f"the wrong attackers; run {' and '.join(fixes)}"
         )
         if is_complete and not self._is_redrawn:
             undisputed = self._attackers.intersection(records) - missing_attackers
             text += self._suggest_setting(byzantine | undisputed)
-        return Notice("roles-differ", text, tuple(sorted(missing_attackers | extra_attackers)))
+        return Notice(ROLES_CODE, text, tuple(sorted(missing_attackers | extra_attackers)))
 
-    def _describe_setting(self) -> str:
+    def _describe_setting(self, named: set[int]) -> str:
+        """The clause about devices.byzantine, after one that has named some devices."""
         if self._is_redrawn:
             return "devices.byzantine is redrawn from all devices in every round"
         if not self._attackers:
             return "devices.byzantine selects no device"
+        if named == self._attackers:
+            return f"devices.byzantine selects {'it' if len(named) == 1 else 'them'}"
         return f"devices.byzantine selects {self._name(self._attackers)}"
 
     def _suggest_setting(self, attackers: set[int]) -> str:
@@ -111,7 +122,7 @@ class JoinReview:
             "on all hosts"
         )
         devices = sorted(device for ids in groups.values() for device in ids)
-        return Notice("comlad-versions-differ", text, tuple(devices))
+        return Notice(VERSIONS_CODE, text, tuple(devices))
 
     def _check_duplicates(self, records: _Records) -> Notice | None:
         by_addresses: dict[tuple[str, ...], list[int]] = defaultdict(list)
@@ -130,7 +141,7 @@ class JoinReview:
             "one of them, or give each its own device IDs and key"
         )
         devices = sorted(device for ids in by_addresses.values() for device in ids)
-        return Notice("duplicate-processes", text, tuple(devices))
+        return Notice(DUPLICATES_CODE, text, tuple(devices))
 
     def _name(self, ids: Collection[int]) -> str:
         return name_devices(ids, self._devices)

@@ -12,6 +12,12 @@ from comlad_server.records._round_line import DeviceId
 
 _Value = TypeVar("_Value")
 
+# The codes of the warnings about join records.
+ROLES_CODE = "roles-differ"
+VERSIONS_CODE = "comlad-versions-differ"
+DUPLICATES_CODE = "duplicate-processes"
+JOIN_WARNING_CODES = (ROLES_CODE, VERSIONS_CODE, DUPLICATES_CODE)
+
 # A device can rejoin with ever new addresses and versions, so only the first ones are kept.
 _MAX_VALUES = 8
 

@@ -63,6 +63,8 @@ def test_names_wrong_attackers_at_their_join_and_the_setting_at_the_start(tmp_pa
     extra, missing, complete = server.logged
     assert (extra.devices, missing.devices) == ((7, 8, 9), (0, 4, 6))
     assert "devices.byzantine = [" not in extra.text + missing.text  # more attackers could follow
+    assert "0,4,6 joined as honest, but devices.byzantine selects them," in missing.text
+    assert "selects devices 0,4,6," in extra.text
     assert complete.text.endswith("devices.byzantine = [7, 8, 9]")
     assert server.log.warnings() == [complete]
 
