@@ -35,8 +35,8 @@ class Duplicate(NamedTuple):
         noun = "device" if len(self.devices) == 1 else "devices"
         reason = (
             f"two processes run {noun} {format_ids(self.devices)}: this one at "
-            f"{self.returning_address}, and a newer one at {self.other_address}; stop one of them, "
-            "or give each its own device IDs and key"
+            f"{self.returning_address}, and one that joined later at {self.other_address}; stop "
+            "one of them, or give each its own device IDs and key"
         )
         return MessageError(reason, Status.ABORTED, key="device_ids", code="conflict")
 
