@@ -328,7 +328,11 @@ COMMANDS = (
         flag("--list", "list the valid and the revoked certificates"),
         repeated("--group", "I-J", "devices that share a certificate, such as 0-4", dest="groups"),
         option("--days", "D", "days until the certificates expire (default: 365)", type=int),
-        flag("--renew", "with --devices: replace all keys except the authority's"),
+        flag(
+            "--renew",
+            "replace the keys of the server and the watcher, and with --devices "
+            "also those of the devices",
+        ),
         option(
             "--revoke",
             "I[,J-K]|watcher",

@@ -67,13 +67,29 @@ def test_invites_a_device_again_only_by_revoking_its_invitation(tmp_path: Path) 
     assert read_keys(tmp_path, SERVER_IDENTITY) == server_keys
 
 
-def test_renewing_the_servers_key_leaves_invitations_unchanged(tmp_path: Path) -> None:
+def test_renews_only_the_keys_of_the_server_and_the_watcher(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     keys(tmp_path, invite="0-1", server=SERVER)
+    before = read_keys(tmp_path, SERVER_IDENTITY)
 
-    renewed = keys(tmp_path, devices=2, renew=True)
+    renewed = keys(tmp_path, renew=True, days=30)
 
     assert [each["name"] for each in renewed["keys"]] == ["urn:comlad:server", "urn:comlad:watcher"]
+    assert [days_until(each["until"]) for each in renewed["keys"]] == [30, 30]
+    after = read_keys(tmp_path, SERVER_IDENTITY)
+    assert after.key != before.key
+    assert after.ca == before.ca
     assert not renewed["revoked"]
+    assert not caplog.records
+    assert keys(tmp_path, invite="2", server=SERVER)["invitation"]
+
+
+def test_renewing_does_not_create_a_ca_in_a_mistyped_directory(tmp_path: Path) -> None:
+    with raises("unreadable"):
+        keys(tmp_path / "mistyped", renew=True)
+
+    assert not list(tmp_path.iterdir())
 
 
 def test_creates_no_key_for_a_server_that_has_its_own(tmp_path: Path) -> None:
@@ -82,6 +98,7 @@ def test_creates_no_key_for_a_server_that_has_its_own(tmp_path: Path) -> None:
     keys(tmp_path / "ca", sign=tmp_path / "server/request.csr", **{"for": "server"})
 
     keys(tmp_path / "ca", invite="0", server=SERVER)
+    keys(tmp_path / "ca", renew=True)
 
     assert not (tmp_path / "ca/server").exists()
 

@@ -183,6 +183,8 @@ def test_writes_a_line_a_day_for_certificates_that_expire(lines: pytest.LogCaptu
     assert len(first_day) == 2
     assert "2027-01-14: device-1;" in first_day[0]
     assert "2027-01-18: server, device-0;" in first_day[1]
+    assert "device-1; renew devices with comlad keys DIR --invite" in first_day[0]
+    assert "renew server with comlad keys DIR --renew or --sign, and devices" in first_day[1]
 
     now += day / 24
     log.observe({"event": "certificates", "expires": expires})

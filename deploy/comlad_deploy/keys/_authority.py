@@ -80,11 +80,7 @@ def make_keys(
     wanted = []
     for identity in identities:
         if identity != WATCHER_IDENTITY and any(identity.overlaps(other) for other in signed):
-            notice = Notice(
-                "key-already-signed",
-                f"skipping {identity}, which has an invitation or a signed key of its own",
-            )
-            log_notice(logger, notice)
+            _warn_about_signed_key(identity)
         else:
             wanted.append(identity)
     return _make_member_keys(directory, wanted, days=days, renew=renew, now=now)
@@ -100,6 +96,25 @@ def make_operator_keys(directory: Path, days: int) -> list[IssuedKey]:
     if SERVER_IDENTITY in _signed_identities(directory, now):
         identities.remove(SERVER_IDENTITY)
     return _make_member_keys(directory, identities, days=max(days, 365), renew=False, now=now)
+
+
+def renew_operator_keys(directory: Path, days: int = 365) -> list[IssuedKey]:
+    """Replace the keys of the server and the watcher, except that of a server that has its own.
+
+    Raises:
+        ConfigError: The directory has no CA, or `days` is out of range.
+    """
+    now = datetime.now(UTC)
+    identities = [SERVER_IDENTITY, WATCHER_IDENTITY]
+    if SERVER_IDENTITY in _signed_identities(directory, now):
+        identities.remove(SERVER_IDENTITY)
+        _warn_about_signed_key(SERVER_IDENTITY)
+    return _make_member_keys(directory, identities, days=days, renew=True, now=now)
+
+
+def _warn_about_signed_key(identity: PeerIdentity) -> None:
+    text = f"skipping {identity}, which has an invitation or a signed key of its own"
+    log_notice(logger, Notice("key-already-signed", text))
 
 
 def _make_member_keys(

@@ -26,6 +26,7 @@ _OPTIONS_BY_ACTION = {
     "sign": ("for", "days", "replace", "fingerprint"),
     "install": ("fingerprint",),
     "devices": ("groups", "days", "renew", "revoke"),
+    "renew": ("days",),
     "init": (),
     "request": (),
     "list": (),
@@ -69,7 +70,7 @@ def manage_keys(directory: Path, as_json: bool, **options: Any) -> str:
         return "\n".join(_describe_invitation(directory, listing))
 
     lines = []
-    if action not in ("devices", "revoke"):
+    if action not in ("devices", "renew", "revoke"):
         lines.append(f"CA fingerprint: {ca_fingerprint}")
     lines += [_describe_certificate(directory, each) for each in listing.certificates]
     if action == "sign":
@@ -119,6 +120,9 @@ def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _Key
     listing = _KeyListing()
     if action == "devices":
         listing.keys = _authority.make_keys(directory, **options)
+    elif action == "renew":
+        del options["renew"]
+        listing.keys = _authority.renew_operator_keys(directory, **options)
     elif action == "invite":
         invitation = invite(directory, options.pop("invite"), **options)
         listing.keys = invitation.operator_keys

@@ -90,7 +90,7 @@ async def warn_before_expiry(directory: Path) -> None:
         with suppress(ConfigError, ValueError):  # reported when the process connects
             keys = read_keys(directory)
             _, end = _validity(keys.certificate)
-            fix = "renew it with comlad keys --sign or --renew"
+            fix = "renew it with comlad keys --sign, or --devices N --renew"
             if keys.machine_secret is not None:
                 fix = "ask the server's operator for a new invitation"
             if end - datetime.now(UTC) < timedelta(seconds=EXPIRY_WARNING_S):
