@@ -11,6 +11,7 @@ from support.expected_errors import raises
 from comlad.system.invitations import read_invitation
 from comlad.system.tls import SERVER_IDENTITY, read_keys
 from comlad_deploy.keys import manage_keys
+from comlad_deploy.keys._invitations import invite
 from comlad_server.security.key_files import check_keys
 
 SERVER = "server.example.org:5757"
@@ -65,6 +66,28 @@ def test_invites_a_device_again_only_by_revoking_its_invitation(tmp_path: Path) 
     assert [each["name"] for each in replaced["revoked"]] == ["urn:comlad:devices:0-6"]
     assert replaced["invitation"] == str(tmp_path / "devices-6-7.invitation")
     assert read_keys(tmp_path, SERVER_IDENTITY) == server_keys
+
+
+def test_an_invitation_reports_only_its_own_revocations(tmp_path: Path) -> None:
+    keys(tmp_path, invite="0", server=SERVER)
+    keys(tmp_path, revoke="0")
+
+    unrelated = manage_keys(tmp_path, as_json=False, invite="1", server=SERVER)
+    replacing = keys(tmp_path, invite="1", server=SERVER, replace=True)
+
+    assert "revoked" not in unrelated
+    assert "crl.pem" not in unrelated
+    assert [each["name"] for each in replacing["revoked"]] == ["urn:comlad:devices:1"]
+    assert len(keys(tmp_path, list=True)["revoked"]) == 2
+
+
+@pytest.mark.parametrize(("age_days", "status"), [(6, "valid until"), (8, "expired on")])
+def test_lists_an_unused_invitation_as_expired_after_seven_days(
+    tmp_path: Path, age_days: int, status: str
+) -> None:
+    invite(tmp_path, "3", SERVER, now=datetime.now(UTC) - timedelta(days=age_days))
+
+    assert f"device 3: invitation, {status}" in manage_keys(tmp_path, as_json=False, list=True)
 
 
 def test_renews_only_the_keys_of_the_server_and_the_watcher(

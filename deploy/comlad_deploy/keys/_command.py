@@ -127,6 +127,7 @@ def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _Key
         invitation = invite(directory, options.pop("invite"), **options)
         listing.keys = invitation.operator_keys
         listing.certificates = [invitation.certificate]
+        listing.revoked = invitation.replaced
         listing.invitation = invitation.file
     elif action == "install":
         certificate = install_certificate(directory, options["install"], options.get("fingerprint"))
@@ -138,7 +139,7 @@ def _run_action(directory: Path, action: str, passed: Mapping[str, Any]) -> _Key
     elif action in ("init", "list"):
         listing.certificates = valid(issued(directory), revocations(directory, now))
 
-    if action != "install":  # a host's directory has no CA key
+    if action not in ("invite", "install"):  # the directory of --install has no CA key
         listing.revoked = _authority.list_revoked_keys(directory)
     return listing
 
@@ -183,10 +184,17 @@ def _describe_certificate(directory: Path, certificate: x509.Certificate) -> str
     key_fingerprint = fingerprint(certificate.public_key())
     validity = f"valid until {expires:%Y-%m-%d}"
     if accept_by := _accept_by(certificate):
-        status = f"if accepted before {accept_by:%Y-%m-%d %H:%M} UTC"
+        deadline = f"{accept_by:%Y-%m-%d %H:%M} UTC"
         if acceptance := find_acceptance(directory, certificate):
-            status = f"accepted by {acceptance.host} on {acceptance.date}"
-        validity = f"invitation, {validity} ({status})"
+            validity += f" (accepted by {acceptance.host} on {acceptance.date})"
+        elif accept_by >= datetime.now(UTC):
+            validity += f" (if accepted before {deadline})"
+        else:  # the server may keep its records elsewhere
+            validity = (
+                f"expired on {deadline} unless it was accepted (no record is visible here; "
+                f"if accepted, it is {validity})"
+            )
+        validity = f"invitation, {validity}"
     return f"{identity}: {validity}, key fingerprint {key_fingerprint}"
 
 
@@ -210,7 +218,7 @@ def _describe_invitation(directory: Path, listing: _KeyListing) -> Iterator[str]
         f"Once used, it works until {certificate.not_valid_after_utc:%Y-%m-%d}."
     )
     yield f"Send it privately. The guest runs: comlad-device --invitation {file.name}"
-    yield f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
+    yield _ca_key_reminder(directory)
 
 
 def _describe_keys(
@@ -220,7 +228,11 @@ def _describe_keys(
     yield from _describe_revocations(directory, revoked)
     if keys:
         yield "\nCopy each directory only to its own host, and pass it as --keys there."
-        yield f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
+        yield _ca_key_reminder(directory)
+
+
+def _ca_key_reminder(directory: Path) -> str:
+    return f"Keep {directory / 'ca.key'} secret: anyone who has it can issue valid certificates."
 
 
 def _describe_members(keys: Sequence[IssuedKey], revoked: Sequence[RevokedKey]) -> Iterator[str]:

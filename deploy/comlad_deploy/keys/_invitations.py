@@ -25,6 +25,7 @@ class IssuedInvitation(NamedTuple):
     file: Path
     certificate: x509.Certificate
     operator_keys: list[_authority.IssuedKey]
+    replaced: list[_authority.RevokedKey]  # the keys that were revoked in its favor
 
 
 def invite(
@@ -82,7 +83,12 @@ def invite(
     )
     file = directory / f"{identity.directory}.invitation"
     write_key_file(file, format_invitation(invitation).encode(), 0o600)
-    return IssuedInvitation(file, certificate, operator_keys)
+
+    replaced = [
+        _authority.RevokedKey(identity_of(each), since=now, expires=each.not_valid_after_utc)
+        for each in conflicting
+    ]
+    return IssuedInvitation(file, certificate, operator_keys, replaced)
 
 
 def find_acceptance(directory: Path, certificate: x509.Certificate) -> Acceptance | None:
