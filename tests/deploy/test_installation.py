@@ -145,7 +145,7 @@ def test_the_wheel_is_installed_and_runs_as_systemd_services(clone: Path, host: 
         systemctl enable --now comlad-byzantine@attackers
     """
 
-    for script in (f"{INSTALL}~/comlad/bin/comlad --version", server, honest, attackers):
+    for script in (f"{INSTALL}comlad --version", server, honest, attackers):
         done = on_host(script)
         assert done.returncode == 0, done.stderr
     assert rounds_of_the_service() == 20  # `host` sets the rounds
