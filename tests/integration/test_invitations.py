@@ -30,6 +30,7 @@ pytestmark = pytest.mark.integration
 
 SHORT: dict[str, Any] = SMALL | {"devices": {"count": 1}}
 ENDLESS: dict[str, Any] = SHORT | {"rounds": 10**6}
+SCRIPT = [sys.executable, settings_script.__file__]
 
 
 @pytest.fixture
@@ -45,6 +46,18 @@ def file(tmp_path: Path, address: str) -> Path:
 
 def unpack(file: Path, machine: str) -> Path:
     return unpack_invitation(read_invitation(file), [file.parent.parent / machine])
+
+
+def script_experiment(directory: Path, devices: int) -> dict[str, Any]:
+    initial = directory / "initial.safetensors"
+    comlad.save_initial({"w": np.zeros(1)}, initial)
+    return {
+        "rounds": 3,
+        "preset": "fedavg",
+        "devices": {"count": devices},
+        "problem": {"kind": "script", "initial": str(initial)},
+        "script": {"step": 1.0},
+    }
 
 
 @contextmanager
@@ -170,12 +183,8 @@ def test_only_the_first_machine_returns_after_restarts_of_both_sides(
 def test_a_training_script_needs_only_the_invitation(
     tmp_path: Path, file: Path, address: str, launcher: str | None
 ) -> None:
-    initial = tmp_path / "initial.safetensors"
-    comlad.save_initial({"w": np.zeros(1)}, initial)
-    problem = {"kind": "script", "initial": str(initial)}
-    experiment = {"rounds": 3, "preset": "fedavg", "devices": {"count": 1}, "problem": problem}
-    experiment["script"] = {"step": 1.0}
-    command = [sys.executable, settings_script.__file__]
+    experiment = script_experiment(tmp_path, devices=1)
+    command = SCRIPT
     variables = {}
     if launcher is None:
         variables["COMLAD_KEYS"] = str(file)
@@ -188,4 +197,24 @@ def test_a_training_script_needs_only_the_invitation(
         on_machine(tmp_path / "guest", command, **variables) as guest,
     ):
         assert guest.wait(PATIENCE_S) == 0, (tmp_path / "guest.log").read_text()
+        assert server.finish()["rounds"] == 3
+
+
+@pytest.mark.long
+def test_one_invitation_serves_a_script_for_each_of_its_devices(
+    tmp_path: Path, address: str
+) -> None:
+    file = invite(tmp_path / "keys", "0-1", address).file
+    experiment = script_experiment(tmp_path, devices=2)
+
+    def guest(device: int) -> list[str]:
+        options = [f"--invitation={file}", f"--device={device}"]
+        return module_command("comlad_device", *options, "--", *SCRIPT)
+
+    with (
+        loopback_server(experiment, tmp_path, keys=file.parent, listen=address) as server,
+        on_machine(tmp_path / "guest", guest(0)) as first,
+        on_machine(tmp_path / "guest", guest(1)) as second,
+    ):
+        assert [first.wait(PATIENCE_S), second.wait(PATIENCE_S)] == [0, 0]
         assert server.finish()["rounds"] == 3
