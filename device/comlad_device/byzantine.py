@@ -97,7 +97,7 @@ def _with_attack_from_experiment(
         honest,
         attack=experiment.attack,
         attack_options=experiment.attack_options,
-        secrets=secrets_of(experiment),
+        secrets=secrets_of(experiment, options.training_data),
     )
 
 
@@ -114,6 +114,8 @@ def _add_attack_options(parser: argparse.ArgumentParser) -> None:
         help="the server's experiment file, which defines the attack and who attacks in each "
         "round; required for omniscient attacks such as alie, and for backdoors",
     )
+    # Set by --hosts, which sends the loaded data instead of its source.
+    parser.add_argument("--training-data", type=Path, help=argparse.SUPPRESS)
     kinds = ", ".join(ATTACKS.kinds())
     parser.add_argument(
         "--attack",

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from functools import partial
+from pathlib import Path
 from typing import cast
 
 import numpy as np
@@ -15,6 +16,7 @@ from comlad.problems.datasets import (
     described_encoding,
     evaluation_data,
     is_on_devices,
+    read_training_data,
 )
 from comlad.rounds import Secrets
 
@@ -63,12 +65,16 @@ def can_evaluate(problem: Problem) -> bool:
     return not is_on_devices(problem) or problem.test is not None
 
 
-def secrets_of(experiment: Experiment) -> Secrets:
-    """The knowledge that an omniscient attacker has about a run of this experiment."""
-    return Secrets(experiment.seed, experiment.devices, partial(_load_all_data, experiment))
+def secrets_of(experiment: Experiment, data_file: Path | None = None) -> Secrets:
+    """The knowledge that an omniscient attacker has about a run of this experiment.
+
+    `data_file` has the result of `encode_training_data`, and replaces the experiment's data source.
+    """
+    load_objective = partial(_load_all_data, experiment, data_file)
+    return Secrets(experiment.seed, experiment.devices, load_objective)
 
 
-def _load_all_data(experiment: Experiment) -> Objective:
+def _load_all_data(experiment: Experiment, data_file: Path | None) -> Objective:
     if is_on_devices(experiment.problem):
         message = (
             'the attack needs the other devices\' data, which [problem] data = "devices" keeps '
@@ -76,5 +82,5 @@ def _load_all_data(experiment: Experiment) -> Objective:
         )
         raise ConfigError(message, key="attack", code="conflict")
     with error_context("[problem]"):
-        data = experiment.load_data()
+        data = experiment.load_data() if data_file is None else read_training_data(data_file)
         return experiment.problem.objective(Data(data.train, encoding=data.encoding))

@@ -7,6 +7,7 @@ Start with `SampleData.load` in `_sample_data.py`. It reads `Samples` (`_sources
 
 from comlad.problems.datasets._array_files import read_arrays
 from comlad.problems.datasets._data import Arrays, Data, select_subsets
+from comlad.problems.datasets._data_file import encode_training_data, read_training_data
 from comlad.problems.datasets._device_data import (
     columns_without_scales,
     described_encoding,
@@ -60,6 +61,7 @@ __all__ = [
     "device_arrays",
     "device_column_warnings",
     "dirichlet_split",
+    "encode_training_data",
     "evaluation_data",
     "far_columns",
     "hold_out",
@@ -72,6 +74,7 @@ __all__ = [
     "read_samples",
     "read_test_samples",
     "read_tokens",
+    "read_training_data",
     "regression_hint",
     "scale_warnings",
     "scales_to_report",
