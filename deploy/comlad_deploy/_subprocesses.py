@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 Process = asyncio.subprocess.Process | ForkedProcess
 
 # A process has this many seconds to exit after SIGTERM before it is killed.
-_GRACE_S = 10.0
+GRACE_S = 10.0
 # Matches a log line below the level ERROR, which starts with a date and a time.
 _LOG_LINE = re.compile(r"\S+ \S+ (DEBUG|INFO|WARNING) ")
 
@@ -119,7 +119,7 @@ async def wait_for_failure(
 
 
 async def stop(processes: list[Process], first_signal: signal.Signals = signal.SIGTERM) -> None:
-    """Send a signal to each process's group, and kill the group after `_GRACE_S` if necessary."""
+    """Send a signal to each process's group, and kill the group after `GRACE_S` if necessary."""
     running = [process for process in processes if process.returncode is None]
     if not running:
         return
@@ -128,21 +128,21 @@ async def stop(processes: list[Process], first_signal: signal.Signals = signal.S
     for process in running:
         _signal_group(process, first_signal)
 
-    _, pending = await asyncio.wait(exits, timeout=_GRACE_S)
+    _, pending = await asyncio.wait(exits, timeout=GRACE_S)
     for task in pending:
         _signal_group(exits[task], signal.SIGKILL)
     await asyncio.wait(exits)
 
 
 async def kill_orphans(process: Process) -> None:
-    """Wait until a process has exited, wait `_GRACE_S` longer, and kill its remaining children.
+    """Wait until a process has exited, wait `GRACE_S` longer, and kill its remaining children.
 
     Such children would keep the stderr of the process open.
     """
     # Poll, because `process.wait()` would also wait until the children have closed the pipe.
     while process.returncode is None:
         await asyncio.sleep(1)
-    await asyncio.sleep(_GRACE_S)
+    await asyncio.sleep(GRACE_S)
     _signal_group(process, signal.SIGKILL)
 
 

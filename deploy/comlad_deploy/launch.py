@@ -31,6 +31,8 @@ class Placement:
         server: The server's HOST:PORT, or None if the launcher runs a script without a server.
         keys: The directory with the device's key, or None to connect without TLS.
         experiment_file: The server's experiment file. Only attackers are told about it.
+        training_data: A file from which attackers read the loaded training data, or None if they
+            read the experiment's data source.
         code: The directories with the experiment's Python files and models.
         data: The path of the devices' local data, with {device} in place of the device ID.
         reports: Whether honest devices hold out a part of `data`, and report metrics on it.
@@ -43,6 +45,7 @@ class Placement:
     server: str | None = None
     keys: str | None = None
     experiment_file: str = "experiment.toml"
+    training_data: str | None = None
     code: Sequence[str] = ()
     data: str | None = None
     reports: bool = False
@@ -94,6 +97,8 @@ def device_launch(experiment: Experiment, ids: Sequence[int], placement: Placeme
     command: list[str] = [program]
     if is_attacker:  # the file contains the seed, which honest devices must not know
         command.append(f"--experiment={placement.experiment_file}")
+        if placement.training_data is not None:
+            command.append(f"--training-data={placement.training_data}")
     elif placement.reports:
         command.append("--report")
 

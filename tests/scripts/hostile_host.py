@@ -4,8 +4,10 @@ The name is the step at which the host deviates from the protocol; see `comlad_d
 """
 
 import json
+import os
 import signal
 import sys
+from pathlib import Path
 from typing import Any
 
 ESCAPES = "\x1b]0;title\x07\x1b[2J\rverdict: trained"
@@ -39,8 +41,15 @@ def main(mode: str) -> None:
     before_any_reply(mode)
     if mode != "silent":
         changes = {"path": {"machine": "../../x"}, "option": {"abi": "cpython-311 --offline"}}
+        if mode == "new-python":
+            seen = Path(os.environ["XDG_CACHE_HOME"]).with_name("seen")
+            changes[mode] = {"abi": "cpython-312"} if seen.exists() else {}
+            seen.touch()
         reply("Platform", **PLATFORM | changes.get(mode, {}))
-        reply("Missing", bundles={"index": [-1], "repetition": [0, 0]}.get(mode, []))
+        missing = {"index": [-1], "repetition": [0, 0], "never-reads": [1]}.get(mode, [])
+        reply("Missing", bundles=missing)
+        for _ in range(9 + 1 if mode == "never-reads" else 0):  # the chunks of 1 MiB, and its end
+            reply("Received")
         reply("Ready")
 
         keys = {"key": ["AAAA"] * 2, "extra-key": [KEY] * 3}.get(mode, [KEY] * 2)

@@ -6,10 +6,11 @@
     _files        selects the experiment's files, and rewrites their paths
     _bundles      packs comlad, its dependencies and those files
     _authority    the certificates of one run
-    _setup        takes a host from the login to a tested route to the server
+    _setup        installs the software on a host, checks it, and certifies its keys
     _route        a direct connection to the server, or a tunnel
     _host         follows the processes of one host, and reconnects
     _connection   one SSH connection
+    _openssh      the options and the environment of ssh
     _log          the log files
     _supervision  decides when a run cannot continue
 

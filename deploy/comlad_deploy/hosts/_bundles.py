@@ -83,7 +83,7 @@ class Target:
 
 @dataclass(frozen=True)
 class FileBundle:
-    """Files of this machine, by their paths in the bundle. Bytes become an executable file."""
+    """Files of this machine, by their paths in the bundle. A file may also be given as bytes."""
 
     label: str
     files: Mapping[str, Path | bytes] = field(repr=False)
@@ -172,6 +172,11 @@ class Packer:
 
         pinned = re.findall(r"^(\S+)==(\S+)", pins.read_text("utf-8"), re.MULTILINE)
         return [Wheel(package, version, target) for package, version in pinned]
+
+    async def freeze(self, bundle: FileBundle) -> None:
+        """Name and pack a bundle now, so that later changes to its files do not reach a host."""
+        await asyncio.to_thread(lambda: bundle.name)
+        await self.archive(bundle)
 
     async def archive(self, bundle: Bundle) -> Path:
         """Return the ZIP archive of a bundle; raises HostError if a download fails."""
@@ -278,5 +283,8 @@ def _write_archive(path: Path, files: Mapping[str, Path | bytes]) -> None:
 
 
 def _mode_of(file: Path | bytes) -> int:
-    is_executable = isinstance(file, bytes) or file.stat().st_mode & stat.S_IXUSR
+    if isinstance(file, bytes):
+        is_executable = file.startswith(b"#!")
+    else:
+        is_executable = bool(file.stat().st_mode & stat.S_IXUSR)
     return 0o755 if is_executable else 0o644

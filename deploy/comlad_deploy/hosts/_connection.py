@@ -1,19 +1,13 @@
-"""One connection to a host, through the system's OpenSSH. Nothing that the host sends is trusted.
-
-The user's SSH configuration selects the account, the port, the keys and the jump hosts, and it
-checks the host's key. It cannot forward anything to the host.
-"""
+"""One SSH connection to a host. Nothing that the host sends is trusted."""
 
 import asyncio
 import os
 import re
 import signal
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
-from fnmatch import fnmatchcase
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from subprocess import DEVNULL, PIPE
 from typing import Self, TypeVar
 
 import msgspec
@@ -24,35 +18,13 @@ from comlad_deploy.agent import bootstrap
 from comlad_deploy.agent.messages import Message
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._log import LogFile
+from comlad_deploy.hosts._openssh import OpenSsh
 
 M = TypeVar("M", bound=Message)
 
 # Both sides give up a connection after this many seconds without a sign of life.
 SILENCE_S = 60
 _HEARTBEATS_PER_SILENCE = 6
-
-# These options override the user's configuration.
-_SSH_OPTIONS = {
-    # Give the host nothing.
-    "ForwardAgent": "no",
-    "ForwardX11": "no",
-    "ClearAllForwardings": "yes",
-    "GSSAPIDelegateCredentials": "no",
-    "Tunnel": "no",
-    # Fail instead of asking, and explain only failures.
-    "BatchMode": "yes",
-    "ConnectTimeout": "20",
-    "LogLevel": "ERROR",
-    # Keep the streams free for the agent.
-    "RequestTTY": "no",
-    "RemoteCommand": "none",
-    "PermitLocalCommand": "no",
-    # Do not share the user's connections, which may forward ports. `open_tunnel` needs the socket.
-    "ControlMaster": "yes",
-    "ControlPersist": "no",
-}
-# ssh and its helpers need these variables, even if the configuration has SendEnv *.
-_SSH_VARIABLES = ("HOME", "PATH", "SSH_AUTH_SOCK")
 
 _PYTHON_VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
 _NO_PYTHON = 90  # the exit status of `_remote_command` if it finds no suitable interpreter
@@ -86,7 +58,11 @@ class Connection:
     """A running ssh process, at whose other end are first the bootstrap and then the agent."""
 
     def __init__(
-        self, destination: Destination, ssh: asyncio.subprocess.Process, socket: Path, log: LogFile
+        self,
+        destination: Destination,
+        openssh: OpenSsh,
+        ssh: asyncio.subprocess.Process,
+        log: LogFile,
     ) -> None:
         assert ssh.stdin is not None
         assert ssh.stdout is not None
@@ -94,7 +70,7 @@ class Connection:
         self._ssh = ssh
         self._input = ssh.stdin
         self._output = ssh.stdout
-        self._socket = socket
+        self._openssh = openssh
         self._log = log
         self._stray_line_count = 0
         self._has_replied = False
@@ -103,38 +79,20 @@ class Connection:
         self._heartbeat = asyncio.create_task(self._send_heartbeats())
 
     @classmethod
-    async def open(
-        cls, destination: Destination, socket: Path, log: LogFile, marking: Mapping[str, str]
-    ) -> Self:
+    async def open(cls, destination: Destination, openssh: OpenSsh, log: LogFile) -> Self:
         """Start ssh, and send the bootstrap. A failed login shows in the first `receive`.
 
-        Args:
-            destination: The host.
-            socket: A private path for ssh's control socket.
-            log: Receives everything that the host prints.
-            marking: The environment variables that mark ssh for this process's watchdog.
+        `log` receives everything that the host prints.
         """
         source = Path(bootstrap.__file__).read_bytes()
+        command = _remote_command(destination.python, len(source))
         options = {
-            **_SSH_OPTIONS,
             "ServerAliveInterval": max(SILENCE_S // _HEARTBEATS_PER_SILENCE, 1),
             "ServerAliveCountMax": _HEARTBEATS_PER_SILENCE,
         }
-        command = ["ssh", *(f"-o{name}={value}" for name, value in options.items())]
-        command += ["-S", str(socket), *destination.ssh_arguments]
-        command.append(_remote_command(destination.python, len(source)))
-
-        socket.unlink(missing_ok=True)  # a killed ssh leaves it behind
-        ssh = await asyncio.create_subprocess_exec(
-            *command,
-            stdin=PIPE,
-            stdout=PIPE,
-            stderr=PIPE,
-            env=await _ssh_environment(destination) | dict(marking),
-            limit=_MAX_REPLY_BYTES,
-            start_new_session=True,  # without a terminal, even a jump host cannot prompt
-        )
-        connection = cls(destination, ssh, socket, log)
+        async with _within(SILENCE_S):
+            ssh = await openssh.start(destination, command, options, limit=_MAX_REPLY_BYTES)
+        connection = cls(destination, openssh, ssh, log)
         connection.write(source)
         return connection
 
@@ -146,13 +104,17 @@ class Connection:
         if not self._input.is_closing():
             self._input.write(data)
 
+    async def drain(self) -> None:
+        """Wait until ssh has taken most of the queued data; raises HostError if it does not."""
+        with suppress(ConnectionError):
+            async with _within(SILENCE_S):
+                await self._input.drain()
+
     async def receive(self, kind: type[M], timeout_s: float | None) -> M:
         """Return the next reply; raises HostError if it is late, or is not of this kind."""
         try:
-            async with asyncio.timeout(timeout_s):
+            async with _within(timeout_s):
                 reply = msgspec.json.decode(await self._read_reply(), type=kind)
-        except TimeoutError:
-            raise HostError(f"no answer for {timeout_s:.0f} s") from None
         except (ValueError, RecursionError):  # also raised for a line that is too long
             raise invalid_reply() from None
         self._has_replied = True
@@ -161,12 +123,8 @@ class Connection:
 
     async def open_tunnel(self, port: int) -> int | None:
         """Forward a loopback port of the host to a local port. Return it, or None if refused."""
-        forwarding = f"-R127.0.0.1:0:127.0.0.1:{port}"
-        # This ssh only instructs the running one. A configuration would add its own forwardings.
-        output = await _ssh_output("-Fnone", "-S", str(self._socket), "-Oforward", forwarding, "x")
-        if not re.fullmatch(r"[1-9][0-9]{0,4}\s*", output) or int(output) >= 2**16:
-            return None
-        return int(output)
+        async with _within(SILENCE_S):
+            return await self._openssh.forward_port(self._destination, port)
 
     async def close(self, grace_s: float) -> None:
         """Tell the agent to stop, and end ssh after at most `grace_s` seconds."""
@@ -247,6 +205,16 @@ def invalid_reply() -> HostError:
     return HostError("it sent an invalid reply; remove it from --hosts")
 
 
+@asynccontextmanager
+async def _within(timeout_s: float | None) -> AsyncIterator[None]:
+    """Raise HostError if the block does not end in time."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise HostError(f"no answer for {timeout_s:.0f} s") from None
+
+
 def _remote_command(python: str | None, source_size: int) -> str:
     """The command that finds a Python on the host, and runs the source code on its input."""
     if python is None:
@@ -270,35 +238,3 @@ def _remote_command(python: str | None, source_size: int) -> str:
     # The login shell may be csh or fish. Single quotes mean the same in all shells, as long as they
     # contain no line break, backslash or exclamation mark.
     return f"exec sh -c '{script}'"
-
-
-async def _ssh_environment(destination: Destination) -> dict[str, str]:
-    """This process's environment, without the variables that the configuration would send.
-
-    No option can override SendEnv. The other variables stay, because a ProxyCommand may need them.
-    """
-    configuration = await _ssh_output("-G", *destination.ssh_arguments)
-    patterns = re.findall(r"^sendenv (\S+)", configuration, re.MULTILINE)
-
-    environment = {}
-    for name, value in os.environ.items():
-        is_sent = any(fnmatchcase(name, pattern) for pattern in patterns)
-        if name in _SSH_VARIABLES or not is_sent:
-            environment[name] = value
-    return environment | {"SSH_ASKPASS_REQUIRE": "never"}
-
-
-async def _ssh_output(*arguments: str) -> str:
-    """Run a short ssh command, and return its output, which is empty after an error."""
-    ssh = await asyncio.create_subprocess_exec(
-        "ssh", *arguments, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL
-    )
-    try:
-        output, _ = await asyncio.wait_for(ssh.communicate(), SILENCE_S)
-    except TimeoutError:
-        raise HostError(f"no answer for {SILENCE_S} s") from None
-    finally:
-        if ssh.returncode is None:
-            ssh.kill()
-            await ssh.wait()
-    return output.decode(errors="replace")

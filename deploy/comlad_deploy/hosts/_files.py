@@ -5,7 +5,8 @@ gets a whole directory. The files keep their positions relative to each other.
 
 An honest host gets the plugins that run on devices, a local pretrained model, and the code of the
 training script. A script's other arguments are paths on the host, because they may name private
-data. A host with attackers also gets the attack, and the experiment file with its seed.
+data. A host with attackers also gets the attack, and the experiment file with its seed. If the
+attack needs all training data, the host gets the loaded arrays, and never their source.
 """
 
 import ast
@@ -19,7 +20,7 @@ from typing import Any
 
 import tomli_w
 
-from comlad.algorithms.attacks import AttackCapabilities, runs_program
+from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
 from comlad.config import import_root, is_reference, source_digests
 from comlad.experiment import (
     Experiment,
@@ -29,14 +30,12 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad.problems import Pretrained
-from comlad.problems.datasets import source_files
+from comlad.problems.datasets import is_on_devices
 from comlad_deploy.agent.messages import FILES, RUN_DIRECTORY
 from comlad_server.messages import shared_welcome
 from comlad_server.setup import PreparedRun
 
 _CODE_SUFFIXES = (".py", ".sh")
-# The keys of [problem] from which an omniscient attacker loads the data of the other devices.
-_DATA_KEYS = ("data", "test", "arrays")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +78,7 @@ class HostFiles:
         code = set(_named_code(words, directory))
         rewritten = []
         for word in words:
-            path = _absolute(directory / word)
+            path = _resolved(directory / word)
             rewritten.append(self.remote(path) if path in code else word)
         return _without_local_environment(rewritten)
 
@@ -105,22 +104,27 @@ def select_files(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> H
         directory = Path(attack.directory or "")
         paths.update(_code_of(attack.command, directory))
         arguments = (directory / word for word in attack.command[1:] if not os.path.isabs(word))
-        paths.update(_absolute(path) for path in arguments if os.path.isfile(path))
-    for source in attacker_data(prepared, attackers):
-        paths.update(map(_absolute, source_files(source)))
+        paths.update(_resolved(path) for path in arguments if os.path.isfile(path))
     return HostFiles.of(paths)
 
 
-def attacker_data(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> list[str]:
-    """The data sources that omniscient attackers must read, because the server sends only parts."""
+def needs_training_data(prepared: PreparedRun, attackers: Sequence[Sequence[int]]) -> bool:
+    """Return True if these attacking processes may need more data than the server sends them."""
     experiment = prepared.experiment
-    subset_counts = (len(prepared.subsets_for(ids)) for ids in attackers)
-    lacks_subsets = any(count < experiment.devices.count for count in subset_counts)
-    if not (lacks_subsets and AttackCapabilities.of(experiment.attack).uses_honest_vectors):
-        return []
+    attack = experiment.attack
+    if not attackers or attack is None or isinstance(attack, ExternalAttack):
+        return False
+    if is_on_devices(experiment.problem):
+        return False
+    if getattr(attack, "trigger", None) is not None:  # a backdoor needs the data's encoding
+        return True
 
-    problem = write_experiment(experiment)["problem"]
-    return [problem[key] for key in _DATA_KEYS if isinstance(problem.get(key), str)]
+    capabilities = AttackCapabilities.of(attack)
+    # A plugin file may use data without declaring that.
+    is_plugin = is_reference(ATTACKS.kind_of(attack))
+    may_use_data = capabilities.uses_honest_vectors or capabilities.uses_gradients or is_plugin
+    subset_counts = (len(prepared.subsets_for(ids)) for ids in attackers)
+    return may_use_data and any(count < experiment.devices.count for count in subset_counts)
 
 
 def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
@@ -134,8 +138,8 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
                 return [relocated(item) if isinstance(item, dict) else item for item in value]
             case str() if os.path.isabs(value):
                 path, _, name = value.rpartition(":") if is_reference(value) else (value, "", "")
-                if files.contains(_absolute(Path(path))):
-                    moved = f"./{files.relative(_absolute(Path(path)))}"
+                if files.contains(_resolved(Path(path))):
+                    moved = f"./{files.relative(_resolved(Path(path)))}"
                     return f"{moved}:{name}" if name else moved
         return value
 
@@ -146,7 +150,7 @@ def attacker_experiment(experiment: Experiment, files: HostFiles) -> str:
 
     attack = experiment.attack
     if runs_program(attack):
-        directory = _absolute(Path(attack.directory or ""))
+        directory = _resolved(Path(attack.directory or ""))
         if not files.contains(directory):
             tables["attack"]["directory"] = "."
         tables["attack"]["command"] = _filter_command(attack.command, directory, files)
@@ -159,7 +163,7 @@ def remote_code_directories(experiment: Experiment, files: HostFiles) -> list[st
 
 
 def script_directory(experiment: Experiment) -> Path:
-    return _absolute(Path(experiment.devices.directory or ""))
+    return _resolved(Path(experiment.devices.directory or ""))
 
 
 def imported_modules(files: HostFiles) -> tuple[set[str], set[str]]:
@@ -212,7 +216,7 @@ def _named_code(command: Sequence[str], directory: Path) -> list[Path]:
     is_relative = "/" in program and not os.path.isabs(program)
     if is_relative or program.endswith(_CODE_SUFFIXES):
         words.append(program)
-    return [_absolute(directory / word) for word in words if os.path.isfile(directory / word)]
+    return [_resolved(directory / word) for word in words if os.path.isfile(directory / word)]
 
 
 def _named_modules(command: Sequence[str], directory: Path) -> list[Path]:
@@ -221,17 +225,18 @@ def _named_modules(command: Sequence[str], directory: Path) -> list[Path]:
         return []
     path = command[command.index("-m") + 1].replace(".", "/")
     candidates = (directory / f"{path}.py", directory / path / "__main__.py")
-    return [_absolute(candidate) for candidate in candidates if os.path.isfile(candidate)]
+    return [_resolved(candidate) for candidate in candidates if os.path.isfile(candidate)]
 
 
 def _filter_command(command: Sequence[str], directory: Path, files: HostFiles) -> list[str]:
-    """Rewrite the absolute paths in the command of a filter, which runs in its `directory`."""
+    """Rewrite the paths in the command of a filter, which runs in its `directory`."""
     start = files.relative(directory) if files.contains(directory) else "."
     words = []
-    for word in command:
-        is_sent = os.path.isabs(word) and _absolute(Path(word)) in files.paths
-        if is_sent:
-            words.append("./" + os.path.relpath(files.relative(_absolute(Path(word))), start))
+    for position, word in enumerate(command):
+        path = _resolved(directory / word)
+        is_on_search_path = position == 0 and "/" not in word
+        if path in files.paths and not is_on_search_path:
+            words.append("./" + os.path.relpath(files.relative(path), start))
         else:
             words.append(word)
     return list(_without_local_environment(words))
@@ -247,6 +252,6 @@ def _without_local_environment(command: Sequence[str]) -> tuple[str, ...]:
     return (program, *arguments)
 
 
-def _absolute(path: Path) -> Path:
-    """An absolute path without "..". Symbolic links keep their names."""
-    return Path(os.path.abspath(path))
+def _resolved(path: Path) -> Path:
+    """The real path of a file. Python also resolves a script's link to find its imports."""
+    return Path(os.path.realpath(path))

@@ -7,29 +7,33 @@ import asyncio
 import logging
 import sys
 import time
-from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from comlad.config import format_ids
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
+from comlad_deploy._subprocesses import GRACE_S
 from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
 from comlad_deploy.hosts._connection import Connection, ConnectionEnded, HostError, invalid_reply
 from comlad_deploy.hosts._log import LogFile
-from comlad_deploy.hosts._route import Route
+from comlad_deploy.hosts._openssh import OpenSsh
+from comlad_deploy.hosts._route import Route, ServerPort
 from comlad_deploy.hosts._setup import HostSetup
+from comlad_deploy.hosts._supervision import HostStatus
 from comlad_deploy.launch import describe_devices
-from comlad_server.records import SshHost
+from comlad_server.records import SshHost, standing_bans
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.result_files import log_path, record_host
 
 logger = logging.getLogger(__name__)
 
-_MAX_LOG_LENGTH = 2**25
+_MAX_LOG_BYTES = 2**25
 _MAX_REASON_LENGTH = 500
-# The agent gives its processes 10 s to exit.
-_STOP_S = 15.0
+_STOP_S = GRACE_S + 5  # longer than the agent waits for its processes
 _IDLE_STOP_S = 2.0
 _FIRST_RETRY_S = 1.0
 _LONGEST_RETRY_S = 15.0
@@ -37,46 +41,63 @@ _LONGEST_RETRY_S = 15.0
 _MAX_SHOWN_MESSAGES = 20
 
 
+@dataclass(frozen=True, slots=True)
+class SharedResources:
+    """The objects that all hosts of a run share."""
+
+    openssh: OpenSsh
+    server_port: ServerPort
+    logins: asyncio.Semaphore  # limits the number of simultaneous logins
+
+
 class Host:
     """The connection and the device processes of one host.
 
-    Args:
-        setup: Prepares each new connection.
-        socket: A private path for ssh's control socket.
-        marking: The environment variables that mark ssh for this process's watchdog.
-        logins: Limits the number of simultaneous logins of all hosts.
-
     Attributes:
-        exits: For each process that has exited on the current connection, the reason for its
-            failure, or None after success. The keys are the device IDs of the processes.
         warnings: The first warning about a lost connection, and about each failed process.
     """
 
-    def __init__(
-        self, setup: HostSetup, socket: Path, marking: Mapping[str, str], logins: asyncio.Semaphore
-    ) -> None:
+    def __init__(self, setup: HostSetup, shared: SharedResources) -> None:
         self.plan = setup.plan
         self.name = setup.plan.destination.name
-        self.exits: dict[tuple[int, ...], str | None] = {}
         self.warnings: dict[tuple[str, tuple[int, ...]], Notice] = {}  # by code and devices
         self._setup = setup
-        self._socket = socket
-        self._marking = marking
-        self._logins = logins
-        self._log = LogFile(_MAX_LOG_LENGTH)
+        self._shared = shared
+        self._log = LogFile(_MAX_LOG_BYTES)
+        self._directory: Path | None = None  # the output directory, once the server has set it up
         self._connection: Connection | None = None
-        self._route: Route | None = None
+        self._route: Route | None = None  # set while the host is ready or running
         self._has_processes = False
         self._shown_count = 0
 
+        # A process is identified by its device IDs, and is in at most one of these collections.
+        self._finished: set[tuple[int, ...]] = set()
+        self._banned: set[tuple[int, ...]] = set()  # excluded by audits
+        self._failures: dict[tuple[int, ...], str] = {}  # on the current connection
+
     async def connect(self) -> None:
         """Log in, and prepare everything except the processes; raises HostError."""
-        async with self._logins:
-            self._connection = await Connection.open(
-                self.plan.destination, self._socket, self._log, self._marking
-            )
-            platform = await self._connection.receive(messages.Platform, _connection.SILENCE_S)
-        self._route = await self._setup.complete(self._connection, platform)
+        shared = self._shared
+        async with shared.logins:
+            connection = await Connection.open(self.plan.destination, shared.openssh, self._log)
+            self._connection = connection
+            platform = await connection.receive(messages.Platform, _connection.SILENCE_S)
+        await self._setup.complete(connection, platform)
+        on_tunnel = partial(self._record, has_tunnel=True)
+        self._route = await shared.server_port.find_route(connection, on_tunnel)
+
+    @property
+    def status(self) -> HostStatus:
+        devices = set(self.plan.devices).difference(*self._banned)
+        exited = set(chain(*self._finished, *self._failures))
+        return HostStatus(self.name, sorted(devices), exited, dict(self._failures))
+
+    @property
+    def running_devices(self) -> list[int]:
+        """The devices whose processes have been started on this connection, and have not exited."""
+        if not self._has_processes:
+            return []
+        return list(chain(*(ids for ids in self._unfinished() if ids not in self._failures)))
 
     def describe(self) -> str:
         """The line that shows the user which devices run on this host."""
@@ -93,103 +114,107 @@ class Host:
         Args:
             directory: The output directory, which the server has already set up.
         """
+        self._directory = directory
         self._log.save_in(log_path(directory, self.name))
+        self._record(has_tunnel=False)
         retry_s = _FIRST_RETRY_S
-        while True:
-            connected_at = time.monotonic()
-            try:
-                await self._run_processes(directory)
-            except HostError as error:
-                self._report_loss(error)
-            # A process may have failed only because its host was shutting down.
-            self.exits = {ids: failure for ids, failure in self.exits.items() if failure is None}
-            if len(self.exits) == len(self.plan.processes):
-                return
-
-            if time.monotonic() - connected_at > _LONGEST_RETRY_S:
-                retry_s = _FIRST_RETRY_S
-            is_connected = False
-            while not is_connected:
-                await self.close(is_lost=True)
+        while self._unfinished():
+            if self._route is None:
+                await self.close()
                 await asyncio.sleep(retry_s)
                 retry_s = min(2 * retry_s, _LONGEST_RETRY_S)
-                is_connected = await self._reconnect()
+                await self._reconnect()
+                continue
 
-    @property
-    def running_devices(self) -> list[int]:
-        """The devices whose processes have been started on this connection, and have not exited."""
-        if not self._has_processes:
-            return []
-        return [device for ids in self.plan.processes if ids not in self.exits for device in ids]
+            connected_at = time.monotonic()
+            try:
+                await self._run_processes(self._route)
+            except HostError as error:
+                # After devices have run, the last line of stderr is usually a part of their log.
+                has_ended = isinstance(error, ConnectionEnded)
+                self.report_loss("the connection has ended" if has_ended else str(error))
+            self._route = None
+            self._has_processes = False
+            self._failures.clear()  # the host may have been shutting down
+            if time.monotonic() - connected_at > _LONGEST_RETRY_S:
+                retry_s = _FIRST_RETRY_S
 
-    async def close(self, *, is_lost: bool = False) -> None:
+    async def close(self) -> None:
         """End the connection, which makes the agent stop its processes and delete its keys."""
         if self._connection is None:
             return
-        grace_s = _STOP_S if self._has_processes and not is_lost else _IDLE_STOP_S
+        grace_s = _STOP_S if self._has_processes else _IDLE_STOP_S
         self._has_processes = False
         await self._connection.close(grace_s)
         self._connection = None
 
-    async def _run_processes(self, directory: Path) -> None:
+    def report_loss(self, reason: str) -> None:
+        """Warn that the host is not connected, unless all its processes have finished."""
+        self._log.write(f"{_now()} lost the host: {reason}")
+        if ids := tuple(sorted(chain(*self._unfinished()))):
+            text = f"lost {self.name} with {describe_devices(ids)} ({reason})"
+            text += "; a host rejoins when SSH works again"
+            self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
+
+    def report_failures(self, directory: Path) -> None:
+        """Warn once about each process that has failed."""
+        for ids, failure in self._failures.items():
+            if ("host-process-failed", ids) not in self.warnings:
+                text = f"{self.name} reports: {failure}; see {log_path(directory, self.name)}"
+                self._warn(Notice("host-process-failed", text + self._caveat(ids), devices=ids))
+
+    async def _run_processes(self, route: Route) -> None:
         """Start the unfinished processes, and note their exits until the connection ends."""
-        connection = self._connection
-        route = self._route
-        assert connection is not None
-        assert route is not None
-        record_host(directory, SshHost(self.name, list(self.plan.devices), route.is_tunnel))
+        assert self._connection is not None
+        self._record(has_tunnel=route.is_tunnel)
         self._log.write(f"{_now()} starting {self.describe()}")
 
+        unfinished = self._unfinished()
         running = {}
         for index, ids in enumerate(self.plan.processes):
-            if ids not in self.exits:
+            if ids in unfinished:
                 running[index] = self.plan.request(index, route.port)
-        connection.send(messages.Start(processes=running))
+        self._connection.send(messages.Start(processes=running))
         self._has_processes = True
 
         while True:
-            exited = await connection.receive(messages.Exited, timeout_s=None)
+            exited = await self._connection.receive(messages.Exited, timeout_s=None)
             if running.pop(exited.process, None) is None:
                 raise invalid_reply()
-            ids = self.plan.processes[exited.process]
-            failure = exited.failure
-            if failure is not None:
-                failure = printable(failure, _MAX_REASON_LENGTH)
-                self._log.write(f"{_now()} {failure}")
-            self.exits[ids] = failure
+            self._note_exit(self.plan.processes[exited.process], exited.failure)
 
-    async def _reconnect(self) -> bool:
+    def _note_exit(self, ids: tuple[int, ...], failure: str | None) -> None:
+        if failure is None:
+            self._finished.add(ids)
+            return
+
+        failure = printable(failure, _MAX_REASON_LENGTH)
+        self._log.write(f"{_now()} {failure}")
+        # Read the files, because the server's event about a ban may not have arrived yet.
+        assert self._directory is not None
+        bans = standing_bans(read_findings(self._directory))
+        if {ban.device for ban in bans}.issuperset(ids):
+            self._banned.add(ids)
+        else:
+            self._failures[ids] = failure
+
+    async def _reconnect(self) -> None:
         try:
             await self.connect()
         except HostError as error:
             self._log.write(f"{_now()} cannot reconnect: {error}")
-            return False
+            return
         if self._may_show():
             print(f"{self.name} is back; restarting its devices", file=sys.stderr, flush=True)
-        return True
 
-    def report_failures(self, directory: Path) -> None:
-        """Warn once about each process that has failed after the start of the run."""
-        for ids, failure in self.exits.items():
-            if failure is None or ("host-process-failed", ids) in self.warnings:
-                continue
-            # A device that an audit has excluded is expected to exit.
-            banned = {finding.device for finding in read_findings(directory) if finding.is_ban}
-            if banned.issuperset(ids):
-                continue
-            text = f"{self.name} reports: {failure}; see {log_path(directory, self.name)}"
-            self._warn(Notice("host-process-failed", text + self._caveat(ids), devices=ids))
+    def _unfinished(self) -> list[tuple[int, ...]]:
+        """The processes that a new connection would start."""
+        ended = self._finished | self._banned
+        return [ids for ids in self.plan.processes if ids not in ended]
 
-    def _report_loss(self, error: HostError) -> None:
-        # After devices have run, the last line of stderr is usually a part of their log.
-        reason = "the connection has ended" if isinstance(error, ConnectionEnded) else str(error)
-        self._log.write(f"{_now()} lost the host: {reason}")
-        unfinished = [ids for ids in self.plan.processes if self.exits.get(ids, "") is not None]
-        ids = tuple(sorted(device for group in unfinished for device in group))
-        if ids:
-            text = f"lost {self.name} with {describe_devices(ids)} ({reason})"
-            text += "; a host rejoins when SSH works again"
-            self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
+    def _record(self, *, has_tunnel: bool) -> None:
+        if self._directory is not None:
+            record_host(self._directory, SshHost(self.name, list(self.plan.devices), has_tunnel))
 
     def _caveat(self, ids: tuple[int, ...]) -> str:
         if set(ids).isdisjoint(self.plan.attackers):

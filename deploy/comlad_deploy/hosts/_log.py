@@ -13,11 +13,11 @@ class LogFile:
     """Collects lines in memory until the output directory exists, and then appends to a file.
 
     Args:
-        max_length: The number of characters after which further lines are dropped.
+        max_bytes: The size after which further lines are dropped.
     """
 
-    def __init__(self, max_length: float = math.inf) -> None:
-        self._room = max_length
+    def __init__(self, max_bytes: float = math.inf) -> None:
+        self._room = max_bytes
         self._pending: list[str] = []
         self._path: Path | None = None
 
@@ -32,7 +32,7 @@ class LogFile:
                 break
             text = printable(line.expandtabs(), _MAX_LINE_LENGTH) + "\n"
             self._pending.append(text)
-            self._room -= len(text)
+            self._room -= len(text.encode())
             if self._room <= 0:
                 self._pending.append("the log is too large, so all further lines are dropped\n")
         self._flush()

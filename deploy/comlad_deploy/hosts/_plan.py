@@ -14,8 +14,14 @@ from comlad.algorithms.attacks import runs_program
 from comlad.config import DEVICE_ID, require
 from comlad.errors import ConfigError, Notice, join_names
 from comlad.experiment import Experiment, ExternalAttack
-from comlad.problems.datasets import PACKAGED
-from comlad_deploy.agent.messages import RUN_DIRECTORY, SERVER_HOST, STATE_DIRECTORY, ProcessRequest
+from comlad.problems.datasets import PACKAGED, Data
+from comlad_deploy.agent.messages import (
+    FILES,
+    RUN_DIRECTORY,
+    SERVER_HOST,
+    STATE_DIRECTORY,
+    ProcessRequest,
+)
 from comlad_deploy.hosts import _files
 from comlad_deploy.hosts._destination import Destination
 from comlad_deploy.hosts._files import HostFiles
@@ -28,6 +34,9 @@ from comlad_deploy.launch import (
 )
 from comlad_deploy.local import check_per_process
 from comlad_server.setup import PreparedRun
+
+# The name of `HostPlan.training_data` among the experiment's files.
+TRAINING_DATA = "training-data.npz"
 
 # comlad sends these packages if the experiment's code imports their modules.
 _OPTIONAL_PACKAGES = {"sklearn": "scikit-learn", "scipy": "scipy", "pyarrow": "pyarrow"}
@@ -62,6 +71,7 @@ class HostPlan:
         attackers: The IDs of the devices that run the attack.
         files: The experiment's files that the host gets.
         attacker_experiment: The text of the experiment file, if the host's attackers need it.
+        training_data: The data of all devices, if the host's attackers need it.
         packages: The packages that the host gets in addition to comlad's dependencies.
         modules: The modules that the host's own Python environment must have.
         programs: The programs that the host must have.
@@ -74,6 +84,7 @@ class HostPlan:
     attackers: tuple[int, ...]
     files: HostFiles
     attacker_experiment: str | None
+    training_data: Data | None
     packages: frozenset[str]
     modules: frozenset[str]
     programs: tuple[str, ...]
@@ -183,7 +194,10 @@ def _plan_host(
     experiment = prepared.experiment
     files = _files.select_files(prepared, attackers)
     remote = _with_remote_commands(experiment, files, has_attackers=bool(attackers))
-    needs_experiment = attackers and not isinstance(experiment.attack, ExternalAttack)
+    attacker_experiment = None
+    if attackers and not isinstance(experiment.attack, ExternalAttack):
+        attacker_experiment = _files.attacker_experiment(experiment, files)
+    needs_data = _files.needs_training_data(prepared, attackers)
 
     # The processes start in the home directory.
     source = prepared.device_source.removeprefix("~/")
@@ -191,7 +205,7 @@ def _plan_host(
     if source:
         data = [source.replace(DEVICE_ID, str(device)) for device in chain(*processes)]
     packages, modules = _python_needs(remote, files)
-    for name in (*data, *_files.attacker_data(prepared, attackers)):
+    for name in data:
         if name in PACKAGED:
             packages.add("scikit-learn")
         elif name.endswith(".parquet"):
@@ -199,6 +213,7 @@ def _plan_host(
 
     placement = Placement(
         experiment_file=f"{RUN_DIRECTORY}/experiment.toml",
+        training_data=f"{RUN_DIRECTORY}/{FILES}/{TRAINING_DATA}" if needs_data else None,
         code=_files.remote_code_directories(experiment, files),
         data=source or None,
         reports=options.reports,
@@ -211,9 +226,8 @@ def _plan_host(
         processes=processes,
         attackers=tuple(sorted(chain(*attackers))),
         files=files,
-        attacker_experiment=(
-            _files.attacker_experiment(experiment, files) if needs_experiment else None
-        ),
+        attacker_experiment=attacker_experiment,
+        training_data=prepared.data if needs_data else None,
         packages=frozenset(packages),
         modules=frozenset(modules),
         programs=_host_programs(remote, files, has_attackers=bool(attackers)),

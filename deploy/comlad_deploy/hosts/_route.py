@@ -9,7 +9,7 @@ does not distort a measurement of the server's traffic.
 import asyncio
 import secrets
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
@@ -60,14 +60,18 @@ class ServerPort:
             stand_in.close()
             self._greeting = b""
 
-    async def find_route(self, connection: Connection) -> Route:
-        """Return the best route that works; raises HostError if there is none."""
+    async def find_route(self, connection: Connection, on_tunnel: Callable[[], None]) -> Route:
+        """Return the best route that works; raises HostError if there is none.
+
+        `on_tunnel` is called as soon as a tunnel is open, because the host can use it from then on.
+        """
         direct = Route(self._port, is_tunnel=False)
         if await self._works(connection, direct):
             return direct
 
         tunnel_port = await connection.open_tunnel(self._port)
         if tunnel_port is not None:
+            on_tunnel()
             tunnel = Route(tunnel_port, is_tunnel=True)
             if await self._works(connection, tunnel):
                 return tunnel

@@ -3,7 +3,6 @@
 import asyncio
 import logging
 import secrets
-import shutil
 import sys
 import tempfile
 import time
@@ -14,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import require_packages
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
@@ -23,8 +22,9 @@ from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import Packer
 from comlad_deploy.hosts._connection import HostError
 from comlad_deploy.hosts._destination import Destination
-from comlad_deploy.hosts._host import Host
+from comlad_deploy.hosts._host import Host, SharedResources
 from comlad_deploy.hosts._log import LogFile
+from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
@@ -46,16 +46,17 @@ _POLL_S = 0.1
 
 @dataclass(frozen=True, slots=True)
 class _Cluster:
-    """The connected hosts of a run, and the settings of the server that they expect."""
+    """The hosts of a run, and the resources of its server."""
 
     hosts: list[Host]
-    server_options: list[str]
+    server_port: ServerPort
+    server_keys: Path
     marking: dict[str, str]  # the environment variables that mark a process for the watchdog
     fork_server: ForkServer | None
 
     @property
     def statuses(self) -> list[HostStatus]:
-        return [HostStatus(host.name, host.plan.devices, host.exits) for host in self.hosts]
+        return [host.status for host in self.hosts]
 
 
 async def run_on_hosts(
@@ -68,6 +69,7 @@ async def run_on_hosts(
     reports: bool = False,
     saves_states: bool = False,
     server_options: Sequence[str] = ("--checkpoint-every", "0"),
+    is_resumed: bool = False,
     strict: bool = False,
 ) -> Summary:
     """Run an experiment with its devices on SSH hosts, and return the contents of summary.json.
@@ -83,6 +85,8 @@ async def run_on_hosts(
         reports: Whether honest devices hold out a part of their data, and report metrics on it.
         saves_states: Whether devices save their states on their hosts, so that they can restart.
         server_options: Additional options of comlad-server.
+        is_resumed: Whether the server continues from a checkpoint. A host that has taken part
+            before, and is unusable now, then counts as lost.
         strict: Whether the run is part of a comparison. It then sends the dataset anew, and leaves
             showing the placement to `check_hosts`.
 
@@ -93,13 +97,15 @@ async def run_on_hosts(
     """
     experiment = prepared.experiment
     options = DeviceOptions(per_process, reports, saves_states, caches_datasets=not strict)
-    supervision = Supervision(experiment.devices)
+    supervision = Supervision(experiment.devices, is_resumed=is_resumed)
 
     def observe(event: dict[str, Any]) -> None:
         supervision.observe(event, time.monotonic())
         watch(event)
 
-    async with _connected(prepared, hosts, options, forks_server=True) as cluster:
+    may_lose_hosts = is_resumed and has_same_placement(experiment, hosts, directory)
+    async with _new_cluster(prepared, hosts, options, forks_server=True) as cluster:
+        await _connect_all(cluster, may_lose_hosts=may_lose_hosts)
         if not strict:
             _show_placement(experiment, cluster.hosts)
         server = ServerProcess(experiment, directory, observe)
@@ -129,7 +135,8 @@ async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: 
         ConfigError: The experiment cannot run on hosts, or a host is unusable.
     """
     options = DeviceOptions(per_process)
-    async with _connected(prepared, hosts, options, forks_server=False) as cluster:
+    async with _new_cluster(prepared, hosts, options, forks_server=False) as cluster:
+        await _connect_all(cluster, may_lose_hosts=False)
         _show_placement(prepared.experiment, cluster.hosts)
 
 
@@ -143,11 +150,12 @@ def has_same_placement(experiment: Experiment, hosts: Sequence[str], directory: 
 
 
 @asynccontextmanager
-async def _connected(
+async def _new_cluster(
     prepared: PreparedRun, entries: Sequence[str], options: DeviceOptions, *, forks_server: bool
 ) -> AsyncIterator[_Cluster]:
-    """Prepare all hosts up to the start of their processes, and disconnect after the block."""
-    _check_this_machine()
+    """Plan the run, and create its resources. Disconnect all hosts after the block."""
+    require_posix("--hosts", "use WSL, or invite the hosts with comlad keys --invite")
+    require_packages("--hosts", "uv", key="--hosts")
     plans = plan_hosts(prepared, entries, options)
 
     async with AsyncExitStack() as stack:
@@ -160,36 +168,47 @@ async def _connected(
 
         authority = RunAuthority(scratch / "server")
         packer = Packer()
-        logins = asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
         port = ServerPort()
+        logins = asyncio.Semaphore(_SIMULTANEOUS_LOGINS)
+        shared = SharedResources(OpenSsh(scratch, marking), port, logins)
         hosts = []
-        for index, plan in enumerate(plans):
+        for plan in plans:
             marker = f"COMLAD_HOST_{secrets.token_hex(8)}"
-            setup = HostSetup(plan, packer, authority, server_port=port, marker=marker)
-            hosts.append(Host(setup, scratch / f"ssh-{index}", marking, logins))
+            hosts.append(Host(HostSetup(plan, packer, authority, marker), shared))
 
         stack.push_async_callback(_close_all, hosts)
-        async with port.standing_in():
-            await _connect_all(hosts)
-        server_options = [f"--listen={port.address}", f"--keys={authority.server_keys}"]
-        yield _Cluster(hosts, server_options, marking, fork_server)
+        yield _Cluster(hosts, port, authority.server_keys, marking, fork_server)
 
 
-async def _connect_all(hosts: Sequence[Host]) -> None:
-    """Raise one ConfigError with the reason for each unusable host."""
-    problems = {}
+async def _connect_all(cluster: _Cluster, *, may_lose_hosts: bool) -> None:
+    """Prepare the hosts up to the start of their processes.
+
+    Raises:
+        ConfigError: Some hosts are unusable; the error gives the reason for each. With
+            `may_lose_hosts`, they instead count as lost if they have a minority of the devices.
+    """
+    hosts = cluster.hosts
+    reasons: dict[Host, str] = {}
 
     async def connect(host: Host) -> None:
         try:
             await host.connect()
         except HostError as error:
-            problems[host.name] = str(error)
+            reasons[host] = str(error)
 
-    await _gather([connect(host) for host in hosts])
-    if problems:
-        in_order = {host.name: problems[host.name] for host in hosts if host.name in problems}
-        heading = f"cannot use {len(problems)} of {len(hosts)} hosts"
-        raise ConfigError(_with_reasons(heading, in_order), key="--hosts", code="unavailable")
+    async with cluster.server_port.standing_in():
+        await _gather([connect(host) for host in hosts])
+    unusable = [host for host in hosts if host in reasons]
+
+    absent_count = sum(len(host.plan.devices) for host in unusable)
+    is_minority = 2 * absent_count < sum(len(host.plan.devices) for host in hosts)
+    if unusable and not (may_lose_hosts and is_minority):
+        heading = f"cannot use {len(unusable)} of {len(hosts)} hosts"
+        message = _with_reasons(heading, {host.name: reasons[host] for host in unusable})
+        raise ConfigError(message, key="--hosts", code="unavailable")
+    for host in unusable:
+        host.report_loss(reasons[host])
+        await host.close()
 
 
 async def _close_all(hosts: Sequence[Host]) -> None:
@@ -213,24 +232,34 @@ async def _running(
     """Start the server and then the devices. Afterward, stop the server."""
     log = LogFile()
     log_level = "debug" if logger.isEnabledFor(logging.DEBUG) else "info"
+    options = [*options, f"--listen={cluster.server_port.address}"]
+    options += [f"--keys={cluster.server_keys}", f"--log-level={log_level}"]
     followers: list[asyncio.Task[None]] = []
     try:
         await server.start(
-            [*options, *cluster.server_options, f"--log-level={log_level}"],
+            options,
             variables=cluster.marking,
             fork_server=cluster.fork_server,
             log=log.write,
         )
         log.save_in(log_path(server.directory, host=None))
-        followers = [asyncio.create_task(host.run(server.directory)) for host in cluster.hosts]
+        followers = [asyncio.create_task(_run_host(host, server)) for host in cluster.hosts]
         yield
     finally:
         for follower in followers:
             follower.cancel()
         await server.stop()
-        for result in await asyncio.gather(*followers, return_exceptions=True):
-            if isinstance(result, Exception):
-                raise result
+        await asyncio.gather(*followers, return_exceptions=True)
+
+
+async def _run_host(host: Host, server: ServerProcess) -> None:
+    """Follow a host. An unexpected error, such as a full disk, costs only this host."""
+    try:
+        await host.run(server.directory)
+    except Exception as error:
+        logger.debug("failed", exc_info=True)
+        host.report_loss(f"this machine has given it up: {describe_exception(error)}")
+        await host.close()
 
 
 async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervision) -> None:
@@ -288,14 +317,6 @@ def _show_placement(experiment: Experiment, hosts: Sequence[Host]) -> None:
         print(host.describe(), file=sys.stderr, flush=True)
     if warning := tolerance_warning(experiment, [host.plan for host in hosts]):
         log_notice(logger, warning)
-
-
-def _check_this_machine() -> None:
-    require_posix("--hosts", "use WSL, or invite the hosts with comlad keys --invite")
-    require_packages("--hosts", "uv", key="--hosts")
-    if shutil.which("ssh") is None:
-        message = "--hosts requires OpenSSH; install the package openssh-client"
-        raise ConfigError(message, key="--hosts", code="not-installed")
 
 
 def _private_directory() -> tempfile.TemporaryDirectory[str]:

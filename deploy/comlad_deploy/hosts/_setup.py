@@ -1,4 +1,4 @@
-"""Take a host from the login to a tested route to the server. `agent/messages.py` has the steps."""
+"""Install the software on a host, check it, and certify its keys."""
 
 import sys
 import time
@@ -11,14 +11,14 @@ from pathlib import Path
 from packaging.version import InvalidVersion, Version
 
 from comlad.errors import join_names
+from comlad.problems.datasets import encode_training_data
 from comlad.system.printable import printable
 from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
 from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import Bundle, FileBundle, Packer, Target, Wheel, required_version
 from comlad_deploy.hosts._connection import Connection, HostError, invalid_reply
-from comlad_deploy.hosts._plan import HostPlan
-from comlad_deploy.hosts._route import Route, ServerPort
+from comlad_deploy.hosts._plan import TRAINING_DATA, HostPlan
 
 # A host must acknowledge each chunk within `SILENCE_S`, so the slowest usable link has 17 kbit/s.
 _CHUNK_BYTES = 2**17
@@ -39,28 +39,44 @@ class HostSetup:
         plan: The host's part of the run.
         packer: Provides the software.
         authority: Certifies the keys of the host's processes.
-        server_port: The server's port on this machine.
         marker: An environment variable that is unique to this host and run.
     """
 
     plan: HostPlan
     packer: Packer
     authority: RunAuthority
-    server_port: ServerPort
     marker: str
+    _target: Target | None = None
+    _bundles: list[Bundle] = field(default_factory=list)
     _transfers: Counter[str] = field(default_factory=Counter)  # by the name of the bundle
 
-    async def complete(self, connection: Connection, platform: messages.Platform) -> Route:
+    async def complete(self, connection: Connection, platform: messages.Platform) -> None:
         """Prepare a host that has replied with its platform; raises HostError if it is unusable."""
-        await self._install(connection, Target.of(platform))
+        target = Target.of(platform)
+        try:
+            bundles = await self._bundles_for(target)
+            await self._install(connection, bundles, target)
+        except OSError as error:
+            raise HostError(f"this machine cannot pack its files ({error})") from error
         await connection.receive(messages.Ready, _slow_step_s())
         await self._prepare(connection)
-        return await self.server_port.find_route(connection)
 
-    async def _install(self, connection: Connection, target: Target) -> None:
-        files = FileBundle("files", self.plan.files.by_name())
-        wheels = await self.packer.dependencies(target, self.plan.packages)
-        bundles: list[Bundle] = [files, self.packer.comlad, *wheels]
+    async def _bundles_for(self, target: Target) -> list[Bundle]:
+        """The experiment's files, comlad and the dependencies, as at the first connection."""
+        if self._target is None:
+            contents: dict[str, Path | bytes] = {**self.plan.files.by_name()}
+            if self.plan.training_data is not None:
+                contents[TRAINING_DATA] = encode_training_data(self.plan.training_data)
+            sources = [FileBundle("files", contents), self.packer.comlad]
+            for bundle in sources:
+                await self.packer.freeze(bundle)
+            self._bundles = [*sources, *await self.packer.dependencies(target, self.plan.packages)]
+            self._target = target
+        elif target != self._target:  # each new platform would cost this machine large downloads
+            raise HostError("its platform or its Python has changed during the run")
+        return self._bundles
+
+    async def _install(self, connection: Connection, bundles: list[Bundle], target: Target) -> None:
         connection.send({"bundles": [bundle.name for bundle in bundles]})
 
         reply = await connection.receive(messages.Missing, _connection.SILENCE_S)
@@ -78,11 +94,14 @@ class HostSetup:
             self._show(f"packing the software for Python {target.python} on {target.platform}")
         archives = {bundle.name: await self.packer.archive(bundle) for bundle in missing}
 
+        files, *_ = bundles
         contents = []
         if any(bundle is not files for bundle in missing):
             contents.append("software")
         if files in missing:
             contents += sorted(path.name for path in self.plan.files.paths)
+            if self.plan.training_data is not None:
+                contents.append("the training data")
         await self._send_archives(connection, archives, join_names(contents))
 
     async def _send_archives(
@@ -113,6 +132,7 @@ class HostSetup:
                     await await_acknowledgement()
                 connection.write(b"%d\n%b" % (len(chunk), chunk))
                 unacknowledged.append(len(chunk))
+                await connection.drain()  # a host may acknowledge chunks that it has not read
         while unacknowledged:
             await await_acknowledgement()
 

@@ -1,14 +1,14 @@
 """Decide when a run on hosts cannot start or continue, and when to stop waiting after it.
 
-Before the first round, a host whose process fails is unusable. Afterward, only the server decides
-whether a round has enough replies. A host's reports can then only cut short a hopeless wait: the
-server cannot continue without certain devices, and all of these have exited.
+Before the first round of a new run, a host whose process fails is unusable. Afterward, and when the
+run is resumed, only the server decides whether it has enough devices. A host's reports can then
+only cut short a hopeless wait: all devices without which the server cannot continue have exited.
 
 The functions have no I/O, and time is an argument.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,17 +30,25 @@ _LAST_SCRIPTS_WAIT_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class HostStatus:
-    """The reports of a host; see `Host` for the fields."""
+    """The reports of a host.
+
+    Attributes:
+        devices: All its devices.
+        exited: The devices whose processes have exited, except for those that audits have banned.
+        failures: The reason for each failed process among them, by its device IDs.
+    """
 
     name: str
     devices: Sequence[int]
-    exits: Mapping[tuple[int, ...], str | None]
+    exited: Set[int]
+    failures: Mapping[tuple[int, ...], str]
 
 
 class Supervision:
-    """Follows the server's events."""
+    """Follows the server's events of a new or a resumed run."""
 
-    def __init__(self, devices: Devices) -> None:
+    def __init__(self, devices: Devices, *, is_resumed: bool = False) -> None:
+        self._is_resumed = is_resumed
         self._devices = devices
         self._connect_s = math.inf if devices.waits_without_limit else CONNECT_S
         self._connect_by = math.inf
@@ -65,11 +73,14 @@ class Supervision:
 
     def start_problems(self, hosts: Sequence[HostStatus], now: float) -> dict[str, str]:
         """Before the first round: the reason for each host that prevents the start, by name."""
-        problems: dict[str, str] = {}
+        problems = {}
+        is_fatal = not self._is_resumed or not _running(hosts)
         for host in hosts:
-            for ids, failure in host.exits.items():
-                early_exit = f"{describe_devices(ids)} exited before the run started"
-                problems.setdefault(host.name, failure or early_exit)
+            if host.exited and is_fatal:
+                early_exit = (
+                    f"{describe_devices(sorted(host.exited))} exited before the run started"
+                )
+                problems[host.name] = next(iter(host.failures.values()), early_exit)
         if problems:
             self._first_failure_at = min(self._first_failure_at, now)
             return problems if now >= self._first_failure_at + _FAILURE_WINDOW_S else {}
@@ -79,25 +90,29 @@ class Supervision:
                 if absent := sorted(self._awaited.intersection(host.devices)):
                     problems[host.name] = (
                         f"{describe_devices(absent)} did not connect within {CONNECT_S:.0f} s; "
-                        'to wait without limit, set devices.too_few = "wait"'
+                        "to start without them, set devices.quorum, or to wait without limit, "
+                        'set devices.too_few = "wait"'
                     )
         return problems
 
     def hopeless_wait(self, hosts: Sequence[HostStatus]) -> dict[str, str]:
         """During the run: if the server is waiting in vain, the reason for each host, by name."""
-        running = {device for host in hosts for device in host.devices}
-        for host in hosts:
-            running.difference_update(*host.exits)
+        running = _running(hosts)
         is_hopeless = not running or (self._awaited and self._awaited.isdisjoint(running))
         if not is_hopeless:
             return {}
 
         problems: dict[str, str] = {}
         for host in hosts:
-            for ids, failure in host.exits.items():
-                if failure is not None and not (running and self._awaited.isdisjoint(ids)):
+            for ids, failure in host.failures.items():
+                if not (running and self._awaited.isdisjoint(ids)):
                     problems.setdefault(host.name, failure)
         return problems
+
+
+def _running(hosts: Sequence[HostStatus]) -> set[int]:
+    """The devices that are running, or may return with their host."""
+    return {device for host in hosts for device in host.devices if device not in host.exited}
 
 
 class FinalWait:

@@ -35,7 +35,11 @@ from comlad_server.records import EngineFacts, Participation, RoundRecord, Summa
 from comlad_server.records.notices import RunNotices
 from comlad_server.records.restarts import Restart
 from comlad_server.setup import PreparedRun, with_device_data, with_remote_data
-from comlad_server.storage.checkpoint_files import drop_sent_model, remove_device_states
+from comlad_server.storage.checkpoint_files import (
+    drop_sent_model,
+    list_checkpoints,
+    remove_device_states,
+)
 from comlad_server.storage.checkpoints import (
     Checkpoint,
     Checkpoints,
@@ -249,6 +253,7 @@ async def _launch(
         reports=settings.report,
         saves_states=state is not None,
         server_options=server_options,
+        is_resumed=settings.resume and bool(list_checkpoints(directory / "checkpoints")),
         strict=settings.strict,
     )
 

@@ -1,12 +1,15 @@
 """Interruptions, lost hosts and malicious hosts during a run on real SSH hosts."""
 
+import shutil
 import signal
 import subprocess
 from contextlib import suppress
+from pathlib import Path
 
 import psutil
 import pytest
 from support.cluster import summary_in, wait_until
+from support.example_copies import EXAMPLES
 from support.ssh_hosts import BareHost, Bed
 from support.ssh_runs import ENDLESS, IMPATIENT, SIX_DEVICES, leftovers, live_run
 
@@ -96,6 +99,19 @@ def test_a_new_agent_ends_the_devices_of_a_connection_that_only_the_launcher_has
 
         run.wait_for_output("host-a is back")
         assert not set(old_devices) & set(processes_with("-m comlad_device", bed["host-a"]))
+        run.wait_for_round(missing=[])
+
+
+def test_a_host_rejoins_with_the_files_from_the_start_of_the_run(bed: Bed) -> None:
+    plugin = Path(shutil.copy(EXAMPLES / "plugins/int8.py", bed.laptop.home))
+    with live_run(bed, IMPATIENT | {"compressor": {"kind": "int8.py:Int8"}}) as run:
+        run.wait_for_round(missing=[])
+
+        plugin.unlink()
+        bed["host-a"].run("rm -r .cache/comlad/bundles/files-*")
+        bed["host-a"].drop_connections()
+
+        run.wait_for_output("host-a is back")
         run.wait_for_round(missing=[])
 
 

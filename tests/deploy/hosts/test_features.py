@@ -7,7 +7,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.cluster import DIGITS, run_summary, summary_in, write_experiment_file
+from support.cluster import (
+    DIGITS,
+    SAFE_DEADLINE_S,
+    read_rounds,
+    run_summary,
+    summary_in,
+    write_experiment_file,
+)
 from support.example_copies import EXAMPLES
 from support.ssh_hosts import Bed
 from support.ssh_runs import (
@@ -76,22 +83,20 @@ def test_runs_a_filter(bed: Bed) -> None:
     assert_gives_the_simulated_model(bed, SIX_DEVICES | {"attack": attack})
 
 
-@pytest.mark.parametrize("data", ["digits", "samples.npz"])
-def test_an_omniscient_attacker_gets_the_data_of_the_others(bed: Bed, data: str) -> None:
-    rng = np.random.default_rng(0)
-    samples = {"features": rng.normal(size=(200, 5)), "labels": rng.integers(3, size=200)}
-    np.savez(bed.laptop.home / "samples.npz", **samples)  # type: ignore[arg-type]
+@pytest.mark.parametrize("attack", ["alie", "backdoor", "model-negation"])
+def test_an_attacker_gets_the_training_data_but_not_its_source(bed: Bed, attack: str) -> None:
     tables = DIGITS | {
         "rounds": 5,
         "devices": {"count": 10, "byzantine": [8, 9]},
-        "problem": {"kind": "softmax-regression", "data": data, "split": "iid"},
         "coding": {"load": 1},  # the server sends each device only its own subset
-        "attack": {"kind": "alie"},
+        "attack": {"kind": attack},
     }
 
     assert_gives_the_simulated_model(bed, tables)
 
-    assert not list(bed["host-a"].home.rglob("samples.npz"))
+    receivers = [host.name for host in bed.hosts if any(host.home.rglob("training-data.npz"))]
+    assert receivers == ["host-c"]
+    assert not list(bed["host-c"].home.glob(".cache/comlad/bundles/scikit-learn-*"))
 
 
 def test_runs_a_whole_device_as_the_attack(bed: Bed) -> None:
@@ -213,3 +218,21 @@ def test_resumes_with_the_states_that_the_hosts_have_saved(bed: Bed) -> None:
     moved = run_on_hosts(bed, tables | {"rounds": rounds + 1}, "--resume", hosts="host-b,host-a")
 
     assert "without the devices' [estimator] momentum state" in moved.stderr
+
+
+def test_resumes_although_an_audit_has_banned_a_device_and_a_host_is_gone(bed: Bed) -> None:
+    devices = {"count": 9, "byzantine": [8], "tolerate": 3, "deadline_s": SAFE_DEADLINE_S}
+    tables = SIX_DEVICES | {"devices": devices | {"quorum": 5}, "audit": {"per_round": 9}}
+    del tables["aggregator"]
+    first = run_on_hosts(bed, tables)
+    assert "device 8 was caught" in first.stdout, first.stdout + first.stderr
+    bed["host-b"].stop_sshd()
+
+    resumed = run_on_hosts(bed, tables | {"rounds": 11}, "--resume")
+
+    assert resumed.returncode == 0, resumed.stderr
+    summary = summary_in(bed.laptop.home / "out")
+    codes = [notice["code"] for notice in summary["notices"]]
+    assert "host-lost" in codes
+    assert "host-process-failed" not in codes
+    assert read_rounds(bed.laptop.home / "out")[-1]["missing"][:3] == [3, 4, 5]

@@ -13,10 +13,11 @@ from support.ssh_runs import SIX_DEVICES
 from comlad.experiment import read_experiment
 from comlad_deploy.hosts import _connection, _host
 from comlad_deploy.hosts._authority import RunAuthority
-from comlad_deploy.hosts._bundles import Packer
+from comlad_deploy.hosts._bundles import FileBundle, Packer
 from comlad_deploy.hosts._connection import HostError
-from comlad_deploy.hosts._host import Host
+from comlad_deploy.hosts._host import Host, SharedResources
 from comlad_deploy.hosts._log import LogFile
+from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, plan_hosts
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
@@ -33,20 +34,23 @@ def fake_ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(Packer, "dependencies", AsyncMock(return_value=[]))
+    monkeypatch.setattr(Packer, "comlad", FileBundle("comlad", {"large": os.urandom(2**20)}))
     monkeypatch.setattr(_host, "_IDLE_STOP_S", 0)
 
 
-def connect(mode: str, directory: Path) -> None:
+def connect(mode: str, directory: Path, times: int = 1) -> None:
     prepared = prepare(read_experiment(SIX_DEVICES))
     plan, *_ = plan_hosts(prepared, [mode, "b", "c"], DeviceOptions())
-    setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), ServerPort(), marker="M")
+    setup = HostSetup(plan, Packer(), RunAuthority(directory / "keys"), marker="M")
+    shared = SharedResources(OpenSsh(directory, marking={}), ServerPort(), asyncio.Semaphore())
 
     async def connect_and_close() -> None:
-        host = Host(setup, directory / "socket", marking={}, logins=asyncio.Semaphore())
-        try:
-            await host.connect()
-        finally:
-            await host.close()
+        host = Host(setup, shared)
+        for _ in range(times):
+            try:
+                await host.connect()
+            finally:
+                await host.close()
 
     asyncio.run(connect_and_close())
 
@@ -83,7 +87,7 @@ def test_refuses_a_host_without_obeying_or_echoing_it(
 
     assert str(refusal.value).isprintable()
     assert capfd.readouterr() == ("", "")
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["keys", "ssh"]
+    assert {path.name for path in tmp_path.iterdir()} <= {"bin", "cache", "keys", "ssh"}
     assert not any(str(SCRIPT) in child.cmdline() for child in running_children())
 
 
@@ -92,15 +96,23 @@ def running_children() -> list[psutil.Process]:
     return [child for child in children if child.status() != psutil.STATUS_ZOMBIE]
 
 
-def test_gives_up_on_a_silent_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refuses_a_host_that_changes_its_platform(tmp_path: Path) -> None:
+    with pytest.raises(HostError, match="has changed during the run"):
+        connect("new-python", tmp_path, times=2)
+
+
+@pytest.mark.parametrize("mode", ["silent", "never-reads"])
+def test_gives_up_on_a_host_that_stalls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
+) -> None:
     monkeypatch.setattr(_connection, "SILENCE_S", 1)
 
     with pytest.raises(HostError, match="no answer for 1 s"):
-        connect("silent", tmp_path)
+        connect(mode, tmp_path)
 
 
 def test_a_log_is_sanitized_and_limited(tmp_path: Path) -> None:
-    log = LogFile(max_length=20)
+    log = LogFile(max_bytes=20)
 
     log.write("\x1b[2Jearly")
     log.save_in(tmp_path / "logs/a.log")

@@ -121,6 +121,18 @@ def test_a_script_is_sent_with_its_imports_but_without_the_data_that_it_names(
     assert plan.modules == {"torch"}  # the script may never call the function that imports timm
 
 
+def test_a_linked_script_is_sent_with_the_modules_next_to_its_target(tmp_path: Path) -> None:
+    (tmp_path / "shared").mkdir()
+    (tmp_path / "shared/real.py").write_text("import helper\n")
+    (tmp_path / "shared/helper.py").touch()
+    (tmp_path / "train.py").symlink_to("shared/real.py")
+
+    plan, *_ = script_plans(tmp_path, "python", "train.py")
+
+    assert names(plan) == ["helper.py", "real.py"]
+    assert plan.request(0, port=1).command[-1] == "<comlad-run>/files/shared/real.py"
+
+
 def test_a_script_that_only_the_hosts_have_keeps_its_command(tmp_path: Path) -> None:
     plan, *_ = script_plans(tmp_path, "site/env/bin/python", "site/train.py")
 

@@ -34,6 +34,7 @@ def test_works_with_other_shells_login_output_ports_and_interfaces(bed: Bed) -> 
     bed["host-a"].write(".cshrc", "echo -n 'welcome, without a line break'\n")
     bed["host-b"].write(".bashrc", "printf 'quota: \\033[31m90%%'; echo warning >&2; cd /tmp\n")
     bed["host-b"].start_sshd("Port 2222")
+    bed.laptop.configure_ssh("host-c", "StdinNull yes", "SessionType none", "RequestTTY force")
     bed["host-c"].run("python3 -m venv --without-pip 'env'")
     # The hosts cannot reach this address of the laptop, as with docker0.
     bed.laptop.network("ip link add docker0 up type bridge")
@@ -70,6 +71,19 @@ def test_a_host_behind_a_tunnel_rejoins(bed: Bed) -> None:
 
         run.wait_for_output("host-a is back")
         run.wait_for_round(missing=[])
+
+
+@pytest.mark.parametrize("jump", ["ProxyJump host-c", "ProxyCommand ssh -W %h:%p host-c"])
+def test_hosts_behind_one_jump_host_do_not_share_a_connection(bed: Bed, jump: str) -> None:
+    sockets = temporary_directories(bed)["laptop"]
+    bed.laptop.configure_ssh("*", "ControlMaster auto", f"ControlPath {sockets}/master-%h")
+    bed.laptop.configure_ssh("host-a host-b", jump)
+
+    with live_run(bed, IMPATIENT) as run:
+        run.wait_for_round(missing=[])
+
+        # A master would end with its own host's connection, and take the other host with it.
+        assert not list(sockets.glob("master-*"))
 
 
 def test_one_error_gives_the_reason_for_each_unusable_host(tmp_path: Path, caches: Path) -> None:

@@ -12,8 +12,9 @@ def statuses(*failed: int) -> list[HostStatus]:
     """Three hosts with two devices each."""
     hosts = []
     for name, devices in {"a": (0, 1), "b": (2, 3), "c": (4, 5)}.items():
-        exits = {(device,): "crashed" for device in devices if device in failed}
-        hosts.append(HostStatus(name, devices, exits))
+        exited = set(devices).intersection(failed)
+        failures: dict[tuple[int, ...], str] = {(device,): "crashed" for device in exited}
+        hosts.append(HostStatus(name, devices, exited, failures))
     return hosts
 
 
@@ -29,6 +30,15 @@ def test_collects_the_failures_of_three_seconds_before_the_start() -> None:
 
     assert supervision.start_problems(statuses(0), now=10) == {}
     assert supervision.start_problems(statuses(0, 4), now=13) == {"a": "crashed", "c": "crashed"}
+
+
+def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
+    supervision = Supervision(Devices(count=6, tolerate=2), is_resumed=True)
+
+    for now in (0, 10):
+        assert supervision.start_problems(statuses(0, 1, 2, 3, 4), now) == {}
+    supervision.start_problems(statuses(*range(6)), now=20)
+    assert list(supervision.start_problems(statuses(*range(6)), now=23)) == ["a", "b", "c"]
 
 
 def test_waits_ten_minutes_for_devices_to_connect() -> None:
