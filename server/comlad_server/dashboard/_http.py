@@ -97,14 +97,19 @@ class DashboardServer:
         loop = asyncio.get_running_loop()
         server = web.Server(self._respond)
         listener.setblocking(False)
+        # A cancelled `loop.sock_accept` would leak a connection that it has just accepted.
+        is_pending = asyncio.Event()
+        loop.add_reader(listener, is_pending.set)
         connections: list[_Connection] = []
         try:
             while True:
-                await asyncio.sleep(0)  # a flood of connections must not starve the requests
+                is_pending.clear()  # so a flood of connections cannot starve the requests
+                await is_pending.wait()
                 try:
-                    client, _ = await loop.sock_accept(listener)
+                    client, _ = listener.accept()
                 except OSError:  # aborted by the client, or out of file descriptors
                     continue
+                client.setblocking(False)
 
                 connections = [other for other in connections if other.is_open()]
                 if len(connections) >= _MAX_CONNECTIONS:
@@ -116,8 +121,11 @@ class DashboardServer:
                     connections.remove(idle[0])
                 connections.append(_Connection(server, client, self._keys))
         finally:
+            loop.remove_reader(listener)
             for connection in connections:
                 connection.drop()
+            for connection in connections:  # the server knows a connection only after this
+                await asyncio.wait([connection.handshake])
             await server.shutdown(0.1)
 
     async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
@@ -235,8 +243,8 @@ class _Connection(web.RequestHandler):
 
         context = None if keys is None else keys.context()
         handshake = loop.connect_accepted_socket(lambda: self, client, ssl=context)
-        self._handshake = loop.create_task(handshake)
-        self._handshake.add_done_callback(lambda task: task.exception())  # ignore failed handshakes
+        self.handshake = loop.create_task(handshake)
+        self.handshake.add_done_callback(lambda task: task.exception())  # ignore failed handshakes
 
     def is_open(self) -> bool:
         return self.client.fileno() >= 0
