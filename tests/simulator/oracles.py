@@ -65,6 +65,7 @@ class _Round:
     opened_at: float
     is_calm: bool
     has_lagging_attacker: bool  # an attacker still owed its reply to an earlier round
+    undrawn_count: int  # the places that `per_round` left empty, because devices were absent
     tally: Tally | None = None
     sent: set[int] = field(default_factory=set)  # the devices that were sent this round
     replies: dict[int, bytes] = field(default_factory=dict)  # the accepted values, by device id
@@ -322,6 +323,7 @@ class Oracles:
             opened_at=now(),
             is_calm=now() >= self._calm_from,
             has_lagging_attacker=not self._attackers.isdisjoint(lagging),
+            undrawn_count=max(self._devices.participants - len(opened.cohort.devices), 0),
         )
         self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True
@@ -470,7 +472,12 @@ class Oracles:
         if round is None:
             awaited = self._awaited_at_first_start
             return bool(awaited) and self._attackers.issuperset(awaited)
-        if not (self._is_training and self._attackers and self._needs_skipped_update(round)):
+        if not (self._is_training and self._attackers):
+            return False
+        has_short_draw = round.undrawn_count > 0 and not self._honest_suffice(round.undrawn_count)
+        if has_short_draw and self._devices.waits_without_limit:
+            return True
+        if not self._needs_skipped_update(round):
             return False
         is_feigning = now() - round.feigned_at < _SILENCE_S and not self._devices.skips_rounds
         return is_feigning or self._devices.waits_without_limit
