@@ -104,10 +104,10 @@ class Connection:
         if not self._input.is_closing():
             self._input.write(data)
 
-    async def drain(self) -> None:
+    async def drain(self, timeout_s: float) -> None:
         """Wait until ssh has taken most of the queued data; raises HostError if it does not."""
         with suppress(ConnectionError):
-            async with _within(SILENCE_S):
+            async with _within(timeout_s):
                 await self._input.drain()
 
     async def receive(self, kind: type[M], timeout_s: float | None) -> M:

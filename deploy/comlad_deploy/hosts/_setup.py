@@ -132,7 +132,9 @@ class HostSetup:
                     await await_acknowledgement()
                 connection.write(b"%d\n%b" % (len(chunk), chunk))
                 unacknowledged.append(len(chunk))
-                await connection.drain()  # a host may acknowledge chunks that it has not read
+                # A malicious host may acknowledge chunks that it has not read. An honest one does
+                # not read while it unpacks the previous bundle.
+                await connection.drain(_slow_step_s())
         while unacknowledged:
             await await_acknowledgement()
 

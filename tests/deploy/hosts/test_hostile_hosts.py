@@ -11,7 +11,7 @@ import pytest
 from support.ssh_runs import SIX_DEVICES
 
 from comlad.experiment import read_experiment
-from comlad_deploy.hosts import _connection, _host
+from comlad_deploy.hosts import _connection, _host, _setup
 from comlad_deploy.hosts._authority import RunAuthority
 from comlad_deploy.hosts._bundles import FileBundle, Packer
 from comlad_deploy.hosts._connection import HostError
@@ -106,6 +106,7 @@ def test_gives_up_on_a_host_that_stalls(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
     monkeypatch.setattr(_connection, "SILENCE_S", 1)
+    monkeypatch.setattr(_setup, "_SLOW_STEP_SILENCES", 1)
 
     with pytest.raises(HostError, match="no answer for 1 s"):
         connect(mode, tmp_path)
