@@ -20,7 +20,8 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from comlad.config import check_address, require, split_address, unreadable_file_error
 from comlad.errors import ConfigError
-from comlad.system.tls import PeerIdentity, parse_identity
+from comlad.system.certificates import identity_of
+from comlad.system.tls import PeerIdentity
 
 _NOTE = """\
 This invitation is a SECRET: it contains a private key, and the first machine that uses it can
@@ -55,10 +56,7 @@ class Invitation:
     @property
     def identity(self) -> PeerIdentity:
         """The devices that the certificate names."""
-        extensions = x509.load_pem_x509_certificate(self.certificate).extensions
-        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
-        return parse_identity(uri)
+        return identity_of(x509.load_pem_x509_certificate(self.certificate))
 
 
 def format_invitation(invitation: Invitation) -> str:

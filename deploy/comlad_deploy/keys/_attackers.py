@@ -8,9 +8,10 @@ from tempfile import TemporaryDirectory
 from cryptography import x509
 
 from comlad.errors import ConfigError
+from comlad.system.certificates import identity_of
 from comlad.system.files import write_key_file
 from comlad.system.tls import PeerIdentity, read_keys
-from comlad_deploy.keys._x509 import identity_of, load_certificate
+from comlad_deploy.keys._x509 import load_certificate
 
 
 @contextmanager

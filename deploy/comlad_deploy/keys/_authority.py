@@ -18,6 +18,7 @@ from cryptography import x509
 
 from comlad.config import parse_ids, require, unreadable_file_error
 from comlad.errors import ConfigError, Notice, log_notice
+from comlad.system.certificates import identity_of
 from comlad.system.files import write_key_file
 from comlad.system.tls import (
     SERVER_IDENTITY,
@@ -27,7 +28,7 @@ from comlad.system.tls import (
     read_keys,
 )
 from comlad_deploy.keys import _x509
-from comlad_deploy.keys._x509 import identity_of, load_authority, load_certificate, to_pem
+from comlad_deploy.keys._x509 import load_authority, load_certificate, to_pem
 from comlad_server.security import key_files
 
 logger = logging.getLogger(__name__)

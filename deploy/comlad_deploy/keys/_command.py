@@ -10,6 +10,7 @@ from typing import Any
 from cryptography import x509
 
 from comlad.errors import ConfigError
+from comlad.system.certificates import identity_of
 from comlad.system.files import writing
 from comlad.system.invitations import acceptance_deadline
 from comlad.system.tls import SERVER_IDENTITY
@@ -17,7 +18,7 @@ from comlad_deploy.keys import _authority
 from comlad_deploy.keys._authority import IssuedKey, RevokedKey, issued, revocations, valid
 from comlad_deploy.keys._invitations import find_acceptance, invite
 from comlad_deploy.keys._requests import create_request, install_certificate, sign_request
-from comlad_deploy.keys._x509 import fingerprint, identity_of, load_certificate
+from comlad_deploy.keys._x509 import fingerprint, load_certificate
 
 # Maps each action to the options that it accepts. If the user passes several actions, the one that
 # comes first in this table is selected.

@@ -8,11 +8,12 @@ from cryptography import x509
 
 from comlad.config import parse_ids
 from comlad.errors import ConfigError
+from comlad.system.certificates import identity_of
 from comlad.system.files import write_key_file
 from comlad.system.invitations import Invitation, check_server_address, format_invitation
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity
 from comlad_deploy.keys import _authority, _x509
-from comlad_deploy.keys._x509 import identity_of, to_pem
+from comlad_deploy.keys._x509 import to_pem
 from comlad_server.security.invitations import Acceptance, Invitations
 
 # An invitation that no machine has accepted expires after this time.

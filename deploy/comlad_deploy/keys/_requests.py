@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from comlad.config import parse_ids, read_file, require
 from comlad.errors import ConfigError, ErrorCode
+from comlad.system.certificates import identity_of
 from comlad.system.files import write_key_file, writing
 from comlad.system.tls import SERVER_IDENTITY, WATCHER_IDENTITY, PeerIdentity, TlsCredentials
 from comlad_deploy.keys import _x509
@@ -25,7 +26,7 @@ from comlad_deploy.keys._authority import (
     revocations,
     valid,
 )
-from comlad_deploy.keys._x509 import fingerprint, identity_of, load_key, to_pem
+from comlad_deploy.keys._x509 import fingerprint, load_key, to_pem
 from comlad_server.security.key_files import check_validity_period
 
 _CURVES = ("secp256r1", "secp384r1")

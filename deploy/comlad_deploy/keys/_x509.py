@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from comlad.config import unreadable_file_error
 from comlad.errors import ConfigError
 from comlad.system.invitations import deadline_attribute
-from comlad.system.tls import SERVER_NAME, PeerIdentity, parse_identity
+from comlad.system.tls import SERVER_NAME, PeerIdentity
 from comlad_server.security.key_files import SERIAL_RANDOM_BITS, RevocationList
 
 # Certificates become valid this long before they are issued, so that hosts whose clock is behind
@@ -106,13 +106,6 @@ def issue_revocation_list(
             revoked = revoked.add_extension(reason, critical=False)
         builder = builder.add_revoked_certificate(revoked.build())
     return builder.sign(authority.key, hashes.SHA256())
-
-
-def identity_of(certificate: x509.Certificate) -> PeerIdentity:
-    """Return the server, devices or watcher that a certificate names in its only URI."""
-    names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
-    return parse_identity(uri)
 
 
 def fingerprint(key: PublicKey) -> str:

@@ -26,7 +26,6 @@ from comlad.system.tls import (
     EXPIRY_WARNING_S,
     SERVER_NAME,
     TlsCredentials,
-    parse_identity,
     read_keys,
 )
 from comlad_device.connection._proxy import Proxy
@@ -107,15 +106,14 @@ def certified_device(keys: Path) -> int | None:
     # These modules are slow to import, and unnecessary without TLS.
     from cryptography import x509
 
+    from comlad.system.certificates import identity_of
     from comlad.system.invitations import read_invitation
 
     # A faulty certificate is reported when the process connects.
     with suppress(ConfigError, ValueError, x509.ExtensionNotFound):
         credentials = read_invitation(keys) if os.path.isfile(keys) else read_keys(keys)
         certificate = x509.load_pem_x509_certificate(credentials.certificate)
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        (uri,) = names.get_values_for_type(x509.UniformResourceIdentifier)
-        identity = parse_identity(uri)
+        identity = identity_of(certificate)
         if identity.count == 1:
             return identity.ranges[0].start
     return None
