@@ -24,6 +24,7 @@
 """
 
 from comlad_deploy.hosts._destination import parse_hosts
+from comlad_deploy.hosts._plan import require_real_links
 from comlad_deploy.hosts._run import check_hosts, has_same_placement, run_on_hosts
 
-__all__ = ["check_hosts", "has_same_placement", "parse_hosts", "run_on_hosts"]
+__all__ = ["check_hosts", "has_same_placement", "parse_hosts", "require_real_links", "run_on_hosts"]

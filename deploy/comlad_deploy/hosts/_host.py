@@ -156,11 +156,12 @@ class Host:
             text += "; a host rejoins when SSH works again"
             self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
 
-    def report_failures(self, directory: Path) -> None:
+    def report_failures(self) -> None:
         """Warn once about each process that has failed."""
         for ids, failure in self._failures.items():
             if ("host-process-failed", ids) not in self.warnings:
-                text = f"{self.name} reports: {failure}; see {log_path(directory, self.name)}"
+                assert self._directory is not None  # processes start only after it is set
+                text = f"{self.name} reports: {failure}; see {log_path(self._directory, self.name)}"
                 self._warn(Notice("host-process-failed", text + self._caveat(ids), devices=ids))
 
     async def _run_processes(self, route: Route) -> None:

@@ -4,6 +4,7 @@ The hosts get equal shares of the device IDs, in order. The placement depends on
 device finds its data on the same host whichever devices attack.
 """
 
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -158,7 +159,7 @@ def tolerance_warning(experiment: Experiment, plans: Sequence[HostPlan]) -> Noti
     largest_count = max(len(plan.devices) for plan in plans)
     fixes = []
     if f > 0:
-        fixes.append(f"use at least {-(-experiment.devices.count // f)} hosts")
+        fixes.append(f"use at least {math.ceil(experiment.devices.count / f)} hosts")
     if 2 * largest_count < experiment.devices.member_count:
         fixes.append(f"set devices.tolerate = {largest_count}")
     fix = " or ".join(fixes) or "use at least 3 hosts and set devices.tolerate"
@@ -168,11 +169,16 @@ def tolerance_warning(experiment: Experiment, plans: Sequence[HostPlan]) -> Noti
     )
 
 
+def require_real_links(experiment: Experiment) -> None:
+    """Raise ConfigError if an experiment emulates its links."""
+    if experiment.network is not None:
+        message = "[network] cannot be combined with --hosts, because hosts have real links"
+        raise ConfigError(f"{message}; remove the table", key="network", code="conflict")
+
+
 def _check_experiment(prepared: PreparedRun, options: DeviceOptions) -> None:
     experiment = prepared.experiment
-    if experiment.network is not None:
-        message = "--hosts cannot be combined with [network], which emulates links; remove one"
-        raise ConfigError(message, key="--hosts", code="conflict")
+    require_real_links(experiment)
     check_per_process(experiment, options.per_process)
     experiment.check_compatibility("processes")
     prepared.check_device_data()

@@ -114,7 +114,7 @@ async def run_on_hosts(
             if await server.wait():
                 await _wait_for_devices(experiment, server.summary(), cluster.hosts)
         for host in cluster.hosts:
-            host.report_failures(directory)
+            host.report_failures()
 
     warnings = [warning for host in cluster.hosts for warning in host.warnings.values()]
     summary = server.summary()
@@ -276,7 +276,7 @@ async def _follow(server: ServerProcess, cluster: _Cluster, supervision: Supervi
                 continue
 
             for host in cluster.hosts:
-                host.report_failures(server.directory)
+                host.report_failures()
             if problems := supervision.hopeless_wait(cluster.statuses):
                 summary = read_summary(server.directory)
                 if summary is None:

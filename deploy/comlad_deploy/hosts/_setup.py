@@ -13,6 +13,7 @@ from packaging.version import InvalidVersion, Version
 from comlad.errors import join_names
 from comlad.problems.datasets import encode_training_data
 from comlad.system.printable import printable
+from comlad.wire import readable_bytes
 from comlad_deploy.agent import messages
 from comlad_deploy.hosts import _connection
 from comlad_deploy.hosts._authority import RunAuthority
@@ -109,7 +110,7 @@ class HostSetup:
     ) -> None:
         total = sum(archive.stat().st_size for archive in archives.values())
         if contents:
-            self._show(f"sending {contents} ({_format_size(total)})")
+            self._show(f"sending {contents} ({readable_bytes(total)})")
 
         unacknowledged: list[int] = []  # the sizes of the chunks
         received = 0
@@ -123,7 +124,7 @@ class HostSetup:
             received += size
             if time.monotonic() - shown_at > _PROGRESS_INTERVAL_S:
                 shown_at = time.monotonic()
-                self._show(f"received {received / 1e6:.1f} of {total / 1e6:.1f} MB")
+                self._show(f"received {readable_bytes(received)} of {readable_bytes(total)}")
 
         for name, archive in archives.items():
             self._transfers[name] += 1
@@ -199,10 +200,6 @@ def _chunks_of(archive: Path) -> Iterator[bytes]:
         while chunk := file.read(_CHUNK_BYTES):
             yield chunk
     yield b""
-
-
-def _format_size(size: int) -> str:
-    return f"{size / 1e6:.1f} MB" if size >= 1e5 else f"{size / 1e3:.1f} kB"
 
 
 def _slow_step_s() -> float:

@@ -19,7 +19,6 @@ from comlad.experiment import (
 )
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
-from comlad_deploy.hosts import parse_hosts
 from comlad_deploy.local import check_can_run
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
 from comlad_lab.study import (
@@ -110,7 +109,11 @@ def bandwidth_study(
     if rounds is not None:
         require(rounds >= 1, "--rounds", rounds, "must be at least 1")
         assignments.append(f"rounds={rounds}")
-    changes = Changes(assignments, seed=seed, hosts=() if hosts is None else parse_hosts(hosts))
+    changes = Changes(assignments, seed=seed)
+    if hosts is not None:
+        from comlad_deploy.hosts import parse_hosts  # most measurements need not load cryptography
+
+        changes = replace(changes, hosts=parse_hosts(hosts))
     study = changes.read(study_file("bandwidth" if loopback else "time-to-accuracy"))
 
     axes = dict(study.axes)

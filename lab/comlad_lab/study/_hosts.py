@@ -8,8 +8,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from comlad.errors import ConfigError, Notice
-from comlad.experiment import Experiment
+from comlad.errors import Notice
 from comlad_lab.engines.interrupts import run_until_signal
 from comlad_lab.study._workers import RunJob
 
@@ -39,11 +38,12 @@ def prepare_hosts(jobs: Sequence[RunJob]) -> None:
         checked.add(needs)
 
 
-def require_real_links(experiments: Sequence[Experiment]) -> None:
-    """Raise ConfigError if an experiment emulates its links."""
-    if any(experiment.network is not None for experiment in experiments):
-        message = "[network] cannot be combined with --hosts, because hosts have real links"
-        raise ConfigError(f"{message}; remove the table", key="network", code="conflict")
+def check_experiments(jobs: Sequence[RunJob]) -> None:
+    """Raise ConfigError if a job emulates its links. This contacts no host, so dry runs use it."""
+    from comlad_deploy.hosts import require_real_links  # most studies need not load cryptography
+
+    for job in jobs:
+        require_real_links(job.experiment())
 
 
 def reuse_warning(count: int, cache_directory: Path) -> Notice:

@@ -32,7 +32,7 @@ from comlad_lab.study._file import (
     with_overrides,
 )
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._hosts import prepare_hosts, require_real_links, reuse_warning
+from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
@@ -136,7 +136,7 @@ class Runner:
         if study.federation is not None:
             check_variants([job.experiment() for job in self.jobs])
         if study.hosts:
-            require_real_links([job.experiment() for job in self.jobs])
+            check_experiments(self.jobs)
         self._warn_of_unequal_defaults()
 
     def _warn_of_unequal_defaults(self) -> None:

@@ -1,4 +1,4 @@
-"""Who took part in a run: the addresses of the devices, and the versions and roles they stated."""
+"""Join records: the address of each device, and the version and role that it has stated."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

@@ -67,7 +67,7 @@ def test_refuses_more_hosts_than_devices() -> None:
 
 
 def test_refuses_emulated_links() -> None:
-    with pytest.raises(ConfigError, match=r"cannot be combined with \[network\]"):
+    with pytest.raises(ConfigError, match=r"\[network\] cannot be combined with --hosts"):
         plans({"network": {"uplink": "1mbit"}})
 
 

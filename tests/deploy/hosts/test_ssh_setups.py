@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 
 def routes(bed: Bed) -> dict[str, bool]:
-    """Whether each host has used a tunnel."""
+    """Map each host's name to True if the host has used a tunnel."""
     hosts = summary_in(bed.laptop.home / "out")["hosts"]
     return {host["name"]: host["has_tunnel"] for host in hosts}
 

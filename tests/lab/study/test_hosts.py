@@ -1,4 +1,4 @@
-"""What `comlad study --hosts` refuses, checks and caches. test_hosts_acceptance.py runs it."""
+"""The refusals, checks and cache of `comlad study --hosts`. See also test_hosts_acceptance.py."""
 
 from pathlib import Path
 from typing import Any
