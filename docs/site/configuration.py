@@ -24,6 +24,7 @@ from pydantic.json_schema import GenerateJsonSchema
 from comlad.algorithms.aggregation import PREAGGREGATORS, Aggregation
 from comlad.algorithms.attacks import Schedule
 from comlad.algorithms.optimizers._local_optimizers import _KINDS, Optimizer
+from comlad.config import key_fields
 from comlad.experiment import ExternalAttack
 from comlad.experiment._defense import robust_aggregator
 from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
@@ -290,7 +291,7 @@ def _table_json(cls: type) -> str:
     hints = get_type_hints(cls)
     meanings = parameter_meanings(cls)
     keys: dict[str, Any] = {}
-    for number, field in enumerate(fields(cls)):
+    for number, field in enumerate(key_fields(cls)):
         default: Any = ...  # pydantic's marker for a required field
         if field.default_factory is not MISSING:
             default = field.default_factory()

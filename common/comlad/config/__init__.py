@@ -26,6 +26,7 @@ from comlad.config._checks import (
     unreadable_file_error,
 )
 from comlad.config._fields import (
+    NOT_A_KEY,
     FiniteFloat,
     Fraction,
     MomentumFactor,
@@ -36,6 +37,7 @@ from comlad.config._fields import (
     PositiveInt32,
     Probability,
     Validated,
+    key_fields,
     read_fields,
     write_fields,
 )
@@ -65,6 +67,7 @@ from comlad.config._toml import add_change_options, parse_assignment, read_toml,
 
 __all__ = [
     "DEVICE_ID",
+    "NOT_A_KEY",
     "Capabilities",
     "FiniteFloat",
     "Fraction",
@@ -89,6 +92,7 @@ __all__ = [
     "is_loopback",
     "is_reference",
     "is_saved_by_run",
+    "key_fields",
     "load_references",
     "load_server_references",
     "loaded_function",

@@ -9,11 +9,11 @@ the conversion by defining the methods `from_table(table)` and `to_table()`.
 """
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import MISSING, fields, is_dataclass
+from dataclasses import MISSING, Field, fields, is_dataclass
 from functools import cache, lru_cache
 from inspect import get_annotations
 from math import inf, isfinite
-from types import NoneType, UnionType
+from types import MappingProxyType, NoneType, UnionType
 from typing import (
     Annotated,
     Any,
@@ -48,6 +48,15 @@ Fraction = Annotated[float, lambda x: 0 < x <= 1, "must be in (0, 1]"]
 MomentumFactor = Annotated[float, lambda x: 0 <= x < 1, "must be in [0, 1)"]
 
 
+# The metadata of a field that is not a key, because the program fills it in from other tables.
+NOT_A_KEY = MappingProxyType({"is_key": False})
+
+
+def key_fields(cls: Any) -> list[Field[Any]]:
+    """The fields of a dataclass, or of its instance, that are keys of its table."""
+    return [field for field in fields(cls) if field.metadata.get("is_key", True)]
+
+
 def read_fields(
     cls: type[T], table: Mapping[str, object], also: Collection[str] = (), name: str = ""
 ) -> T:
@@ -64,7 +73,7 @@ def read_fields(
         ConfigError: A key is unknown or missing, or a value has the wrong type or range.
     """
     hints = _type_hints(cast("type", cls))
-    schema = {field.name: field for field in fields(cls)}  # type: ignore[arg-type]
+    schema = {field.name: field for field in key_fields(cls)}
     for key in table:
         if key not in schema:
             raise unknown_name_error("key", key, known=[*schema, *also], table=name)
@@ -82,7 +91,7 @@ def read_fields(
 def write_fields(value: object) -> dict[str, Any]:
     """Convert a dataclass to a table for `read_fields`, omitting fields that are None."""
     table = {}
-    for field in fields(value):  # type: ignore[arg-type]
+    for field in key_fields(value):
         item = getattr(value, field.name)
         if item is not None:
             table[field.name] = _to_toml_value(item)

@@ -10,6 +10,7 @@ from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secre
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._toml_tables import (
+    as_control,
     changed_tables,
     code_directories,
     describe_default_defense,
@@ -22,7 +23,6 @@ from comlad.experiment._toml_tables import (
     read_experiment_file,
     replaces_table,
     selects_external_attack,
-    with_kept_tolerance,
     write_experiment,
 )
 
@@ -34,6 +34,7 @@ __all__ = [
     "ExternalAttack",
     "HeldOutEvaluator",
     "Setup",
+    "as_control",
     "can_evaluate",
     "changed_tables",
     "check_compatibility",
@@ -50,6 +51,5 @@ __all__ = [
     "replaces_table",
     "secrets_of",
     "selects_external_attack",
-    "with_kept_tolerance",
     "write_experiment",
 ]

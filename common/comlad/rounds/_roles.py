@@ -67,11 +67,26 @@ class Secrets:
 
 def byzantine_devices(devices: Devices, seed: int, round: int = 0) -> frozenset[int]:
     """The ids of the Byzantine devices. They depend on the round only with `redraw`."""
-    if isinstance(devices.byzantine, tuple):
-        return frozenset(devices.byzantine)
-    rng = server_generator(seed, RandomStream.BYZANTINE, round if devices.redraw else 0)
+    return _select(devices.byzantine, devices, seed, round if devices.redraw else 0)
+
+
+def devices_with_copies(devices: Devices, seed: int) -> frozenset[int]:
+    """The ids of the devices that get only copies if the samples are split among honest devices."""
+    return byzantine_devices(devices, seed) | _select(devices.data_copies or 0, devices, seed, 0)
+
+
+def _select(
+    number_or_ids: int | tuple[int, ...], devices: Devices, seed: int, round: int
+) -> frozenset[int]:
+    """Draw devices, unless they are listed. A larger draw contains every smaller one."""
+    if isinstance(number_or_ids, tuple):
+        return frozenset(number_or_ids)
+    rng = server_generator(seed, RandomStream.BYZANTINE, round)
     shuffled_ids = rng.permutation(devices.count)
-    return frozenset(shuffled_ids[: devices.byzantine].tolist())
+    # Skip the trusted device after shuffling, so that the other attackers stay the same.
+    if devices.trusted is not None:
+        shuffled_ids = shuffled_ids[shuffled_ids != devices.trusted]
+    return frozenset(shuffled_ids[:number_or_ids].tolist())
 
 
 def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Groups, _Groups]:

@@ -22,10 +22,10 @@ from comlad.config import (
 from comlad.errors import ConfigError
 from comlad.experiment import (
     Experiment,
+    as_control,
     changed_tables,
     replaces_table,
     selects_external_attack,
-    with_kept_tolerance,
 )
 from comlad_lab.engines.run import Engine
 from comlad_lab.output.listing import REGISTRIES
@@ -229,9 +229,9 @@ class Study(_Settings):
             _, overrides = self.chosen[labels]
             tables = with_overrides(tables, overrides)
 
-        # A label that removes the attackers must not also weaken the defense. Keep the number of
-        # tolerated devices from the last version of the experiment that still had attackers.
-        return Variant(labels_by_axis, with_kept_tolerance(last_tables_with_attackers, tables))
+        # A label that removes the attackers must not also weaken the defense or change the data.
+        # Keep both from the last version of the experiment that still had attackers.
+        return Variant(labels_by_axis, as_control(last_tables_with_attackers, tables))
 
     def run_of(self, variant: Variant, seed: int) -> tuple[Tables, str | None]:
         """The experiment of one run, and the source of its devices' local data, if any."""

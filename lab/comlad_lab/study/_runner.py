@@ -34,6 +34,7 @@ from comlad_lab.study._file import (
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
+from comlad_lab.study._splits import split_warnings
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
 
@@ -137,16 +138,21 @@ class Runner:
             check_variants([job.experiment() for job in self.jobs])
         if study.hosts:
             check_experiments(self.jobs)
-        self._warn_of_unequal_defaults()
 
-    def _warn_of_unequal_defaults(self) -> None:
+        experiments = {
+            labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
+        }
+        self._warn_of_unequal_defaults(experiments)
+        for warning, labels in split_warnings(study, experiments):
+            self._warnings[warning] = self._variants[labels]
+
+    def _warn_of_unequal_defaults(self, experiments: Mapping[tuple[str, ...], Experiment]) -> None:
         """Warn if f selects different aggregators for variants that name none."""
         defended = []
         undefended = []
-        for labels, (job, *_) in self._jobs_by_variant.items():
-            if "kind" in job.tables.get("aggregator", {}):
+        for labels, experiment in experiments.items():
+            if "kind" in self._variants[labels].tables.get("aggregator", {}):
                 continue
-            experiment = job.experiment()
             if describe_default_defense(experiment):
                 defended.append(self._variants[labels])
             elif not experiment.devices.tolerated:

@@ -1,5 +1,6 @@
 """Translate the records of version 0.3.0, which had asynchronous rounds and built-in privacy."""
 
+import dataclasses
 import json
 from collections.abc import Mapping
 from typing import Any
@@ -49,7 +50,8 @@ def saved_devices(saved: Mapping[str, Any]) -> Devices:
     """Parse only [devices] of saved tables, for a report. Other tables may require PyTorch."""
     table = dict(saved["devices"])
     table.pop("max_staleness", None)
-    return read_fields(Devices, table)
+    trusted = saved.get("aggregator", {}).get("trusted")
+    return dataclasses.replace(read_fields(Devices, table), trusted=trusted)
 
 
 def asynchronous_record(record: RoundRecord, line: bytes) -> RoundRecord:

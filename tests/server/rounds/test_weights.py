@@ -20,7 +20,7 @@ from support.samples import (
 from support.simulated_rounds import simulate
 
 from comlad.errors import ErrorCode
-from comlad.experiment import read_experiment, with_kept_tolerance
+from comlad.experiment import as_control, read_experiment
 from comlad.rounds import ServerState
 from comlad_server.coordinator import events
 from comlad_server.rounds import Outcome, plan_round
@@ -222,4 +222,4 @@ def test_refuses_invalid_settings(arguments: dict[str, Any], code: ErrorCode, ke
 def test_a_fractional_tolerance_stays_if_the_attack_is_switched_off() -> None:
     before, after = ({"devices": {"count": 8, "tolerate": 0.18, "byzantine": n}} for n in (1, 0))
 
-    assert with_kept_tolerance(before, after) == after
+    assert as_control(before, after) == after

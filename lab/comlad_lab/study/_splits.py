@@ -1,0 +1,146 @@
+"""Warn if an axis of a study changes the data split as a side effect.
+
+On non-IID data, the split can matter more than the attack or the defense. An axis that names a key
+of the split varies it on purpose. Any other axis can change it in two ways:
+
+- It changes the number of devices that get only copies of samples; see [problem] `split_among`.
+- It sets `problem.kind`, which replaces the whole [problem] table.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import combinations
+from typing import NamedTuple
+
+from comlad.errors import Notice
+from comlad.experiment import Experiment
+from comlad.problems.datasets import SampleData
+from comlad_lab.study._file import Study, leaves
+
+_Labels = tuple[str, ...]
+
+# The keys of [problem] that determine the samples of each device, and the test samples.
+_PROBLEM_KEYS = (
+    "data", "test", "owner", "split", "split_among", "alpha", "similarity", "sizes", "held_out",
+    "data_seed",
+)  # fmt: skip
+
+
+class _Entry(NamedTuple):
+    """A variant, as one of the alternatives on an axis.
+
+    Attributes:
+        labels: The variant's labels on all axes.
+        label: Its label on this axis.
+        experiment: Its experiment.
+        settings: The values of the keys that determine its split, by dotted name.
+        named_keys: The dotted names of the keys that the label sets.
+        subset_count: The number of devices among which the samples are split.
+    """
+
+    labels: _Labels
+    label: str
+    experiment: Experiment
+    settings: Mapping[str, object]
+    named_keys: frozenset[str]
+    subset_count: int
+
+
+def split_warnings(
+    study: Study, experiments: Mapping[_Labels, Experiment]
+) -> Iterator[tuple[Notice, _Labels]]:
+    """Yield at most one warning for each axis, with the labels of a variant that it applies to.
+
+    Args:
+        study: The study.
+        experiments: The experiment of each valid variant, for any one seed.
+    """
+    for axis in study.axes:
+        warnings = (
+            (Notice("axis-changes-split", f"[axis.{axis}] {problem}"), second.labels)
+            for entries in _alternatives(study, axis, experiments)
+            for first, second in combinations(entries, 2)
+            if (problem := _describe_side_effect(first, second, entries))
+        )
+        if warning := next(warnings, None):
+            yield warning
+
+
+def _alternatives(
+    study: Study, axis: str, experiments: Mapping[_Labels, Experiment]
+) -> list[list[_Entry]]:
+    """Group the variants that differ only on one axis. Those without samples have no split."""
+    position = list(study.axes).index(axis)
+    groups: dict[_Labels, list[_Entry]] = {}
+    for labels, experiment in experiments.items():
+        problem = experiment.problem
+        if not isinstance(problem, SampleData):
+            continue
+
+        label = labels[position]
+        settings = {f"problem.{key}": getattr(problem, key) for key in _PROBLEM_KEYS}
+        settings["devices.count"] = experiment.devices.count
+        # `leaves` gives each item of a list its own key, such as "problem.sizes.0".
+        named_keys = {".".join(key.split(".")[:2]) for key, _ in leaves(study.axes[axis][label])}
+        entry = _Entry(
+            labels=labels,
+            label=label,
+            experiment=experiment,
+            settings=settings,
+            named_keys=frozenset(named_keys),
+            subset_count=experiment.devices.count - len(experiment.devices_with_copies),
+        )
+        other_labels = labels[:position] + labels[position + 1 :]
+        groups.setdefault(other_labels, []).append(entry)
+    return list(groups.values())
+
+
+def _describe_side_effect(first: _Entry, second: _Entry, entries: Sequence[_Entry]) -> str | None:
+    """Describe how two of the entries differ in their split; None if that is intended."""
+    named_keys = first.named_keys | second.named_keys
+    changed_keys = [key for key in first.settings if first.settings[key] != second.settings[key]]
+    if named_keys.intersection([*changed_keys, "devices.data_copies"]):
+        return None
+    if changed_keys:
+        return _describe_lost_key(first, second, changed_keys[0])
+    if first.subset_count == second.subset_count:
+        return None
+    return (
+        f"also changes the data split: the samples are split among {first.subset_count} devices "
+        f'for "{first.label}", but among {second.subset_count} for "{second.label}", because '
+        "attackers with a fixed subset get only copies; to compare them on the same data, set "
+        f"{_setting_for_same_split(entries)} in [experiment]"
+    )
+
+
+def _describe_lost_key(first: _Entry, second: _Entry, key: str) -> str:
+    """Describe a key of [problem] that one of the labels has dropped by replacing the table."""
+    replacing, other = (first, second) if "problem.kind" in first.named_keys else (second, first)
+    setting = f"{key.removeprefix('problem.')} = {json.dumps(other.settings[key])}"
+    return (
+        f'may also change the data split: "{replacing.label}" sets problem.kind, which replaces '
+        f'the whole table, whereas "{other.label}" has {setting}; repeat that key in the new table'
+    )
+
+
+def _setting_for_same_split(entries: Sequence[_Entry]) -> str:
+    """A setting that gives all entries the same split, and keeps all samples with honest devices.
+
+    If there is no such setting, the attackers get a share of the samples.
+    """
+    experiments = [entry.experiment for entry in entries]
+    most_attacked = max(experiments, key=lambda experiment: experiment.devices.byzantine_count)
+    attackers = most_attacked.devices.byzantine
+
+    def is_covered(experiment: Experiment) -> bool:
+        devices = experiment.devices
+        if not experiment.keeps_subsets or devices.redraw:
+            return False
+        if isinstance(devices.byzantine, tuple) and isinstance(attackers, tuple):
+            return set(devices.byzantine) <= set(attackers)
+        are_both_drawn = isinstance(devices.byzantine, int) and isinstance(attackers, int)
+        return are_both_drawn or devices.byzantine_count == 0
+
+    if all(is_covered(experiment) for experiment in experiments):
+        return f"devices.data_copies = {json.dumps(attackers)}"
+    return 'problem.split_among = "all"'

@@ -1,0 +1,158 @@
+"""A run without attackers is a control: it differs from an attacked run only in the attack."""
+
+import re
+import tomllib
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from support.notices import notices_in
+
+import comlad
+from comlad.experiment import Experiment, read_experiment
+from comlad_lab.study import read_study
+from comlad_lab.study._runner import Runner, RunOptions
+
+EXPERIMENT: dict[str, Any] = {
+    "rounds": 3,
+    "devices": {"count": 10, "byzantine": 3},
+    "problem": {"kind": "softmax-regression", "data": "digits", "split": "dirichlet"},
+    "attack": {"kind": "alie"},
+    "step": {"learning_rate": 0.5},
+}
+CHANGES_SPLIT = "axis-changes-split"
+
+
+def attackers(byzantine: object) -> dict[str, Any]:
+    return {"devices": {"byzantine": byzantine}}
+
+
+def study_with(labels: dict[str, Any], *assignments: str) -> Any:
+    return read_study({"experiment": EXPERIMENT, "axis": {"x": labels}}, assignments)
+
+
+def experiments_of(study: Any, seed: int) -> list[Experiment]:
+    return [read_experiment(study.run_of(variant, seed)[0]) for variant in study.variants()]
+
+
+def subsets_of(experiment: Experiment) -> list[bytes]:
+    """The features of each device's samples."""
+    train = experiment.load_data().train
+    ends = np.cumsum(train["sizes"])[:-1]
+    return [features.tobytes() for features in np.split(train["features"], ends)]
+
+
+def split_warnings(study: Any, out: Path, caplog: pytest.LogCaptureFixture) -> list[str]:
+    caplog.clear()
+    Runner(study, out, RunOptions()).describe()
+    return [notice.text for notice in notices_in(caplog) if notice.code == CHANGES_SPLIT]
+
+
+@pytest.mark.parametrize("byzantine", [3, [1, 4, 9]])
+def test_the_control_equals_a_run_whose_attackers_never_attack(byzantine: object) -> None:
+    experiment = EXPERIMENT | {"devices": {"count": 10, "byzantine": byzantine}}
+
+    control = comlad.run(experiment, {"devices.byzantine": 0}, progress=False)
+    peaceful = comlad.run(experiment, {"attack.schedule": {"first": 100}}, progress=False)
+
+    assert np.array_equal(control.model, peaceful.model)
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("removed", [0, []])
+@pytest.mark.parametrize(
+    "setting",
+    [
+        "problem.split=label",
+        "problem.split_among=all",
+        "problem.data_seed=7",
+        "devices.byzantine=[0,5]",
+        "coding.load=3",
+        "aggregator={kind='fltrust',trusted=1}",
+    ],
+)
+def test_the_control_of_a_study_has_the_same_data(setting: str, removed: object, seed: int) -> None:
+    study = study_with({"none": attackers(removed), "alie": {}}, setting)
+
+    control, attacked = experiments_of(study, seed)
+
+    assert not control.byzantine
+    assert subsets_of(control) == subsets_of(attacked)
+
+
+def test_a_file_without_attackers_splits_the_samples_among_all_devices() -> None:
+    experiment = read_experiment(EXPERIMENT | {"devices": {"count": 10, "tolerate": 3}})
+
+    assert experiment.load_data().copies == ()
+
+
+@pytest.mark.parametrize(
+    ("labels", "fix"),
+    [
+        ({"0": attackers(0), "1": attackers(1), "3": {}}, "devices.data_copies = 3"),
+        ({"3": {}, "4": attackers(4)}, "devices.data_copies = 4"),
+        ({"1": attackers([9]), "3": attackers([7, 8, 9])}, "devices.data_copies = [7, 8, 9]"),
+        ({"1": attackers([0]), "3": attackers([7, 8, 9])}, 'problem.split_among = "all"'),
+        ({"1": attackers([0]), "3": {}}, 'problem.split_among = "all"'),
+        ({"1": {}, "3": {"coding": {"load": 3}}}, 'problem.split_among = "all"'),
+        ({"fixed": {}, "new": {"devices": {"redraw": True}}}, 'problem.split_among = "all"'),
+    ],
+)
+def test_following_the_warning_gives_all_variants_the_same_data(
+    labels: dict[str, Any], fix: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (warning,) = split_warnings(study_with(labels), tmp_path, caplog)
+    fixed = study_with(labels, fix)
+
+    assert f"set {fix} in [experiment]" in warning
+    assert split_warnings(fixed, tmp_path, caplog) == []
+    first, *others = (subsets_of(experiment) for experiment in experiments_of(fixed, seed=1))
+    assert all(subsets == first for subsets in others)
+
+
+def test_warns_if_the_labels_add_the_attackers(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    experiment = EXPERIMENT | {"devices": {"count": 10, "tolerate": 3}}
+    labels = {"none": {}, "alie": attackers([7, 8, 9])}
+    study = read_study({"experiment": experiment, "axis": {"attack": labels}})
+
+    (warning,) = split_warnings(study, tmp_path, caplog)
+
+    assert 'among 10 devices for "none", but among 7 for "alie"' in warning
+    assert "devices.data_copies = [7, 8, 9]" in warning
+
+
+def test_warns_if_a_different_model_drops_the_split(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    problem = {"kind": "softmax-regression", "standardize": True}
+
+    (warning,) = split_warnings(study_with({"a": {}, "b": {"problem": problem}}), tmp_path, caplog)
+    (setting,) = re.findall(r'"a" has (.*);', warning)
+    fixed = study_with({"a": {}, "b": {"problem": problem | tomllib.loads(setting)}})
+
+    assert setting == 'split = "dirichlet"'
+    assert split_warnings(fixed, tmp_path, caplog) == []
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        attackers(0),
+        attackers([7, 8, 9]),  # the same subsets, on different devices
+        {"aggregator": {"kind": "fltrust", "trusted": 1}},
+        {"devices": {"count": 20}},
+        {"devices": {"data_copies": 4}},
+        {"problem": {"alpha": 0.1}},
+        {"problem": {"split_among": "all"}},
+        {"problem": {"sizes": [100] * 10}},
+        {"problem": {"kind": "softmax-regression", "data": "iris"}},
+        {"problem": {"kind": "quadratic"}},
+    ],
+)
+def test_accepts_an_axis_that_keeps_the_split_or_names_it(
+    change: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert split_warnings(study_with({"a": {}, "b": change}), tmp_path, caplog) == []
