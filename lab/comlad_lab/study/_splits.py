@@ -15,6 +15,7 @@ from typing import NamedTuple
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.problems.datasets import SampleData
+from comlad.rounds import devices_with_copies
 from comlad_lab.study._file import Study, leaves
 
 _Labels = tuple[str, ...]
@@ -35,7 +36,7 @@ class _Entry(NamedTuple):
         experiment: Its experiment.
         settings: The values of the keys that determine its split, by dotted name.
         named_keys: The dotted names of the keys that the label sets.
-        subset_count: The number of devices among which the samples are split.
+        subset_counts: The number of devices among which the samples are split, for each seed.
     """
 
     labels: _Labels
@@ -43,7 +44,7 @@ class _Entry(NamedTuple):
     experiment: Experiment
     settings: Mapping[str, object]
     named_keys: frozenset[str]
-    subset_count: int
+    subset_counts: Sequence[int]
 
 
 def split_warnings(
@@ -88,11 +89,17 @@ def _alternatives(
             experiment=experiment,
             settings=settings,
             named_keys=frozenset(named_keys),
-            subset_count=experiment.devices.count - len(experiment.devices_with_copies),
+            subset_counts=[_subset_count(experiment, seed) for seed in study.seeds],
         )
         other_labels = labels[:position] + labels[position + 1 :]
         groups.setdefault(other_labels, []).append(entry)
     return list(groups.values())
+
+
+def _subset_count(experiment: Experiment, seed: int) -> int:
+    devices = experiment.devices
+    copies = devices_with_copies(devices, seed) if experiment.splits_among_honest else ()
+    return devices.count - len(copies)
 
 
 def _describe_side_effect(first: _Entry, second: _Entry, entries: Sequence[_Entry]) -> str | None:
@@ -103,11 +110,15 @@ def _describe_side_effect(first: _Entry, second: _Entry, entries: Sequence[_Entr
         return None
     if changed_keys:
         return _describe_lost_key(first, second, changed_keys[0])
-    if first.subset_count == second.subset_count:
+
+    counts_by_seed = zip(first.subset_counts, second.subset_counts, strict=True)
+    unequal_counts = [counts for counts in counts_by_seed if counts[0] != counts[1]]
+    if not unequal_counts:
         return None
+    first_count, second_count = unequal_counts[0]
     return (
-        f"also changes the data split: the samples are split among {first.subset_count} devices "
-        f'for "{first.label}", but among {second.subset_count} for "{second.label}", because '
+        f"also changes the data split: the samples are split among {first_count} devices "
+        f'for "{first.label}", but among {second_count} for "{second.label}", because '
         "attackers with a fixed subset get only copies; to compare them on the same data, set "
         f"{_setting_for_same_split(entries)} in [experiment]"
     )
@@ -134,7 +145,7 @@ def _setting_for_same_split(entries: Sequence[_Entry]) -> str:
 
     def is_covered(experiment: Experiment) -> bool:
         devices = experiment.devices
-        if not experiment.keeps_subsets or devices.redraw:
+        if not experiment.splits_among_honest:
             return False
         if isinstance(devices.byzantine, tuple) and isinstance(attackers, tuple):
             return set(devices.byzantine) <= set(attackers)

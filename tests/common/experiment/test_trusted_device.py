@@ -1,16 +1,20 @@
 """An aggregator's trusted device is never drawn as an attacker."""
 
+import re
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 
 import comlad
+from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment, write_experiment
 from comlad.rounds import byzantine_devices
 from comlad_server.records import saved_devices
+from comlad_server.setup import prepare
 
 TRUSTED = 1
 FLTRUST = {"kind": "fltrust", "trusted": TRUSTED}
@@ -79,6 +83,33 @@ def test_refuses_a_trusted_device_that_is_listed_as_an_attacker() -> None:
 def test_the_trusted_device_is_not_a_key_of_the_devices() -> None:
     with pytest.raises(ConfigError, match="unknown key"):
         read_experiment(tables(FLTRUST, trusted=TRUSTED))
+
+
+@pytest.mark.parametrize(
+    ("changes", "warns"),
+    [
+        ({"problem.split": "label"}, True),
+        ({"problem.split": "iid"}, False),
+        ({"problem.split": "label", "coding.load": 2}, False),  # its subsets change every round
+    ],
+)
+def test_warns_if_the_trusted_device_lacks_classes(changes: dict[str, Any], warns: bool) -> None:
+    assignments = [f"{key}={value}" for key, value in changes.items()]
+    experiment = read_experiment(with_assignments(tables(FLTRUST), assignments))
+
+    assert ("trusted-device-lacks-classes" in codes(prepare(experiment).warnings)) is warns
+
+
+def test_following_the_warning_about_classes_raises_the_accuracy() -> None:
+    experiment = tables(FLTRUST, count=10, byzantine=3) | {"rounds": 40}
+    experiment["problem"]["split"] = "label"
+    (warning,) = prepare(read_experiment(experiment)).warnings
+    fixed = with_assignments(experiment, re.findall(r"devices\.\w+ = \[.*?\]", warning.text))
+
+    before, after = (comlad.run(each, progress=False) for each in (experiment, fixed))
+
+    assert not prepare(read_experiment(fixed)).warnings
+    assert after.metrics["accuracy"] > before.metrics["accuracy"] + 0.1
 
 
 @pytest.mark.long

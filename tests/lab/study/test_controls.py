@@ -2,6 +2,7 @@
 
 import re
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +40,7 @@ def experiments_of(study: Any, seed: int) -> list[Experiment]:
 def subsets_of(experiment: Experiment) -> list[bytes]:
     """The features of each device's samples."""
     train = experiment.load_data().train
-    ends = np.cumsum(train["sizes"])[:-1]
+    ends = np.cumsum(train["sizes"], dtype=np.intp)[:-1]
     return [features.tobytes() for features in np.split(train["features"], ends)]
 
 
@@ -69,6 +70,9 @@ def test_the_control_equals_a_run_whose_attackers_never_attack(byzantine: object
         "problem.data_seed=7",
         "devices.byzantine=[0,5]",
         "coding.load=3",
+        "devices.data_copies=1",
+        "devices.data_copies=4",
+        "devices={count=10,byzantine=[7,8,9],data_copies=[1]}",
         "aggregator={kind='fltrust',trusted=1}",
     ],
 )
@@ -79,6 +83,14 @@ def test_the_control_of_a_study_has_the_same_data(setting: str, removed: object,
 
     assert not control.byzantine
     assert subsets_of(control) == subsets_of(attacked)
+
+
+def test_an_override_can_ask_for_a_split_among_all_devices() -> None:
+    study = study_with({"none": {"devices": {"byzantine": 0, "data_copies": 0}}})
+
+    (control,) = experiments_of(study, seed=0)
+
+    assert control.load_data().copies == ()
 
 
 def test_a_file_without_attackers_splits_the_samples_among_all_devices() -> None:
@@ -109,6 +121,17 @@ def test_following_the_warning_gives_all_variants_the_same_data(
     assert split_warnings(fixed, tmp_path, caplog) == []
     first, *others = (subsets_of(experiment) for experiment in experiments_of(fixed, seed=1))
     assert all(subsets == first for subsets in others)
+
+
+def test_warns_if_the_split_differs_for_only_some_seeds(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    # Seed 0 does not draw device 1. If a seed does, only FLTrust gives copies to a fourth device.
+    labels = {"default": {}, "fltrust": {"aggregator": {"kind": "fltrust", "trusted": 1}}}
+    study = study_with(labels, "devices.data_copies=[1]")
+
+    assert split_warnings(replace(study, seeds=(0,)), tmp_path, caplog) == []
+    assert len(split_warnings(replace(study, seeds=tuple(range(10))), tmp_path, caplog)) == 1
 
 
 def test_warns_if_the_labels_add_the_attackers(

@@ -1,0 +1,62 @@
+"""Warnings about the device that an aggregator such as FLTrust uses as its reference."""
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from comlad.errors import Notice
+from comlad.experiment import Experiment
+from comlad.problems.datasets import Data
+
+# The trusted device lacks a class if a random sample of its size would have this many samples of it
+# on average. A random sample then lacks that class with a probability below 10⁻⁴.
+_MIN_EXPECTED_SAMPLES = 10
+
+
+def absence_warnings(experiment: Experiment) -> Iterator[Notice]:
+    """Warn if rounds do not wait for a trusted device that has its own data."""
+    devices = experiment.devices
+    trusted = devices.trusted
+    if trusted is None or not experiment.has_device_data:
+        return
+    is_awaited = trusted in devices.always_await or devices.quorum == devices.member_count
+    if not is_awaited:
+        yield Notice(
+            "trusted-device-not-awaited",
+            f"[aggregator] trusted = {trusted}: rounds are skipped while that device is "
+            f"absent or late; to wait for it, set devices.always_await = [{trusted}]",
+            devices=(trusted,),
+        )
+
+
+def missing_class_warnings(experiment: Experiment, data: Data) -> Iterator[Notice]:
+    """Warn if the trusted device's subset lacks classes, unlike the root dataset of FLTrust.
+
+    Such an aggregator then loses accuracy even without an attack, and is an unfair baseline.
+    """
+    trusted = experiment.devices.trusted
+    if trusted is None or not experiment.keeps_subsets or not data.has_classes:
+        return
+
+    labels = data.train["labels"]
+    sizes = data.train["sizes"].astype(np.intp)
+    start = int(sizes[:trusted].sum())
+    own_labels = labels[start : start + int(sizes[trusted])]
+    classes, counts = np.unique(labels, return_counts=True)
+    is_present = np.isin(classes, own_labels)
+    is_expected = counts * len(own_labels) / len(labels) >= _MIN_EXPECTED_SAMPLES
+    if is_present[is_expected].all():
+        return
+
+    fix = "trust a device that has all classes"
+    if experiment.splits_among_honest:
+        fix = f"to give it a random sample of all classes, set devices.data_copies = [{trusted}]"
+        if experiment.byzantine and isinstance(experiment.devices.byzantine, int):
+            # With a list, a study's other aggregators and its control get the same split.
+            fix += f" and devices.byzantine = {sorted(experiment.byzantine)}"
+    yield Notice(
+        "trusted-device-lacks-classes",
+        f"[aggregator] trusted = {trusted}: that device has only {is_present.sum()} of the "
+        f"{len(classes)} classes, and the aggregator favors similar updates; {fix}",
+        devices=(trusted,),
+    )
