@@ -96,7 +96,10 @@ def result(devices: int = 10, **metrics: Sequence[float]) -> RunResult:
         uplink=[100 * number for number in rounds],
         seconds=[number / 2 for number in rounds],
         bytes={"up": layers, "down": layers},
-        devices=devices,
+        payload=dict.fromkeys(("up", "down"), 50 / devices),
+        update_share=dict.fromkeys(("up", "down"), 1 / (devices * max(rounds[-1], 1))),
+        traffic=[400 * number for number in rounds],
+        members=devices,
     )
 
 

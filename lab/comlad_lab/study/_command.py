@@ -137,8 +137,9 @@ def run_studies(
 
         command = changes.command(path)
         try:
-            results = finish_study(study, options, directory, as_json=as_json, command=command)
-            results.log_warnings()
+            results = complete_study(study, directory, replace(options, hidden=as_json))
+            results.log_warnings()  # before the tables, which should end the output
+            report_results(results, directory, as_json=as_json, command=command)
         except UnfinishedShardsError:
             print("other shards have not finished yet; the last one to finish writes the results")
             if study.tune is not None:

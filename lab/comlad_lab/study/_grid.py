@@ -4,9 +4,7 @@ A *variant* is one combination of labels on the axes, and has one run per seed.
 """
 
 import json
-import logging
 import math
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,14 +13,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, unknown_name_error
-from comlad.errors import ConfigError, Notice, log_notice
+from comlad.errors import ConfigError
 from comlad.rounds import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
-
-logger = logging.getLogger(__name__)
-
-_MAX_LOGGED_WARNINGS = 8
+from comlad_lab.study._warnings import Occurrence, log_once_per_code
 
 
 class Values(dict[Any, NDArray[np.float64]]):
@@ -138,35 +133,12 @@ class StudyResults:
                 yield dict(zip(self.study.axes, labels, strict=True)), seed, run
 
     def log_warnings(self) -> None:
-        """Log the warnings of one example run per variant, with the most widespread ones first."""
-        run_counts: Counter[str] = Counter()
-        example_run_names: dict[str, str] = {}  # by the text of the warning
-        for labels, runs in self.runs.items():
-            run_by_seed = dict(zip(self.study.seeds, runs, strict=True))
-            for run in runs:
-                run_counts.update(set(run.warnings))
-            example_seed = max(run_by_seed, key=lambda seed: len(run_by_seed[seed].warnings))
-            for text in run_by_seed[example_seed].warnings:
-                run_name = ", ".join([*labels, f"seed {example_seed}"])
-                example_run_names.setdefault(text, run_name)
-
-        total_runs = len(self.runs) * len(self.study.seeds)
-        shown = sorted(example_run_names, key=lambda text: -run_counts[text])[:_MAX_LOGGED_WARNINGS]
-        for text in shown:
-            count = run_counts[text]
-            frequency = f"{count} of {total_runs} runs, such as " if count > 1 else ""
-            notice = Notice(
-                "study-run-has-warning", f"{frequency}{example_run_names[text]}: {text}"
-            )
-            log_notice(logger, notice)
-
-        omitted_count = len(run_counts) - len(shown)
-        if omitted_count:
-            noun = "warnings" if omitted_count > 1 else "warning"
-            notice = Notice(
-                "study-warnings-omitted", f"results.json lists {omitted_count} more {noun}"
-            )
-            log_notice(logger, notice)
+        """Log each kind of warning of the runs once, and say which variants have it."""
+        occurrences = []
+        for labels, seed, run in self.all_runs():
+            variant = ", ".join(labels.values()) or self.study.name
+            occurrences += [Occurrence(notice, variant, seed) for notice in run.notices]
+        log_once_per_code(occurrences, run_count=len(self.runs) * len(self.study.seeds))
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""

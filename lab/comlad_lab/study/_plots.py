@@ -411,11 +411,11 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
     def means(value_of: Callable[[RunResult], float]) -> np.ndarray:
         return np.array([np.mean([value_of(run) for run in runs]) for runs in bars.values()])
 
-    up = means(lambda run: run.payload_per_round("up"))
-    down = means(lambda run: run.payload_per_round("down"))
-    per_round = means(lambda run: run.per_round(_total_bytes(run)))
+    up = means(lambda run: run.per_round("up", "payload"))
+    down = means(lambda run: run.per_round("down", "payload"))
+    per_round = means(_bytes_per_round)
     float32 = means(lambda run: run.float32_bytes)
-    rounds = means(lambda run: _total_bytes(run) / (run.members or run.devices))
+    rounds = means(lambda run: run.traffic[-1] / run.members)
     setup = means(lambda run: run.totals["setup_bytes"])
 
     round_parts = {"upload": up, "download": down, "protocol overhead": per_round - up - down}
@@ -441,9 +441,12 @@ def draw_traffic(results: StudyResults) -> StyledFigure:
     return figure
 
 
-def _total_bytes(run: RunResult) -> int:
-    """The bytes of all rounds in both directions, with all measured protocol overhead."""
-    return sum(outermost_bytes(layers) for layers in run.bytes.values())
+def _bytes_per_round(run: RunResult) -> float:
+    """The bytes per round and device in both directions, with all measured protocol overhead."""
+    return sum(
+        outermost_bytes(layers) * run.update_share.get(direction, np.nan)
+        for direction, layers in run.bytes.items()
+    )
 
 
 def _describe_payload(payload: float, float32: float) -> str:

@@ -419,12 +419,7 @@ def _tunnel_mark(runs: Sequence[RunResult]) -> str:
 
 def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
     """Format the mean bytes per round and device, for a layer or a kind of overhead."""
-    per_round = []
-    for run in runs:
-        totals = {**run.bytes[direction], **run.overhead.get(direction, {})}
-        per_round.append(run.per_round(totals.get(key)))
-
-    count = fmean(per_round)
+    count = fmean(run.per_round(direction, key) for run in runs)
     if math.isnan(count):
         return "–"
     is_large = count >= 99.95  # with one decimal, it would be shown as 100.0 or more

@@ -4,7 +4,7 @@ import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import file_digest, sha256
 from os.path import isfile
 from pathlib import Path
@@ -24,15 +24,16 @@ from comlad.config import (
     with_earlier_names,
     without_directories,
 )
-from comlad.errors import ConfigError, describe_exception
+from comlad.errors import ConfigError, Notice, describe_exception
 from comlad.experiment import Experiment, write_experiment
 from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import Devices, is_local_metric
 from comlad.system.files import write_file
 from comlad.wire import Bytes
-from comlad_lab.output.text import devices_in_a_round, member_count, setup_per_device
+from comlad_lab.output.text import member_count, setup_per_device
 from comlad_server.records import (
+    HonestTraffic,
     Metrics,
     ReportedMetrics,
     RoundRecord,
@@ -50,7 +51,7 @@ from comlad_server.records import (
 from comlad_server.setup import read_start
 
 # Increase this whenever the same experiment gives different results than before.
-_CACHE_VERSION = 8
+_CACHE_VERSION = 9
 _KEY_HEX_DIGITS = 20
 
 
@@ -60,7 +61,7 @@ class CurvePoint(NamedTuple):
     Args:
         rounds: The number of rounds completed before the evaluation.
         metrics: Maps the name of each metric to its value.
-        uplink: The message bytes that all devices have sent so far.
+        uplink: The message bytes that all devices have sent so far; see `RunResult`.
         seconds: The time that the rounds have taken so far.
         traffic: The bytes sent in both directions so far.
     """
@@ -77,7 +78,8 @@ class RunResult:
     """The metrics, traffic and time of one run.
 
     `rounds`, `uplink`, `traffic`, `seconds` and each of `metrics` are curves with one entry per
-    evaluation.
+    evaluation. In `uplink` and `traffic`, each attacker counts with the bytes of an honest device,
+    so that its silence or its ban does not make a method look cheaper.
 
     Attributes:
         rounds: The number of rounds completed at each evaluation, starting at 0.
@@ -86,14 +88,19 @@ class RunResult:
         seconds: The cumulative time of the rounds, without the time of evaluations.
         bytes: The total bytes, indexed as `bytes[direction][layer]`.
         overhead: The protocol overhead in each direction, as in summary.json.
-        devices: The number of devices that take part in each round.
+        payload: Maps each direction to the payload bytes per round and device. Like all numbers
+            "per round and device", it is the mean over the accepted updates of honest devices.
+        update_share: Maps each direction to the fraction of the run's bytes that one such update
+            has. Both fields are empty if there was no such update.
         bits: Two numbers: the payload bits sent per round, device and parameter, and the
             compressor's lower bound on them (NaN if it has none). Empty if the run failed.
         model_sha256: The digest of the final model.
         skipped: The number of rounds in which the model took no step.
         failure: The reason why the run ended early or did not start; None if it finished.
         verdict: The kind of the run's verdict, such as "diverged"; empty if it has none.
-        warnings: The warnings that the run produced.
+        notices: The warnings that the run produced.
+        attack_arrived: The share of the attack's updates that reached the aggregator; None if no
+            attack was active.
         caught: A pair [device, round] for each device that an audit excluded.
         added_rounds: The number of rounds that rollbacks and failed audits added to the run.
         subset_gradients: The number of subset gradients that the devices and the server computed.
@@ -103,15 +110,14 @@ class RunResult:
         utilization: The median share of their time that devices reported to spend computing.
         is_distorted: Whether the link emulator could not keep up, so that times may be too long.
         is_simulated: Whether `seconds` is simulated rather than measured.
-        closed: The number of rounds that `bytes` covers. If 0, `rounds[-1]` is used instead.
+        closed: The number of rounds that `bytes` covers.
         versions: The versions of the libraries, as in summary.json.
         partial_coverage: The devices that the last site metrics cover, such as "2 of 3 devices". It
             is empty if they cover all devices.
         script_versions: The distinct versions that the devices' scripts have reported, sorted.
         setup: Maps each direction to the mean TCP bytes per device outside of rounds, such as the
             download of the dataset. It is empty if they were not measured, as in a single process.
-        members: The number of devices from which a round's participants are drawn. If 0,
-            `devices` is used instead.
+        members: The number of devices from which a round's participants are drawn.
         hosts: Maps the name of each SSH host to the devices that it has run.
         tunneled_hosts: The hosts whose TCP bytes omit the overhead of an SSH tunnel.
     """
@@ -122,12 +128,14 @@ class RunResult:
     seconds: Sequence[float] = ()
     bytes: Bytes = field(default_factory=dict)
     overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    devices: int = 0
+    payload: Mapping[str, float] = field(default_factory=dict)
+    update_share: Mapping[str, float] = field(default_factory=dict)
     bits: Sequence[float] = ()
     model_sha256: str = ""
     skipped: int = 0
     failure: str | None = None
-    warnings: Sequence[str] = field(default_factory=list)
+    notices: Sequence[Notice] = field(default_factory=list)
+    attack_arrived: float | None = None
     caught: Sequence[Sequence[int]] = field(default_factory=list)
     added_rounds: int = 0
     subset_gradients: int = 0
@@ -141,7 +149,7 @@ class RunResult:
     partial_coverage: str = ""
     script_versions: Sequence[str] = ()
     setup: Mapping[str, float] = field(default_factory=dict)
-    members: int = 0
+    members: int = 1
     verdict: str = ""
     hosts: Mapping[str, Sequence[int]] = field(default_factory=dict)
     tunneled_hosts: Sequence[str] = field(default_factory=list)
@@ -184,8 +192,8 @@ class RunResult:
         sent_bits, bound_bits = self.bits or (math.nan, math.nan)
         # The compression ratio compared with float32, as the papers define it.
         saving = 32 / sent_bits if sent_bits else math.nan
-        up = self.payload_per_round("up")
-        down = self.payload_per_round("down")
+        up = self.payload.get("up", math.nan)
+        down = self.payload.get("down", math.nan)
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
             "seconds": self.seconds[-1] if self.seconds else 0.0,
@@ -197,6 +205,7 @@ class RunResult:
             "bytes_down": down,
             "two_way_saving": two_way_saving(self.float32_bytes, up + down),
             "setup_bytes": sum(self.setup.values()) if self.setup else math.nan,
+            "attack_arrived": _nan_if_none(self.attack_arrived),
         }
 
     @property
@@ -205,14 +214,8 @@ class RunResult:
         sent_bits = self.bits[0] if self.bits else math.nan
         if not sent_bits:
             return math.nan
-        parameter_count = 8 * self.payload_per_round("up") / sent_bits
+        parameter_count = 8 * self.payload.get("up", math.nan) / sent_bits
         return float32_round_bytes(parameter_count)
-
-    def payload_per_round(self, direction: str) -> float:
-        """The payload bytes per round and device, "up" or "down"; NaN if they are unknown."""
-        if not (self.has_begun and self.devices):
-            return math.nan
-        return self.per_round(self.bytes.get(direction, {}).get("payload"))
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
         """Return the values of a metric in a part of the run. NaN is replaced by infinity.
@@ -232,10 +235,12 @@ class RunResult:
         is_selected = (rounds > start * final_round) & (rounds <= end * final_round)
         return np.extract(is_selected, curve)
 
-    def per_round(self, count: float | None) -> float:
-        """Divide a total of the run by its rounds and devices. NaN without a count or a round."""
-        rounds = self.closed if self.closed > 0 else self.rounds[-1]
-        return math.nan if count is None or rounds == 0 else count / (rounds * self.devices)
+    def per_round(self, direction: str, name: str) -> float:
+        """The bytes per round and device of a protocol layer or a kind of overhead, or NaN."""
+        if name == "payload":
+            return self.payload.get(direction, math.nan)
+        totals = {**self.bytes.get(direction, {}), **self.overhead.get(direction, {})}
+        return float(totals.get(name, math.nan) * self.update_share.get(direction, math.nan))
 
     def axis(self, name: str) -> Sequence[float]:
         """The "rounds", uplink "bytes", two-way "traffic" or "seconds" at each evaluation."""
@@ -331,6 +336,11 @@ def load_result(file: Path) -> RunResult | None:
         for name, values in table["metrics"].items():
             table["metrics"][name] = [_nan_if_none(value) for value in values]
         table["bits"] = [_nan_if_none(value) for value in table["bits"]]
+        table["notices"] = [
+            Notice(notice["code"], notice["text"], tuple(notice["devices"]))
+            for notice in table["notices"]
+        ]
+        del table["warnings"]
         return RunResult(**table)
     return None
 
@@ -460,7 +470,8 @@ class Evaluations:
     a point for its last round, with the bytes and the seconds.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, honest: HonestTraffic) -> None:
+        self._honest = honest
         self._latest = CurvePoint(rounds=0, metrics={})
         self._server_points: list[CurvePoint] = []
         self._site_metric_points: dict[
@@ -472,12 +483,17 @@ class Evaluations:
         # A round's site metrics describe the model before that round, so add them first.
         self._add_site_metrics(record.sites)
 
-        traffic = sum(outermost_bytes(layers) for layers in totals.bytes.values())
+        honest = self._honest
+        honest.add(record)
+        traffic = sum(
+            honest.as_if_honest(direction, outermost_bytes(layers))
+            for direction, layers in totals.bytes.items()
+        )
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
         self._latest = CurvePoint(
             rounds=totals.rounds,
             metrics=totals.metrics,
-            uplink=totals.bytes["up"]["message"],
+            uplink=honest.as_if_honest("up", totals.bytes["up"]["message"]),
             seconds=seconds,
             traffic=traffic,
         )
@@ -495,18 +511,22 @@ class Evaluations:
         exclusions = [finding for finding in audit.caught if finding.is_ban] if audit else []
         script_versions = {row.version for row in summary.site_table}
         curve = self._curve(summary.initial.by_name())
+        directions = list(summary.bytes) if self._honest.updates else []
+        attack = summary.attack
         return RunResult.of_curve(
             curve,
             bytes=summary.bytes,
             overhead=to_json_values(summary.overhead),
-            devices=devices_in_a_round(summary),
+            payload={direction: self._honest.payload(direction) for direction in directions},
+            update_share={direction: self._honest.share(direction) for direction in directions},
             model_sha256=summary.model_sha256,
             skipped=summary.skipped.rounds if summary.skipped else 0,
             failure=summary.stopped or _divergence_of(summary) or self._interruption_of(curve),
             verdict=summary.verdict.kind if summary.verdict else "",
             script_versions=sorted(script_versions - {""}),
             partial_coverage=_partial_coverage(sites) if sites else "",
-            warnings=_warnings_of(summary),
+            notices=_notices_of(summary),
+            attack_arrived=attack.accepted / attack.expected if attack else None,
             caught=[[finding.device, finding.round] for finding in exclusions],
             added_rounds=max(summary.rounds - summary.experiment["rounds"], 0),
             subset_gradients=audit.subset_gradients.total if audit else 0,
@@ -571,12 +591,12 @@ def _divergence_of(summary: Summary) -> str | None:
     return str(verdict) if verdict is not None and verdict.kind == "diverged" else None
 
 
-def _warnings_of(summary: Summary) -> list[str]:
+def _notices_of(summary: Summary) -> list[Notice]:
     """The warnings of a run. The metrics of an untrained model are a result, but need a warning."""
-    warnings = [notice.text for notice in summary.all_notices]
+    notices = list(summary.all_notices)
     if summary.verdict is not None and summary.verdict.kind == "untrained":
-        warnings.insert(0, str(summary.verdict))
-    return warnings
+        notices.insert(0, Notice("run-is-untrained", str(summary.verdict)))
+    return notices
 
 
 def _partial_coverage(sites: ReportedMetrics) -> str:
@@ -598,11 +618,13 @@ def outermost_bytes(layers: Mapping[str, int]) -> int:
 
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     """Read the experiment and the result from the output directory of a finished run."""
-    run = RunReader(directory)
-    evaluations = Evaluations()
+    run = RunReader(directory, with_device_bytes=True)
+    evaluations = None
     for record in run.read():
+        evaluations = evaluations or Evaluations(run.new_traffic())
         evaluations.add(record, run.totals)
     with translate_read_errors(directory / "summary.json"):
+        evaluations = evaluations or Evaluations(run.new_traffic())
         summary = run.final_summary()
         return summary.experiment, evaluations.result(summary)
 
@@ -621,6 +643,8 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
         for name, values in result.metrics.items()
     }
     table["bits"] = [finite(value) for value in result.bits]
+    table["warnings"] = [notice.text for notice in result.notices]
+    table["notices"] = [asdict(notice) for notice in result.notices]
     return table
 
 

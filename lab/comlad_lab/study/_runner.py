@@ -35,6 +35,7 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._splits import split_warnings
+from comlad_lab.study._warnings import Occurrence, log_once_per_code
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
 
@@ -113,6 +114,7 @@ class Runner:
         self._cache_directory = out / "runs"
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
+        self._experiment_warnings: list[Occurrence] = []
         self._cached_digest = cache(sha256_of)  # many runs share their data
         self._has_server_data = False  # whether the server has the training samples of any run
 
@@ -168,7 +170,7 @@ class Runner:
             self._warnings[warning] = undefended[0]
 
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
-        """Check the experiment of one run, add its warnings to `_warnings`, and return its job."""
+        """Check the experiment of one run, note its warnings, and return its job."""
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment = read_experiment(tables, study.directory)
@@ -198,8 +200,7 @@ class Runner:
             warnings += experiment.simulation_warnings()
         if study.federation is not None:
             warnings += federation_warnings(experiment)
-        for warning in warnings:
-            self._warnings.setdefault(warning, variant)
+        self._experiment_warnings += [Occurrence(warning, str(variant)) for warning in warnings]
 
         has_remote_devices = study.federation is not None or bool(study.hosts)
         keeps_files = self._options.keep_runs or has_remote_devices
@@ -291,8 +292,10 @@ class Runner:
             UnfinishedShardsError: The results of other shards are still missing.
         """
         if warn:
-            for labels, error in self._errors_by_variant.items():
-                log_notice(logger, Notice("invalid-variant", f"{self._variants[labels]}: {error}"))
+            log_once_per_code(
+                Occurrence(Notice("invalid-variant", str(error)), str(self._variants[labels]))
+                for labels, error in self._errors_by_variant.items()
+            )
             self._log_warnings()
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
@@ -322,8 +325,10 @@ class Runner:
         return StudyResults(self._study, runs)
 
     def _log_warnings(self) -> None:
-        for warning, variant in self._warnings.items():
-            log_notice(logger, warning.with_prefix(f"{variant}: "))
+        comparisons = [
+            Occurrence(warning, str(variant)) for warning, variant in self._warnings.items()
+        ]
+        log_once_per_code([*comparisons, *self._experiment_warnings])
 
     def _is_in_shard(self, key: str) -> bool:
         index, shards = self._options.shard_numbers()

@@ -45,7 +45,7 @@ from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
-from comlad_server.records import EngineFacts, RecorderFacts
+from comlad_server.records import EngineFacts, HonestTraffic, RecorderFacts
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare, with_remote_data
 from comlad_server.storage.result_files import versions
 
@@ -143,16 +143,17 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
         result = _run_in_process(prepared)
 
     logged_by_runner = experiment_warnings(prepared.experiment)
-    warnings = [notice.text for notice in prepared.warnings if notice not in logged_by_runner]
-    warnings += [text for text in result.warnings if text not in warnings]
+    notices = [notice for notice in prepared.warnings if notice not in logged_by_runner]
+    notices += [notice for notice in result.notices if notice not in notices]
     if not result.metrics and result.failure is None:
         if prepared.experiment.uses_scripts:
             fix = "pass evaluate= to comlad.join in the script, or set problem.evaluate"
         else:
             fix = "set problem.test, or report = true in the study"
-        warnings.append(f"the run has no metric, only bytes and seconds; to get one, {fix}")
+        problem = "the run has no metric, only bytes and seconds"
+        notices.append(Notice("run-has-no-metric", f"{problem}; to get one, {fix}"))
 
-    return replace(result, bits=_payload_bits(prepared, result), warnings=warnings)
+    return replace(result, bits=_payload_bits(prepared, result), notices=notices)
 
 
 def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]:
@@ -163,7 +164,7 @@ def _payload_bits(prepared: PreparedRun, result: RunResult) -> tuple[float, ...]
     if result.failure is not None:  # the last evaluation may precede the last round
         return ()
 
-    sent_bits = result.per_round(8 * result.bytes["up"]["payload"])
+    sent_bits = 8 * result.per_round("up", "payload")
     bound_bits = math.nan
     compressor = prepared.experiment.compressor
     if isinstance(compressor, HasErrorBounds):
@@ -190,7 +191,8 @@ def _run_in_process(prepared: PreparedRun) -> RunResult:
 def _simulate(prepared: PreparedRun) -> RunResult:
     simulation = Simulation(prepared)
     session = simulation.session
-    evaluations = Evaluations()
+    experiment = prepared.experiment
+    evaluations = Evaluations(HonestTraffic(experiment.devices, experiment.seed))
     try:
         while not session.is_over:
             started = time.perf_counter()

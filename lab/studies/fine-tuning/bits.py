@@ -5,4 +5,4 @@ from comlad_lab.study import RunResult
 
 def downlink_bits(run: RunResult) -> float:
     """Downlink bits."""
-    return run.totals["payload_bits"] * run.bytes["down"]["payload"] / run.bytes["up"]["payload"]
+    return run.totals["payload_bits"] * run.payload["down"] / run.payload["up"]

@@ -1,7 +1,7 @@
 """The data of the panel that compares a run's traffic with uncompressed float32.
 
 The comparison is the "two-way saving" in the tables of studies: the payload of both directions,
-against one float32 model and one float32 update for each participant of each round.
+against one float32 model and one float32 update for each accepted update of an honest device.
 """
 
 from collections.abc import Mapping
@@ -9,6 +9,7 @@ from typing import Any
 
 from comlad.wire import total_setup_bytes
 from comlad_server.records import (
+    HonestTraffic,
     RoundRecord,
     RunReader,
     finite,
@@ -18,21 +19,19 @@ from comlad_server.records import (
 
 
 class TrafficComparison:
-    """Counts the participants of a run's rounds, whose number may change when it is resumed."""
+    """Follows the traffic of a run from its first round on.
 
-    def __init__(self) -> None:
-        self._participants = 0  # summed over the rounds
+    Attributes:
+        honest: The traffic of the updates that the comparison covers.
+    """
+
+    def __init__(self, honest: HonestTraffic) -> None:
+        self.honest = honest
         self._has_shared_downloads = False
 
-    def add(self, record: RoundRecord, device_count: int) -> None:
-        """Add the next round of a run that has ended up with `device_count` device ids."""
-        participation = record.participation
-        if participation.participants is not None:
-            self._participants += len(participation.participants)
-        elif participation.membership is not None:
-            self._participants += participation.membership.count
-        else:
-            self._participants += device_count
+    def add(self, record: RoundRecord) -> None:
+        """Add the next round."""
+        self.honest.add(record)
         if any(stream["down"].get("payload") for stream in record.stream_bytes):
             self._has_shared_downloads = True
 
@@ -41,39 +40,43 @@ class TrafficComparison:
     ) -> dict[str, Any] | None:
         """Return the JSON data of the panel, in bytes of all devices; None if it is unknown.
 
-        "up", "down" and "float32" are payloads. "overhead" is the rest of the rounds' traffic, up
-        to the protocol layer "layer"; it includes late replies. "setup" and "saving_with_setup" are
-        None if the TCP bytes outside of rounds are unknown. "replied" is the share of the
-        participants whose reply was accepted. "has_tunnel" is true if the TCP bytes of a finished
-        run omit the overhead of an SSH tunnel.
+        "up", "down" and "float32" are payloads. Each is the size of an honest update, times the
+        number of accepted updates. "overhead" is the rest of their traffic, up to the protocol
+        layer "layer". "setup" and "saving_with_setup" are None if the TCP bytes outside of rounds
+        are unknown. "has_tunnel" is true if the TCP bytes of a finished run omit the overhead of an
+        SSH tunnel.
         """
         totals = run.totals
-        if parameters is None or not self._participants:
+        honest = self.honest
+        if parameters is None or not honest.updates:
             return None
 
-        up = totals.bytes["up"]
-        down = totals.bytes["down"]
-        payload = up["payload"] + down["payload"]
-        layer = "tcp" if "tcp" in up else "message"
-        float32 = self._participants * float32_round_bytes(parameters)
+        updates = totals.accepted
+        up = updates * honest.payload("up")
+        down = updates * honest.payload("down")
+        float32 = updates * float32_round_bytes(parameters)
+        layer = "tcp" if "tcp" in totals.bytes["up"] else "message"
+        with_overhead = sum(
+            updates * honest.share(direction) * layers[layer]
+            for direction, layers in totals.bytes.items()
+        )
 
         setup = (
             status["setup_bytes"] if run.summary is None else total_setup_bytes(run.summary.setup)
         )
         saving_with_setup = None
         if setup is not None:
-            saving_with_setup = finite(two_way_saving(float32, payload, setup))
+            saving_with_setup = finite(two_way_saving(float32, up + down, setup))
         return {
             "parameters": parameters,
-            "up": up["payload"],
-            "down": down["payload"],
+            "up": round(up),
+            "down": round(down),
             "float32": float32,
-            "overhead": up[layer] + down[layer] - payload,
+            "overhead": finite(round(with_overhead - up - down, 0)),
             "layer": layer,
             "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
             "setup": setup,
-            "saving": finite(two_way_saving(float32, payload)),
+            "saving": finite(two_way_saving(float32, up + down)),
             "saving_with_setup": saving_with_setup,
-            "replied": totals.updates / self._participants,
             "has_shared_downloads": self._has_shared_downloads,
         }

@@ -13,16 +13,23 @@ from comlad_server.records._device_review import DeviceReview
 from comlad_server.records._earlier import asynchronous_record, current_summary, saved_devices
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
+from comlad_server.records._saving import HonestTraffic
 from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._summary import Summary
 from comlad_server.records._totals import Totals
 
 
 class RunReader:
-    """Reads a run directory incrementally. Each call of `read` updates the attributes."""
+    """Reads a run directory incrementally. Each call of `read` updates the attributes.
 
-    def __init__(self, directory: Path) -> None:
+    Args:
+        directory: The run's output directory.
+        with_device_bytes: Parse the bytes of each device in every round, even if the run has ended.
+    """
+
+    def __init__(self, directory: Path, *, with_device_bytes: bool = False) -> None:
         self.directory = directory
+        self._with_device_bytes = with_device_bytes
         self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
         self.summary: Summary | None = None  # the contents of summary.json, once it is final
         self.totals = Totals(0)
@@ -35,9 +42,9 @@ class RunReader:
     def read(self) -> Iterator[RoundRecord]:
         """Add each new, completely written round to `totals`, and yield it.
 
-        Reading restarts at round 0 if the run was resumed or replaced since the last call. The
-        records of a run that has ended omit `device_bytes`, which are slow to parse. Their totals
-        are taken from the summary instead.
+        Reading restarts at round 0 if the run was resumed or replaced since the last call. By
+        default, the records of a run that has ended omit `device_bytes`, which are slow to parse.
+        Their totals are taken from the summary instead.
 
         Raises:
             ConfigError: A file is missing or invalid, or the summary has more rounds than the log.
@@ -61,10 +68,11 @@ class RunReader:
                 self._assigned_line = b""
                 self.totals = Totals(self.experiment["devices"]["count"])
 
+            with_device_bytes = self._with_device_bytes or self.summary is None
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
-                record = RoundRecord.from_text(line, with_device_bytes=self.summary is None)
+                record = RoundRecord.from_text(line, with_device_bytes=with_device_bytes)
                 if is_asynchronous:
                     record = asynchronous_record(record, line)
                 self.totals.add(record)
@@ -76,6 +84,10 @@ class RunReader:
 
         if self.summary is not None:
             self._add_summary(self.summary, file)
+
+    def new_traffic(self) -> HonestTraffic:
+        """Create an empty count for this run. Call it after `read` has yielded or ended."""
+        return HonestTraffic(saved_devices(self.experiment), self.experiment["seed"])
 
     def last_assigned_round(self) -> RoundRecord | None:
         """The last record with an `assignment` that has been read, including its `device_bytes`."""

@@ -8,7 +8,7 @@ from comlad.errors import Notice
 from comlad.experiment.network import Fleet
 from comlad.rounds import CommittedStates, DeviceGroup, Estimates, Evaluation, ServerState
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import JobSummary, Metrics, Totals
+from comlad_server.records import AttackReplies, JobSummary, Metrics, Totals
 from comlad_server.rounds import HookState, RoundHook
 from comlad_server.stages import Method, ValidationLoss
 
@@ -103,6 +103,12 @@ class Job(Protocol):
         self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
     ) -> list[Notice]:
         """The warnings about stragglers and the final model, which has this recall by class."""
+
+    def attacking_devices(self, round: int) -> Set[int]:
+        """The devices on which the experiment's attack is active in a round."""
+
+    def attack_warnings(self, replies: AttackReplies) -> list[Notice]:
+        """The warning about an attack whose updates did not arrive, if it applies."""
 
     def short_run_warnings(self, rounds: int) -> list[Notice]:
         """The warnings about the parameters that a run of this length never sends."""

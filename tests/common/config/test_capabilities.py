@@ -76,6 +76,7 @@ NEEDS = {
     "uses_state",
     "uses_uplink",
     "uses_validation",
+    "withholds_replies",
 }
 
 

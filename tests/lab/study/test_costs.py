@@ -20,7 +20,14 @@ def run_with(up: int, down: int, setup: dict[str, float]) -> RunResult:
         direction: {"payload": 20 * size, "message": 20 * size + 100, "tcp": 20 * size + 200}
         for direction, size in (("up", up), ("down", down))
     }
-    return replace(result(loss=[9, 5, 1]), bytes=counts, bits=(8 * up / 100,) * 2, setup=setup)
+    return replace(
+        result(loss=[9, 5, 1]),
+        bytes=counts,
+        payload={"up": up, "down": down},
+        traffic=[rounds * (10 * (up + down) + 200) for rounds in range(3)],
+        bits=(8 * up / 100,) * 2,
+        setup=setup,
+    )
 
 
 def results_with(directory: Path, value: str, *, has_setup: bool = True) -> StudyResults:

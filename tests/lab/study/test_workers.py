@@ -21,6 +21,7 @@ from support.study_samples import (
     written,
 )
 
+from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad_lab.study import RunOptions, RunResult, StudyResults, _runner, complete_study
 from comlad_lab.study._file import read_study
@@ -82,19 +83,22 @@ def test_both_engines_give_the_same_model() -> None:
     assert "tcp" not in result.bytes["up"]
 
 
-def test_prints_the_warnings_of_one_run_per_variant(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_prints_each_kind_of_warning_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     def outcome(rule: str, load: str, seed: int) -> RunResult:
-        return RunResult(warnings=[f"{rule} rose by {seed}", "shared"])
+        notices = [Notice("shared", "it is shared")]
+        if rule == "median":
+            notices += [Notice("rose", f"it rose by {seed}"), Notice("rose", "it rose again")]
+        if (rule, load, seed) == ("median", "d = 2", 1):
+            notices.append(Notice("rare", "it is rare"))
+        return RunResult(notices=notices)
 
     made_up(study_of(tmp_path, AXES), outcome).log_warnings()
 
-    shared, mean, median, more = caplog.messages
-    assert shared == "8 of 8 runs, such as mean, d = 1, seed 0: shared"  # 4 variants × 2 seeds
-    assert mean.endswith("mean rose by 0")
-    assert median.endswith("median rose by 0")
-    assert "2 more" in more
+    assert caplog.messages == [
+        "8 of 8 runs (mean, d = 1; mean, d = 2; median, d = 1; 1 more): it is shared",
+        "4 of 8 runs (median, d = 1; median, d = 2), such as median, d = 1, seed 0: it rose by 0",
+        "median, d = 2, seed 1: it is rare",
+    ]
 
 
 def test_a_diverging_run_ends_with_its_reason() -> None:

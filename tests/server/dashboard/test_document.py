@@ -448,9 +448,9 @@ def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Brows
     browser.open(write_dashboard(run.directory).as_uri())
 
     warnings = browser.texts("#warnings li")
-    # 3 rounds × 3 devices have 9 × 1,100 B of payload, compared with 9 × 2 × 4 × 1,375 B in
-    # float32. With the setup, the saving is (99,000 + 9,900) / (9,900 + 9,900).
-    assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "5.5×", "18.2% of float32"]
+    # The 7 accepted updates have 7 × 1,100 B of payload, compared with 7 × 2 × 4 × 1,375 B in
+    # float32. With the setup, the saving is (77,000 + 9,900) / (7,700 + 9,900).
+    assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "4.9×", "20.3% of float32"]
     assert browser.texts("#setup-key") == ["setup 9.9 kB"]
     assert warnings[0].startswith("</script><img")
     assert warnings[-1] == "The loss rose."

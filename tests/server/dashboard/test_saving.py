@@ -35,8 +35,6 @@ def test_has_the_saving_of_a_study(settings: list[str], tmp_path: Path) -> None:
     traffic = RunContents(tmp_path).view()["traffic"]
 
     assert traffic["saving"] == pytest.approx(result.totals["two_way_saving"])
-    # One of the 5 devices is Byzantine, and it never replies if it crashes.
-    assert traffic["replied"] == (0.8 if "attack.kind=crash" in settings else 1)
     assert traffic["setup"] is traffic["saving_with_setup"] is None
 
 
@@ -51,6 +49,12 @@ def test_float32_saves_nothing_unless_downloads_are_shared(
     assert traffic["float32"] == 3 * 5 * 2 * 4 * 6  # rounds, devices, directions, bytes, Q
     assert (traffic["saving"] > 1) == traffic["has_shared_downloads"] == (per_process > 1)
     assert traffic["saving"] >= 1
+
+
+def test_a_silent_device_saves_nothing(tmp_path: Path) -> None:
+    run_simulated(small(*FLOAT32, "attack.kind=crash", coding=None), tmp_path)
+
+    assert RunContents(tmp_path).view()["traffic"]["saving"] == 1
 
 
 def test_adds_the_setup_bytes_to_both_sides(tmp_path: Path) -> None:

@@ -181,7 +181,7 @@ class SelectiveOmission(Validated):
 
     classes: _Classes = (1, 3, 8, 9)
 
-    capabilities = AttackCapabilities(uses_gradients=True)
+    capabilities = AttackCapabilities(uses_gradients=True, withholds_replies=True)
 
     def __call__(self, view: View) -> Vector | None:
         objective: Any = without_local_steps(view.objective)

@@ -37,6 +37,8 @@ class Crash(Validated):
 
     since: NonNegativeInt = 0
 
+    capabilities = AttackCapabilities(withholds_replies=True)
+
     def no_effect(self, devices: int, rounds: int) -> str | None:
         if self.since < rounds:
             return None
@@ -164,6 +166,9 @@ class Zero:
 class Constant(Validated):
     """The same value in every coordinate (released code of DRACO, Chen et al., ICML 2018).
 
+    This attack cannot harm softmax regression through the mean: adding one value to all parameters
+    shifts all logits equally, which changes no prediction. It then acts like `zero`.
+
     Attacker knowledge: none.
 
     Args:
@@ -171,6 +176,8 @@ class Constant(Validated):
     """
 
     value: FiniteFloat = -100.0
+
+    capabilities = AttackCapabilities(sends_constant=True)
 
     def __call__(self, view: View) -> Vector:
         return np.full_like(view.honest, self.value)

@@ -170,6 +170,9 @@ class AttackCapabilities(Capabilities):
             access to their data or loss.
         divides_trigger: `poisoned` also receives the attacker's rank and the number of attackers.
         runs_program: The attack starts a program, and has the members of `Filter`.
+        withholds_replies: The attack returns None on purpose, so its missing updates do not cause
+            a warning.
+        sends_constant: All coordinates of a message are equal, which cannot harm some models.
         scales_own_vector: Unless `own_factor` is None, the attack only multiplies `view.honest` by
             that number. The caller can then skip building a `View`.
     """
@@ -189,6 +192,8 @@ class AttackCapabilities(Capabilities):
             "close",
         ]
     )
+    withholds_replies: bool = need()
+    sends_constant: bool = shortcut(bypasses=["__call__"])
     scales_own_vector: bool = shortcut(bypasses=["__call__"], requires=["own_factor"])
 
 

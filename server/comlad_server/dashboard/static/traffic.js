@@ -35,14 +35,14 @@ function fillBar(row, sizes, longest) {
 }
 
 /** The bytes that the bars leave out, and any cause of a saving other than compression. */
-function trafficNote({ parameters, overhead, layer, setup, replied, has_shared_downloads: isShared, has_tunnel: hasTunnel }) {
+function trafficNote({ parameters, overhead, layer, setup, has_shared_downloads: isShared, has_tunnel: hasTunnel }) {
   const protocols = layer === 'tcp' ? 'message and TCP' : 'message';
   return [
     `The baseline sends ${plural(parameters, 'parameter')} each way, per device and round.`,
+    'Both bars count only accepted updates, at the size of an honest one.',
     hasValue(setup) && 'Setup is the TCP traffic outside of rounds, such as the dataset.',
-    `The bars omit ${bytes(overhead)} of ${protocols} overhead${replied < 1 ? ' and late replies' : ''}.`,
+    `The bars omit ${bytes(overhead)} of ${protocols} overhead.`,
     hasTunnel && 'The TCP bytes omit the overhead of SSH tunnels.',
-    replied < 0.995 && `Only ${percent(replied, 0)} of the possible replies were accepted, which inflates the saving.`,
     isShared && 'Devices in one process share a download, which also lowers the traffic.',
   ].filter(Boolean).join(' ');
 }
