@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from comlad.config import require
+from comlad.config import RESOLVED_FILE, require
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, code_directories
 from comlad.system.filters import program_search_path
@@ -64,7 +64,7 @@ class LocalDevices:
         return Placement(
             server=server,
             keys=None if keys is None else str(keys.absolute()),
-            experiment_file=str(self.directory.absolute() / "experiment.toml"),
+            experiment_file=str(self.directory.absolute() / RESOLVED_FILE),
             code=[str(path) for path in code_directories(prepared.experiment)],
             data=prepared.device_source or None,
             reports=bool(prepared.held_out_by_device),

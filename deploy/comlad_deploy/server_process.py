@@ -11,6 +11,7 @@ from subprocess import PIPE
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from comlad.config import RESOLVED_FILE
 from comlad.errors import ComladError, Notice, log_notice
 from comlad.experiment import Experiment
 from comlad_deploy import _subprocesses
@@ -77,7 +78,8 @@ class ServerProcess:
             ProcessError: The server refused to start. The output directory is then unchanged.
         """
         with TemporaryDirectory(prefix="comlad-") as scratch:
-            file = write_experiment_file(Path(scratch), self._experiment)
+            write_experiment_file(Path(scratch), self._experiment)
+            file = Path(scratch, RESOLVED_FILE)
             self._process = process = await _subprocesses.start(
                 server_command(file, self.directory, options),
                 stdout=PIPE,

@@ -6,6 +6,7 @@ from pathlib import Path
 from subprocess import DEVNULL
 from tempfile import TemporaryDirectory
 
+from comlad.config import RESOLVED_FILE
 from comlad.errors import Notice, log_notice
 from comlad.experiment import Experiment
 from comlad.system.watchdog import watchdog
@@ -35,7 +36,8 @@ async def run_server(experiment: Experiment, directory: Path, options: Sequence[
         ProcessError: The server failed, or was killed too often. A bad verdict is not an error.
     """
     with TemporaryDirectory(prefix="comlad-") as scratch:
-        file = write_experiment_file(Path(scratch), experiment)
+        write_experiment_file(Path(scratch), experiment)
+        file = Path(scratch, RESOLVED_FILE)
         command = module_command("comlad_server", "--log-level=warning", "--resume")
         command += [f"--experiment={file}", f"--out={directory}", *options]
         try:

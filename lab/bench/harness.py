@@ -24,6 +24,7 @@ from typing import Any
 import numpy as np
 import psutil
 
+from comlad.config import RESOLVED_FILE
 from comlad.experiment import read_experiment
 from comlad_deploy.local import server_command
 from comlad_deploy.processes import run_processes
@@ -111,7 +112,8 @@ def serving(tables: dict[str, Any], *options: str) -> Iterator[WatchedServer]:
             server.observe(json.loads(line))
 
     with TemporaryDirectory() as directory:
-        file = write_experiment_file(Path(directory), experiment)
+        write_experiment_file(Path(directory), experiment)
+        file = Path(directory, RESOLVED_FILE)
         command = server_command(file, Path(directory, "out"), ["--listen=127.0.0.1:0", *options])
         with Popen(command, stdout=PIPE) as process, ThreadPoolExecutor(1) as reader:
             try:

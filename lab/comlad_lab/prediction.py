@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
-from comlad.config import error_context, load_references, read_toml, require_packages
+from comlad.config import error_context, load_references, read_saved_tables, require_packages
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
 from comlad.problems.datasets import (
@@ -245,14 +245,13 @@ def load_model(directory: str | Path) -> Model:
     with translate_read_errors(directory / "model.npy"):
         parameters = np.load(directory / "model.npy", allow_pickle=False)
 
-    experiment_file = directory / "experiment.toml"
-    table = read_toml(experiment_file).get("problem", {})
-    with error_context(f"{experiment_file}: [problem]"):
+    table = read_saved_tables(directory).get("problem", {})
+    with error_context(f"the settings of {directory}: [problem]"):
         settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
         problem: Any = PROBLEMS.read(load_references(settings, directory))
         objective = problem.objective(evaluation_data(problem, encoding, test={}, subsets=1))
     if parameters.shape != (objective.dimension,):
-        expected = f"experiment.toml describes {objective.dimension} parameters"
+        expected = f"the run's settings describe {objective.dimension} parameters"
         message = f"model.npy has shape {parameters.shape}, but {expected}"
         raise ConfigError(message, code="mismatch")
 

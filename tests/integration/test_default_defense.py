@@ -109,10 +109,12 @@ def test_a_study_says_each_once(caplog: pytest.LogCaptureFixture) -> None:
     assert WARNING in warning
 
 
-def test_comlad_bandwidth_names_it(capsys: pytest.CaptureFixture[str]) -> None:
-    bandwidth_study(files=[FILE], loopback=True)
+def test_comlad_bandwidth_leaves_it_to_its_study(capsys: pytest.CaptureFixture[str]) -> None:
+    study = bandwidth_study(files=[FILE], loopback=True)
 
-    assert capsys.readouterr().err.count(DEFAULT) == 1
+    (method,) = study.axes["method"].values()
+    assert "aggregator" not in method
+    assert DEFAULT not in capsys.readouterr().err
 
 
 def test_comlad_kubernetes_names_it() -> None:

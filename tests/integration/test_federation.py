@@ -165,7 +165,7 @@ class Federation:
     def results(self, name: str) -> Path:
         """The output directory of a run; raises FileNotFoundError if it has not started."""
         for file in self.directory.glob("**/experiment.toml"):
-            if file.parent != self.directory and read_toml(file)["name"] == name:
+            if file.parent != self.directory and read_toml(file).get("name") == name:
                 return file.parent
         raise FileNotFoundError(name)
 

@@ -5,7 +5,7 @@ to dataclasses. _registry.py selects the dataclass by the table's `kind`. _check
 build the error messages, and _installation.py says how to install a missing package.
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
-_saved.py reads the settings that an earlier version has saved.
+_saved.py reads the settings that a run has saved.
 """
 
 from comlad.config._arguments import (
@@ -56,18 +56,24 @@ from comlad.config._plugin_files import (
 )
 from comlad.config._registry import Registry
 from comlad.config._saved import (
+    CHOSEN_HEADER,
+    RESOLVED_FILE,
     check_resumable,
+    is_record,
     is_saved_by_run,
     read_saved_tables,
     was_asynchronous,
+    was_edited,
     with_current_names,
     with_earlier_names,
 )
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
 __all__ = [
+    "CHOSEN_HEADER",
     "DEVICE_ID",
     "NOT_A_KEY",
+    "RESOLVED_FILE",
     "Capabilities",
     "FiniteFloat",
     "Fraction",
@@ -90,6 +96,7 @@ __all__ = [
     "install_advice",
     "invalid_value_error",
     "is_loopback",
+    "is_record",
     "is_reference",
     "is_saved_by_run",
     "key_fields",
@@ -115,6 +122,7 @@ __all__ = [
     "unknown_name_error",
     "unreadable_file_error",
     "was_asynchronous",
+    "was_edited",
     "with_assignments",
     "with_current_names",
     "with_earlier_names",

@@ -1,13 +1,21 @@
 """Experiment files: their tables, presets, defaults and incompatible combinations.
 
 Read _experiment.py first: an `Experiment` holds every setting of a run. _toml_tables.py reads one
-from a file. `comlad_server.setup` then loads its data, and returns a run that is ready to start.
+from TOML tables, and _files.py from a file. `comlad_server.setup` then loads its data, and returns
+a run that is ready to start.
 """
 
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._defense import ROBUST_LINE, naming_default_defense
 from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
+from comlad.experiment._files import (
+    derived_settings_warnings,
+    encode_chosen,
+    encode_resolved,
+    read_experiment_file,
+    rerun_warnings,
+)
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._toml_tables import (
     as_control,
@@ -20,7 +28,6 @@ from comlad.experiment._toml_tables import (
     python_files,
     read_attack_options,
     read_experiment,
-    read_experiment_file,
     replaces_table,
     selects_external_attack,
     write_experiment,
@@ -39,8 +46,11 @@ __all__ = [
     "changed_tables",
     "check_compatibility",
     "code_directories",
+    "derived_settings_warnings",
     "describe_default_defense",
     "describe_filled_in",
+    "encode_chosen",
+    "encode_resolved",
     "fixed_settings",
     "is_experiment_key",
     "naming_default_defense",
@@ -49,6 +59,7 @@ __all__ = [
     "read_experiment",
     "read_experiment_file",
     "replaces_table",
+    "rerun_warnings",
     "secrets_of",
     "selects_external_attack",
     "write_experiment",

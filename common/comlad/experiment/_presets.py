@@ -1,7 +1,7 @@
 """Presets: named bundles of settings for training with local steps.
 
-A preset only fills in keys that the experiment leaves unset. The experiment.toml of a run contains
-the resulting settings instead of the preset. See docs/concepts/compression.md.
+A preset only fills in keys that the experiment leaves unset. The resolved.toml of a run records the
+resulting settings. See docs/concepts/compression.md.
 
 A default must be stable even if local training reaches the optimum in every round. Suppose that a
 message contains s times a coordinate's distance to the optimum. The server's learning rate γ then

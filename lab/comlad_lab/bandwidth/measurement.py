@@ -2,7 +2,6 @@
 
 import logging
 import math
-import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,10 +11,8 @@ from comlad.config import error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import (
     Experiment,
-    describe_default_defense,
     read_experiment,
     read_experiment_file,
-    write_experiment,
 )
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
@@ -312,12 +309,11 @@ def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, di
         assignments.append(f"seed={changes.seed}")
     for path in files:
         experiment = read_experiment_file(path, assignments)
-        if defense := describe_default_defense(experiment):  # the study sees a named aggregator
-            print(f"{path}: {defense}", file=sys.stderr)
-
-        tables = write_experiment(experiment)
-        name = tables.pop("name")
-        seeds[path] = tables.pop("seed")
+        name = experiment.name
+        seeds[path] = experiment.seed
+        tables = dict(experiment.chosen)
+        tables.pop("name", None)  # a study sets the name and the seed of each run
+        tables.pop("seed", None)
 
         label = str(path) if name in methods else name
         if label in methods:

@@ -1,6 +1,6 @@
 """Decide what the exit of a device's container means for `make cluster-demo`."""
 
-from comlad.config import read_fields, read_toml
+from comlad.config import read_fields, read_saved_tables
 from comlad.errors import ComladError
 from comlad.rounds import Devices, process_groups
 from comlad_lab.cluster._volumes import Variables, Volumes
@@ -26,7 +26,7 @@ def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status
         ComladError: The run cannot start, or it would wrongly appear to withstand an attack.
     """
     device = int(device_id)
-    tables = read_toml(volumes.plan / "experiment.toml")
+    tables = read_saved_tables(volumes.plan)
     devices = read_fields(Devices, tables["devices"])
     summary = read_summary(volumes.results)
     if status == "0" and (summary is not None or not devices.is_member(device)):

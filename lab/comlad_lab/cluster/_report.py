@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import DEVICE_ID
+from comlad.config import DEVICE_ID, RESOLVED_FILE
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, ExternalAttack, read_experiment_file
 from comlad_lab.cluster._cli import run_comlad
@@ -29,6 +29,7 @@ _RESULT_PATTERNS = (
     "summary.json",
     "rounds.jsonl",
     "experiment.toml",
+    RESOLVED_FILE,
     "model.npy",
     "dashboard.html",
     "*.safetensors",

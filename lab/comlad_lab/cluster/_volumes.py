@@ -33,7 +33,7 @@ class Volumes:
 
     @property
     def plan(self) -> Path:
-        """The resolved experiment.toml, report.json, and a start script for each device."""
+        """experiment.toml, resolved.toml, report.json, and a start script for each device."""
         return self.root / "plan"
 
     @property

@@ -23,7 +23,7 @@ from comlad_lab.engines.replay import (
 from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
 from comlad_lab.output.text import describe_summary
-from comlad_server.setup import prepare
+from comlad_server.setup import prepare, with_earlier_scales
 from comlad_server.storage.output_directory import default_directory
 
 logger = logging.getLogger(__name__)
@@ -64,6 +64,7 @@ def run_file(
         check_installed(track, "--track")
 
     experiment = read_experiment_file(path, assignments)
+    saved_settings = experiment.recorded
     name = experiment.name
     rounds = experiment.rounds
     out = out or default_directory(name, resume=settings.resume, overwrite=settings.overwrite)
@@ -79,6 +80,9 @@ def run_file(
 
     with error_context(f"{path}:"):
         prepared = prepare(experiment)
+    if replay is not None and saved_settings is not None:
+        # The devices that reported the feature scales need not be those that the replay loads.
+        prepared = with_earlier_scales(prepared, saved_settings["problem"])
     prepared = ready_to_run(prepared, out, settings)
     if not as_json:
         for line in prepared.describe():

@@ -12,7 +12,7 @@ from select import select
 from socket import socket
 from typing import Any, Literal
 
-from comlad.config import read_toml, require_packages
+from comlad.config import read_saved_tables, require_packages
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds import SITE_PREFIX
 from comlad.system.portability import require_posix
@@ -125,7 +125,7 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
 def track_run(directory: Path, kind: Kind, wait_for_end: WaitForEnd) -> None:
     """Log the rounds of one run, including new rounds until `wait_for_end` returns True."""
     file = directory / "experiment.toml"
-    parameters = dict(_flatten(read_toml(file)))
+    parameters = dict(_flatten(read_saved_tables(directory)))
     run = TrackedRun(
         name=str(parameters["name"]),
         parameters=parameters,

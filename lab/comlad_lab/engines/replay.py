@@ -1,5 +1,6 @@
 """Replay a recorded run in this process, with the same missing and rejected replies."""
 
+import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -15,8 +16,8 @@ from comlad.algorithms.attacks import (
     closing_attack,
     runs_program,
 )
-from comlad.config import error_context, format_ids
-from comlad.errors import ConfigError
+from comlad.config import RESOLVED_FILE, error_context, format_ids, was_edited
+from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import Experiment, ExternalAttack, read_experiment
 from comlad_deploy.scripts import begin_period, running_scripts
 from comlad_device.launcher.process import OutdatedScriptError
@@ -31,6 +32,8 @@ from comlad_server.records import (
 )
 from comlad_server.setup import PreparedRun, prepare, with_device_data
 from comlad_server.storage.run_file import RunInfo
+
+logger = logging.getLogger(__name__)
 
 _ATTACKER_STATE_LIMITATION = (
     "the attack depends on what its process remembers of earlier rounds, which is not recorded; "
@@ -127,7 +130,11 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     totals = run.totals
     file = run.directory / "rounds.jsonl"
     participation = participation_in(file, totals.devices, totals.rounds)
-    with error_context(f"{run.directory / 'experiment.toml'}:"):
+    if was_edited(run.directory):
+        problem = f"{run.directory / 'experiment.toml'} was changed after the run"
+        text = f"{problem}; the replay uses the settings in {RESOLVED_FILE}"
+        log_notice(logger, Notice("experiment-edited", text))
+    with error_context(f"the settings of {run.directory}:"):
         experiment = read_experiment(run.experiment, run.directory.absolute())
         check_replayable(experiment)
         prepared = prepare(with_former_members(experiment, participation))
@@ -275,9 +282,9 @@ def with_former_members(
 ) -> Experiment:
     """Bring back the devices that retired during a recorded run, which its replay has to run."""
     first = participation[0].membership if participation else None
-    if first is None:
+    if first is None or first.retired == experiment.devices.retired:
         return experiment
-    return replace(experiment, devices=replace(experiment.devices, retired=first.retired))
+    return experiment.with_device_keys(retired=first.retired)
 
 
 def with_recorded_data(

@@ -54,7 +54,7 @@ class AssignmentRecord(Struct, frozen=True, omit_defaults=True):
         return cls(plan.tasks.tolist(), permutation.tolist(), subsets)
 
     def device_subsets(self, coding_table: Mapping[str, Any]) -> list[list[int]]:
-        """Return the subsets of each device, given the [coding] table of experiment.toml."""
+        """Return the subsets of each device, given the [coding] table of resolved.toml."""
         if self.subsets is not None:
             return self.subsets
         parameters = dict(coding_table)

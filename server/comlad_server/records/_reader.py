@@ -30,7 +30,7 @@ class RunReader:
     def __init__(self, directory: Path, *, with_device_bytes: bool = False) -> None:
         self.directory = directory
         self._with_device_bytes = with_device_bytes
-        self.experiment: dict[str, Any] = {}  # the contents of experiment.toml
+        self.experiment: dict[str, Any] = {}  # all settings, including derived ones
         self.summary: Summary | None = None  # the contents of summary.json, once it is final
         self.totals = Totals(0)
         self._position = 0  # in rounds.jsonl, after the last line that was read

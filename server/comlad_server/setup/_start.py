@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from comlad.config import read_toml
+from comlad.config import read_saved_tables
 from comlad.errors import ConfigError, Notice, join_names
 from comlad.problems.datasets import SCALE_KEYS, Encoding, SampleData, Scales, is_on_devices
 from comlad_server.records import read_summary
@@ -61,7 +61,7 @@ def read_start_buffers(start_from: str, like: NDArray[Any]) -> NDArray[Any]:
 def start_tables(start_from: str) -> dict[str, Any]:
     """The tables of the run that saved the model; empty if the model is a standalone file."""
     with suppress(ConfigError):
-        return read_toml(model_file(start_from).with_name("experiment.toml"))
+        return read_saved_tables(model_file(start_from).parent)
     return {}
 
 

@@ -113,7 +113,7 @@ def test_chooses_components_without_a_warning(settings: str, aggregator: str) ->
     tables = written(settings, rounds=ENOUGH_ROUNDS)
 
     assert tables["aggregator"]["kind"] == aggregator
-    assert not prepare(read_experiment(tables)).warnings
+    assert not prepare(prepared(settings, rounds=ENOUGH_ROUNDS)).warnings
 
 
 @pytest.mark.parametrize(

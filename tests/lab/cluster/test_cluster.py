@@ -329,7 +329,7 @@ class TestStartScripts:
         devices = [device_command(volumes, device) for device in range(10)]
         attackers = [k for k, command in enumerate(devices) if command[0] == "comlad-byzantine"]
         assert attackers == [0, 4, 6]  # selected by the seed of deploy/compose/experiment.toml
-        assert server[1] == devices[0][1] == f"--experiment={volumes.plan}/experiment.toml"
+        assert server[1] == devices[0][1] == f"--experiment={volumes.plan}/resolved.toml"
         assert read_experiment_file(volumes.plan / "experiment.toml") == plan.experiment
         for command in (server, devices[0], devices[1]):
             assert not unknown_options(command)

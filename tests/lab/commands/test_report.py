@@ -153,9 +153,9 @@ class TestReplay:
     def test_names_the_devices_that_ran_a_different_attack(
         self, was_networked: bool, run: Path
     ) -> None:
-        file = run / "experiment.toml"
+        file = run / "resolved.toml"
         tables = tomllib.loads(file.read_text())
-        tables["attack"] = {"kind": "sign-flip", "factor": -7.0}
+        tables["resolved"]["attack"] = {"kind": "sign-flip", "factor": -7.0}
         file.write_text(tomli_w.dumps(tables))
         if was_networked:
             change(run, 0, phases={"aggregate": 0.1})
@@ -168,15 +168,24 @@ class TestReplay:
         assert re.search(f"first differ in round 0, for devices {attackers}[;\n]", text)
         assert ("comlad-byzantine" in text) == was_networked
 
+    def test_warns_that_it_ignores_an_edited_experiment(
+        self, run: Path, report: Report, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        file = run / "experiment.toml"
+        file.write_text(tomli_w.dumps(tomllib.loads(file.read_text()) | {"seed": 99}))
+
+        assert report(run, "--replay")["replay"]["equal"]
+        assert "experiment.toml was changed after the run" in caplog.text
+
     def test_names_different_updates_that_gave_the_same_model(
         self, tmp_path: Path, report: Report
     ) -> None:
         attack = {"kind": "sign-flip", "factor": -1e6}
         changes = {"rounds": 2, "attack": attack, "aggregator": {"kind": "krum"}}
         out = run_in_process(DIGITS | changes, tmp_path)
-        tables = tomllib.loads((out / "experiment.toml").read_text())
-        tables["attack"]["factor"] = -2e6
-        (out / "experiment.toml").write_text(tomli_w.dumps(tables))
+        tables = tomllib.loads((out / "resolved.toml").read_text())
+        tables["resolved"]["attack"]["factor"] = -2e6
+        (out / "resolved.toml").write_text(tomli_w.dumps(tables))
 
         replay = report(out, "--replay")["replay"]
 
@@ -202,7 +211,7 @@ class TestReplay:
         shorter = run.parent / "shorter"
         words = ["--set", "rounds=4", "--engine", "inprocess", "--json", "--out", str(shorter)]
         comlad(["run", str(run / "experiment.toml"), *words])
-        (shorter / "experiment.toml").write_text((run / "experiment.toml").read_text())
+        (shorter / "resolved.toml").write_text((run / "resolved.toml").read_text())
 
         assert report(shorter, "--replay")["replay"]["equal"]
 

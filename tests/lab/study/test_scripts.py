@@ -16,6 +16,7 @@ from support.notices import codes
 from support.study_samples import made_up, result, thread
 
 import comlad
+from comlad.experiment import read_experiment
 from comlad_lab import cli
 from comlad_lab.bandwidth.measurement import bandwidth_study
 from comlad_lab.engines import run
@@ -165,7 +166,8 @@ def test_bandwidth_checks_every_method_before_it_trains(capsys: pytest.CaptureFi
 def test_bandwidth_starts_from_the_model_of_the_chosen_seed() -> None:
     study = bandwidth_study([Path(write("script", start_from="{seed}.npy"))], seed=3)
 
-    assert study.axes["method"]["script"]["start_from"].endswith("3.npy")
+    tables, _ = study.run_of(next(study.variants()), *study.seeds)
+    assert read_experiment(tables).start_from == str(Path("3.npy").absolute())
 
 
 @pytest.mark.parametrize("name", ["loss", "accuracy"])
@@ -184,9 +186,10 @@ def test_a_replay_without_a_recorded_command_works_as_its_error_says(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     recorded = comlad.run(write("script"), out="out", progress=False).summary
-    tables = tomllib.loads(Path("out/experiment.toml").read_text())
-    del tables["devices"]["command"], tables["devices"]["directory"]  # as comlad-server does
-    Path("out/experiment.toml").write_text(tomli_w.dumps(tables))
+    tables = tomllib.loads(Path("out/resolved.toml").read_text())
+    devices = tables["resolved"]["devices"]
+    del devices["command"], devices["directory"]  # as comlad-server does
+    Path("out/resolved.toml").write_text(tomli_w.dumps(tables))
 
     with pytest.raises(SystemExit):
         cli.main(["report", "out", "--replay"])

@@ -64,7 +64,9 @@ def test_says_that_an_attack_needs_byzantine_devices() -> None:
     "attack", [a for a in ATTACKS_TO_TRY if a.get("since") != 10**6], ids=name_of
 )
 def test_is_silent_about_attacks_with_an_effect(attack: dict[str, Any]) -> None:
-    assert warnings_of(devices={"count": 11, "byzantine": 2}, attack=attack) == []
+    against_the_server = {key: value for key, value in attack.items() if key != "aggregator"}
+
+    assert warnings_of(devices={"count": 11, "byzantine": 2}, attack=against_the_server) == []
 
 
 def test_is_silent_without_an_attack() -> None:

@@ -150,7 +150,7 @@ def test_a_file_reaches_the_disk_after_the_files_that_it_needs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_large: bool
 ) -> None:
     checkpoint = "checkpoints/round-0000000001.npz"
-    needed = {"experiment.toml", "run.json", "rounds.jsonl"}
+    needed = {"experiment.toml", "resolved.toml", "run.json", "rounds.jsonl"}
     if is_large:
         monkeypatch.setattr("comlad_server.storage.checkpoint_files._SEPARATE_MODEL_BYTES", 0)
         needed.add("checkpoints/round-0000000001.npy")

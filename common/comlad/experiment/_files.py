@@ -1,0 +1,121 @@
+"""Read an experiment from a file, and encode the two files in which a run saves it.
+
+experiment.toml has only the settings that the user chose, with absolute paths. comlad derives the
+rest again whenever it reads the file, so changing a key of it equals changing that key in the
+original.
+
+resolved.toml is the record of the run: its table `chosen` repeats experiment.toml, and `resolved`
+has every setting that the run used. Reports, replays and resumed runs rely on it. It can be run as
+it is, even if defaults have changed since, but it accepts no changes.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import tomli_w
+
+from comlad.config import (
+    CHOSEN_HEADER,
+    RESOLVED_FILE,
+    error_context,
+    is_record,
+    is_saved_by_run,
+    read_saved_tables,
+    read_toml,
+    was_edited,
+    with_current_names,
+)
+from comlad.errors import Notice, join_names
+from comlad.experiment._experiment import Experiment
+from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
+from comlad.problems.datasets import SCALE_KEYS
+
+_RECORD_HEADER = "# The record of all settings of a run. To change one, use experiment.toml.\n"
+
+# `write_experiment` writes all of these, whereas a user's file has no reason to.
+_ALWAYS_WRITTEN = ("coding", "sampling", "local", "estimator", "step", "downlink", "evaluation")
+_ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "repeats", "missing", "max_skipped")
+
+
+def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experiment:
+    """Read a TOML file with --set assignments; raises ConfigError if it cannot be used."""
+    assignments = list(assignments)
+    directory = path.parent.absolute()
+    tables = read_toml(path)
+    if is_record(tables) and not assignments:
+        with error_context(f"{path}:"):
+            experiment = read_experiment(with_current_names(tables["resolved"]), directory)
+        return replace(experiment, chosen=tables["chosen"])
+
+    is_saved = is_saved_by_run(path)
+    if is_saved:
+        tables = with_current_names(tables)
+    changed = changed_tables(tables, assignments, directory)
+    with error_context(f"{path}:"):
+        experiment = read_experiment(changed, directory)
+
+    has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
+    if has_record and changed == tables and not was_edited(directory):
+        return replace(experiment, recorded=read_saved_tables(directory))
+    return experiment
+
+
+def encode_chosen(experiment: Experiment) -> bytes:
+    """The contents of experiment.toml."""
+    return (CHOSEN_HEADER + tomli_w.dumps(experiment.chosen)).encode()
+
+
+def encode_resolved(experiment: Experiment) -> bytes:
+    """The contents of resolved.toml."""
+    record = {"resolved": write_experiment(experiment), "chosen": experiment.chosen}
+    return (_RECORD_HEADER + tomli_w.dumps(record)).encode()
+
+
+def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:
+    """Warn if the user's settings are the complete settings of a run, including derived ones."""
+    if _lists_derived_settings(experiment.chosen):
+        yield Notice(
+            "derived-settings-fixed",
+            "the experiment lists all settings of an earlier run, like an experiment.toml saved by "
+            "comlad 0.3.0, so derived settings (such as a preset's values, the default defense, "
+            "and an attack's aggregator and f) do not follow your changes; to change a setting, "
+            "start from the original experiment file",
+        )
+
+
+def rerun_warnings(experiment: Experiment) -> Iterator[Notice]:
+    """Warn if the unchanged experiment.toml of a run no longer gives the settings of that run.
+
+    Call it on a prepared experiment, because some defaults depend on the data.
+    """
+    if experiment.recorded is None:
+        return
+    keys = _different_keys(experiment.recorded, write_experiment(experiment))
+    if keys:
+        yield Notice(
+            "saved-run-differs",
+            f"the saved run used a different value of {join_names(keys)}, because a default or an "
+            f"input file has changed since; to use the saved values, run its {RESOLVED_FILE} "
+            "instead of experiment.toml",
+        )
+
+
+def _lists_derived_settings(tables: Mapping[str, Any]) -> bool:
+    has_all_tables = all(name in tables for name in _ALWAYS_WRITTEN)
+    return has_all_tables and all(key in tables["devices"] for key in _ALWAYS_WRITTEN_DEVICE_KEYS)
+
+
+def _different_keys(recorded: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
+    """The dotted names of the recorded settings that now have a different value."""
+    keys = []
+    for name, old in recorded.items():
+        new = current.get(name)
+        if isinstance(old, Mapping) and isinstance(new, Mapping):
+            keys += [f"{name}.{key}" for key in _different_keys(old, new)]
+        elif new is None and name in SCALE_KEYS:  # the devices have yet to report them
+            continue
+        elif old != new:
+            keys.append(name)
+    return keys

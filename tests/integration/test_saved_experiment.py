@@ -1,0 +1,247 @@
+"""Changing a key of a saved experiment equals changing it in the original."""
+
+import shutil
+from collections.abc import Callable
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tomli_w
+
+import comlad
+from comlad.config import read_toml, with_assignments
+from comlad.errors import ConfigError
+from comlad.experiment import (
+    PRESETS,
+    Experiment,
+    _toml_tables,
+    read_experiment,
+    read_experiment_file,
+    write_experiment,
+)
+from comlad_lab.commands.verify import VerificationError, verify
+from comlad_lab.study._file import with_overrides
+from comlad_server.setup import prepare
+from comlad_server.storage.result_files import write_experiment_file
+
+Tables = dict[str, Any]
+
+BASE: Tables = {
+    "rounds": 3,
+    "devices": {"count": 9, "byzantine": 2},
+    "problem": {"kind": "softmax-regression", "data": "iris", "split": "iid"},
+    "attack": {"kind": "opt-ipm"},
+    "step": {"learning_rate": 0.1},
+}
+MEDIAN = {"aggregator": {"kind": "median"}}
+LOCAL = {"local": {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 0.1}}, "step": {}}
+SPARSE = {"compressor": {"kind": "random-sparsification", "keep": 0.5}}
+TRIGGER = {"columns": [0], "value": 9.0, "target": 1}
+
+# Each of these makes comlad derive a different kind of setting.
+ORIGINALS: dict[str, Tables] = {
+    "default defense": {},
+    "median": MEDIAN,
+    "trimmed mean": {"aggregator": {"kind": "trimmed-mean"}, "attack": {"kind": "opt-alie"}},
+    "multi-krum": {"aggregator": {"kind": "multi-krum"}, "attack": {"kind": "alie"}},
+    "no attackers": {"devices": {"count": 9}, "attack": {"kind": "sign-flip"}},
+    "coding": {"coding": {"load": 3}},
+    "draco": {"coding": {"kind": "draco-repetition", "load": 9}},
+    "audit": {"audit": {}},
+    "schedule": {"step": {"learning_rate": 0.1, "cosine": True}},
+    "backdoor": {"attack": {"kind": "backdoor"}, "evaluation": {"trigger": TRIGGER}},
+    "diana": SPARSE | {"estimator": {"kind": "diana"}},
+    "marina": SPARSE | {"estimator": {"kind": "byz-vr-marina"}, "sampling": {"batch_size": 2}},
+    "ef21": {"compressor": {"kind": "top-k", "keep": 0.5}, "estimator": {"kind": "ef21"}},
+    **{name: LOCAL | {"preset": name} for name in PRESETS.builtin if "fedavg" not in name},
+    "fedavg": LOCAL | MEDIAN | {"preset": "fedavg"},
+}
+CHANGES = (
+    "aggregator.kind='geometric-median'",
+    "aggregator={kind='trimmed-mean', before=[{kind='bucketing'}]}",
+    "attack.kind='opt-alie'",
+    "attack={kind='sign-flip'}",
+    "audit={}",
+    "coding.load=1",
+    "coding.load=2",
+    "compressor.keep=0.25",
+    "compressor={kind='qsgd'}",
+    "devices.byzantine=0",
+    "devices.byzantine=1",
+    "devices.count=11",
+    "devices.tolerate=3",
+    "estimator.kind='momentum'",
+    "evaluation.trigger.target=2",
+    "preset='diloco'",
+    "preset.bits=4",
+    "problem.data='wine'",
+    "problem.split='dirichlet'",
+    "rounds=7",
+    "sampling.batch_size=4",
+    "seed=5",
+    "step.momentum=0",
+)
+
+
+def with_set(file: Path, change: str) -> Experiment:
+    return read_experiment_file(file, [change])
+
+
+def with_edit(file: Path, change: str) -> Experiment:
+    text = file.read_text()
+    file.write_text(tomli_w.dumps(with_assignments(read_toml(file), [change])))
+    try:
+        return read_experiment_file(file)
+    finally:
+        file.write_text(text)
+
+
+def with_axis(file: Path, change: str) -> Experiment:
+    return read_experiment(with_overrides(read_toml(file), with_assignments({}, [change])))
+
+
+def outcome(apply: Callable[[Path, str], Experiment], file: Path, change: str) -> Tables | str:
+    """All settings after a change, or the key at which comlad refuses it."""
+    try:
+        return write_experiment(prepare(apply(file, change)).experiment)
+    except ConfigError as error:
+        return error.key
+
+
+def write_original(tables: Tables) -> Path:
+    file = Path("original.toml").absolute()
+    file.write_text(tomli_w.dumps(tables))
+    return file
+
+
+def save(original: Path) -> Path:
+    """Save an experiment as a run does."""
+    write_experiment_file(Path("out"), prepare(read_experiment_file(original)).experiment)
+    return Path("out/experiment.toml").absolute()
+
+
+def codes(run: Any) -> set[str]:
+    return {notice.code for notice in run.notices}
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("name", ORIGINALS)
+def test_changes_like_the_original(name: str) -> None:
+    original = write_original(BASE | ORIGINALS[name])
+    saved = save(original)
+    accepted_count = 0
+
+    for apply, change in product((with_set, with_edit, with_axis), CHANGES):
+        expected = outcome(apply, original, change)
+        assert outcome(apply, saved, change) == expected, (apply.__name__, change)
+        accepted_count += isinstance(expected, dict)
+
+    assert accepted_count > len(CHANGES)  # equal errors would prove little
+
+
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+def test_attacks_the_new_aggregator(engine: Any) -> None:
+    original = write_original(BASE | MEDIAN | {"devices": {"count": 3, "byzantine": 1}})
+    first = comlad.run(original, out="out", engine=engine)
+    change = {"aggregator": {"kind": "mean"}}
+
+    repeated = comlad.run("out/experiment.toml")
+    changed = comlad.run("out/experiment.toml", change)
+
+    assert np.array_equal(repeated.model, first.model)
+    assert codes(repeated) == codes(first)
+    assert changed.summary["experiment"]["attack"]["aggregator"]["kind"] == "mean"
+    assert np.array_equal(changed.model, comlad.run(original, change).model)
+
+
+def test_keeps_the_paths_and_the_seed_placeholder() -> None:
+    Path("data.csv").write_text("x,label\n" + "0,0\n1,1\n" * 20)
+    Path("trace.txt").write_text("1\n2\n")
+    for seed in (0, 1):
+        np.save(f"start-{seed}.npy", np.full(4, float(seed)))
+    paths = {
+        "start_from": "start-{seed}.npy",
+        "problem": {"kind": "softmax-regression", "data": "data.csv", "split": "iid"},
+        "attack": {"kind": "filter", "command": ["./flip"]},
+        "network": {"uplink": {"trace": "trace.txt"}},
+    }
+    original = write_original(BASE | paths)
+
+    changed = with_set(save(original), "seed=1")
+
+    assert changed == with_set(original, "seed=1")
+    assert changed.start_from == str(Path("start-1.npy").absolute())
+
+
+class TestChangedDefault:
+    @pytest.fixture
+    def first(self, monkeypatch: pytest.MonkeyPatch) -> Any:
+        """A run with the default defense, which a later version replaces with the median."""
+        run = comlad.run(BASE, out="out")
+        monkeypatch.setattr(_toml_tables, "robust_aggregator", lambda: {"kind": "median"})
+        return run
+
+    @pytest.mark.usefixtures("first")
+    def test_is_named_in_a_warning(self) -> None:
+        notices = comlad.run("out/experiment.toml").notices
+
+        (text,) = (notice.text for notice in notices if notice.code == "saved-run-differs")
+        assert "a different value of aggregator.kind, aggregator.before" in text
+
+    def test_does_not_affect_the_record(self, first: Any) -> None:
+        again = comlad.run("out/resolved.toml", out="again")
+
+        assert np.array_equal(again.model, first.model)
+        assert read_toml(Path("again/experiment.toml")) == BASE
+
+    @pytest.mark.usefixtures("first")
+    def test_prevents_a_resume(self) -> None:
+        with pytest.raises(ConfigError, match="aggregator"):
+            comlad.run("out/experiment.toml", {"rounds": 5}, out="out", resume=True)
+
+
+def test_refuses_to_change_the_record() -> None:
+    comlad.run(BASE, out="out")
+
+    with pytest.raises(ConfigError, match=r"use the run's experiment\.toml"):
+        comlad.run("out/resolved.toml", MEDIAN)
+
+
+def test_names_a_missing_record() -> None:
+    comlad.run(BASE, out="out")
+    Path("out/resolved.toml").unlink()
+
+    with pytest.raises(ConfigError, match=r"resolved\.toml is missing"):
+        comlad.load_results("out")
+
+
+@pytest.mark.parametrize("name", ["experiment.toml", "resolved.toml"])
+def test_verify_detects_an_edit(name: str) -> None:
+    comlad.run(BASE | {"audit": {}}, out="out")
+    assert list(verify(Path("out")))
+    file = Path("out", name)
+    file.write_text(file.read_text().replace("learning_rate = 0.1", "learning_rate = 0.2"))
+
+    with pytest.raises(VerificationError, match=f"{name} does not agree"):
+        list(verify(Path("out")))
+
+
+class TestFileWithDerivedSettings:
+    def test_warns_about_the_attack_on_the_old_aggregator(self) -> None:
+        complete = comlad.run(BASE).summary["experiment"]  # as version 0.3.0 saved it
+
+        assert "attack-targets-different-aggregator" not in codes(comlad.run(complete))
+        assert "attack-targets-different-aggregator" in codes(comlad.run(complete, MEDIAN))
+
+    def test_warns_that_they_do_not_follow_changes(self) -> None:
+        shutil.copytree(Path(__file__).parents[1] / "recorded/version-0.3.0/plain", "old")
+
+        run = comlad.run("old/experiment.toml", {"devices.count": 6})
+
+        assert "derived-settings-fixed" in codes(run)
