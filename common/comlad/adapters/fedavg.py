@@ -30,6 +30,7 @@ from comlad.algorithms.aggregation import (
     tolerated_count,
     trimmed_averages,
 )
+from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import BUFFERS, is_buffer, total_size, views
 from comlad.config import Fraction, PositiveInt, Validated, invalid_value_error, require
 from comlad.errors import ConfigError, MessageError, Notice, RoundError
@@ -92,6 +93,10 @@ class GlobalModel:
         self._dtype = np.dtype(np.float32 if widest <= 4 else np.float64)
 
     @np.errstate(over="ignore", invalid="ignore")
+    def tensors(self) -> NamedTensors:
+        """The parameters, with their positions in an update."""
+        return NamedTensors.of(self._parameters)
+
     def read(self, arrays: Arrays, *, are_differences: bool = False) -> Trained:
         """Validate the arrays of a client's reply, and compute its update.
 
@@ -371,6 +376,7 @@ class RobustAveraging(Validated):
             devices=tuple(clients),
             previous=self._previous,
             weights=weights if self.is_weighted else None,
+            load_tensors=model.tensors,
         )
         aggregate = self.aggregation(updates, context)
         arrays = model.updated(aggregate, buffers, weights)

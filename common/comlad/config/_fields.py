@@ -54,7 +54,7 @@ NOT_A_KEY = MappingProxyType({"is_key": False})
 
 def key_fields(cls: Any) -> list[Field[Any]]:
     """The fields of a dataclass, or of its instance, that are keys of its table."""
-    return [field for field in fields(cls) if field.metadata.get("is_key", True)]
+    return [field for field in fields(cls) if field.init and field.metadata.get("is_key", True)]
 
 
 def read_fields(

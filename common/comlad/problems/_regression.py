@@ -55,7 +55,7 @@ class RidgeRegression(SampleData):
         return model.reshape(features + 1, 1)
 
     def objective(self, data: Data) -> LeastSquaresObjective:
-        return LeastSquaresObjective(data, self.regularization)
+        return LeastSquaresObjective(data, self.regularization, has_bias_column=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +157,7 @@ class LogisticObjective(LinearModelObjective):
     """
 
     def __init__(self, problem: LogisticRegression, data: Data) -> None:
-        super().__init__(data, problem.regularization)
+        super().__init__(data, problem.regularization, has_bias_column=problem.bias)
         are_integers = data.train["labels"].dtype.kind == "i"
         if not are_integers or not np.isin(self.labels, [-1, 1]).all():
             raise array_error("labels", "must contain only the integers -1 and 1")

@@ -10,7 +10,15 @@ import numpy as np
 from numpy.random import Generator
 
 from comlad.arrays.tensor_files import TensorFiles
-from comlad.arrays.tensors import Layout, flatten, named_numbers, read_tensors, total_size, views
+from comlad.arrays.tensors import (
+    Layout,
+    Shapes,
+    flatten,
+    named_numbers,
+    read_tensors,
+    total_size,
+    views,
+)
 from comlad.config import Validated, error_context, is_reference, loaded_function, require
 from comlad.errors import ConfigError, describe_exception
 from comlad.problems._interface import (
@@ -114,6 +122,9 @@ class ScriptObjective(Objective):
     @property
     def dimension(self) -> int:
         return total_size(self.layout.parameters)
+
+    def parameter_shapes(self) -> Shapes:
+        return self.layout.parameters
 
     def initial(self, rng: Generator) -> Vector:
         arrays = TensorFiles(Path(self.problem.initial))

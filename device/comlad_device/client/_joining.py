@@ -69,7 +69,7 @@ async def join_run(
 
     dtype = group.method.local.objective.dtype
     decoder = RoundDecoder(
-        welcome,
+        replace(welcome, compressor=group.method.compressor),  # a mask may depend on the tensors
         dtype,
         copy=run.model,
         buffers=group.method.initial_buffers,

@@ -82,7 +82,7 @@ def _lazy_rows(vectors: Any) -> Rows:
 
 
 def _trial_context(n: int, f: int) -> Context:
-    return Context(f, np.random.default_rng(0), devices=tuple(range(n)))
+    return Context(f, np.random.default_rng(0), devices=tuple(range(n))).in_blocks()
 
 
 def _require_equal(component: object, in_blocks: Any, whole: Any) -> None:

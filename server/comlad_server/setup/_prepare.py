@@ -59,7 +59,7 @@ from comlad.problems import (
 from comlad.problems.datasets import SampleData, is_on_devices, with_validation_samples
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds import SITE_PREFIX, Evaluation
-from comlad.rounds.stages import Sampling
+from comlad.rounds.stages import Sampling, compressor_for_model
 from comlad_server.setup._blockwise_trial import (
     check_blockwise_aggregator,
     check_blockwise_preaggregator,
@@ -196,6 +196,7 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
 
     check_declarations(compressor, experiment.seed)
     compressor = with_default_dtype(compressor, "float32" if dtype == np.float32 else "float64")
+    compressor = compressor_for_model(compressor, objective, coding)
     compressor.check(width)
     if not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor)):
         _check_compressor_bytes(compressor, width, dtype)

@@ -262,6 +262,8 @@ class _MaskAggregator(RoundAggregator):
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         matrix, columns = vectors
+        load_all = context.load_tensors
+        context = replace(context, load_tensors=lambda: load_all().restricted_to(columns))
         if context.previous is not None:
             context = replace(context, previous=context.previous[columns])
         if isinstance(context.validation_loss, CandidateLoss):
@@ -322,6 +324,7 @@ class _SparseAggregator(RoundAggregator):
 
     def _aggregate(self, vectors: Any, context: Context, needs_distances: bool) -> Aggregate:
         rule = cast("SparseAggregator", self.aggregation.rule)
+        context = context.in_blocks()
         clipped = vectors
         for clipping in self.aggregation.before:
             # Clipping rescales each vector by its norm, so it does not need the indices.

@@ -14,6 +14,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats, Indices, Vectors, weighted_sum
 from comlad.algorithms.aggregation._copies import first_copies, total_weight
+from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource, unavailable_tensors
 from comlad.config import Capabilities, Validated, need, promise, shortcut
 from comlad.errors import ConfigError
 
@@ -21,6 +22,11 @@ from comlad.errors import ConfigError
 States = Mapping[int, Floats]
 # The states that an aggregator changes. All states of a run must have the same shape.
 NewStates = Mapping[int, ArrayLike]
+
+_NO_TENSORS_IN_BLOCKS = unavailable_tensors(
+    "to code that receives only some of the columns; remove blockwise, sparse and "
+    "column_coefficients from the class"
+)
 
 
 def _no_validation_loss(aggregate: Floats) -> float:
@@ -58,6 +64,7 @@ class Context:
         validation_loss: Maps a candidate aggregate, shape (Q,), to the validation loss of the model
             after the server's step with that aggregate. The result is infinite instead of NaN. It
             requires `uses_validation`.
+        load_tensors: The source of `tensors`.
     """
 
     f: int
@@ -68,6 +75,22 @@ class Context:
     reports: list[Report] | None = None
     states: States = field(default_factory=dict)
     validation_loss: Callable[[Floats], float] = _no_validation_loss
+    load_tensors: TensorSource = NO_MODEL
+
+    @property
+    def tensors(self) -> NamedTensors:
+        """The model's tensors, with their columns in the vectors.
+
+        If only the columns of a shared mask are aggregated, each tensor has only its part of them.
+
+        Raises:
+            ConfigError: The tensors are unknown, or the component is called on blocks of columns.
+        """
+        return self.load_tensors()
+
+    def in_blocks(self) -> "Context":
+        """The context for code that receives blocks of columns, which the tensors do not fit."""
+        return replace(self, load_tensors=_NO_TENSORS_IN_BLOCKS)
 
     @property
     def rng(self) -> Generator:

@@ -347,7 +347,7 @@ class Aggregation:
         transform: ColumnTransform = np.asarray  # the identity
         if is_fused:
             last: Any = self.before[-1]
-            transform = last.column_transform(vectors, context)
+            transform = last.column_transform(vectors, context.in_blocks())
         aggregate = map_column_blocks(
             lambda block: reducer(transform(block)), vectors, height=reducer_rows
         )
@@ -403,7 +403,7 @@ class Aggregation:
         Raises:
             ConfigError: There are too few vectors, or a component does not support their weights.
         """
-        context = self._validated_context(rows, context)
+        context = self._validated_context(rows, context).in_blocks()
         reducer, reducer_rows = self._column_reducer(len(rows), context)
         transform: ColumnTransform = np.asarray  # the identity
         if self.before:
@@ -447,7 +447,7 @@ class Aggregation:
         """
         reports = list(context.reports or ())
         if len(reports) == len(self.before) and isinstance(self.rule, HasColumnCoefficients):
-            context = self.drop_equal_weights(context, n)
+            context = self.drop_equal_weights(context, n).in_blocks()
             if context.weights is None:
                 _, f = self._output_counts(n, context.f)
                 context = replace(context, f=f)

@@ -19,6 +19,7 @@ from comlad.algorithms.attacks._uplink import Uplink
 from comlad.algorithms.coding import Coding
 from comlad.algorithms.compression import Compressor, Payload
 from comlad.algorithms.estimators import StateVectors
+from comlad.arrays.named_tensors import NO_MODEL, NamedTensors, TensorSource
 from comlad.config import (
     Capabilities,
     NonNegativeInt,
@@ -71,6 +72,7 @@ class View:
         load_objective: Loads the objective with all subsets; None if `objective` has them all.
         participants: The number of devices that participate in a round; None means all.
         load_uplink: Simulates this round's `uplink`; None if it changes no vector.
+        load_tensors: The source of `tensors`.
     """
 
     honest: Vector
@@ -92,6 +94,16 @@ class View:
     load_objective: Callable[[], Objective] | None = None
     participants: int | None = None
     load_uplink: Callable[[], Uplink] | None = None
+    load_tensors: TensorSource = NO_MODEL
+
+    @property
+    def tensors(self) -> NamedTensors:
+        """The model's tensors, with their coordinates in `model` and in every uncompressed vector.
+
+        Raises:
+            ConfigError: The problem does not name its tensors, or the width is not Q.
+        """
+        return self.load_tensors()
 
     @cached_property
     def rng(self) -> Generator:

@@ -20,6 +20,7 @@ from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
+from comlad.arrays.named_tensors import NamedTensors
 from comlad.config import (
     FiniteFloat,
     Fraction,
@@ -283,12 +284,23 @@ def aggregator_effect(
     unused_ids = [device for device in range(len(rows)) if device not in taken_ids]
     devices = (*honest_ids, *unused_ids[:copies])
 
+    def load_tensors() -> NamedTensors:
+        if isinstance(uplink.columns, slice):
+            return view.tensors
+        return view.tensors.restricted_to(uplink.columns)
+
     def effect(vector: Vector) -> Vector:
         rows[honest_count:] = uplink.deliver(vector, copies)
         # Every candidate gets the same random draws, so that their effects are comparable.
         rng = Generator(Philox(view.round))
-        # The attacker lacks the server's validation samples, so all candidates look equally good.
-        context = Context(f=tolerate, generator=rng, devices=devices, validation_loss=lambda _: 0.0)
+        context = Context(
+            f=tolerate,
+            generator=rng,
+            devices=devices,
+            # The attacker lacks the server's validation samples, so all candidates look equal.
+            validation_loss=lambda _: 0.0,
+            load_tensors=load_tensors,
+        )
         difference = np.zeros(len(vector))
         difference[uplink.columns] = aggregator(rows, context) - honest.mean
         return difference

@@ -51,6 +51,7 @@ from comlad.algorithms.compression._interface import (
     round_mask_key,
 )
 from comlad.algorithms.compression._intervals import ChecksIndices, ChecksValues
+from comlad.algorithms.compression._layerwise import LayerwiseCompressor, bind_tensors
 from comlad.algorithms.compression._lazy import compressor_input, lazy_decoded
 from comlad.algorithms.compression._overlap import stage_overlaps
 from comlad.algorithms.compression._quantizers import (
@@ -88,6 +89,7 @@ __all__ = [
     "HasMaskKeys",
     "HasScales",
     "Identity",
+    "LayerwiseCompressor",
     "Payload",
     "PayloadSize",
     "Qsgd",
@@ -99,6 +101,7 @@ __all__ = [
     "SupportsMask",
     "TernGrad",
     "TopK",
+    "bind_tensors",
     "chain_compressors",
     "chain_stages",
     "check_declarations",

@@ -225,7 +225,8 @@ def stages_with_integer_keep(compressor: Compressor, dimension: int) -> list[Com
     round a fraction differently, or confuse keep = 1.0 (all coordinates) with keep = 1 (one).
     """
     first, *later_stages = chain_stages(compressor)
-    if isinstance(first, BaseSparsifier):
+    # A layer-wise subclass may apply `keep` to each tensor, so it must not get the total.
+    if isinstance(first, BaseSparsifier) and not CompressorCapabilities.of(first).uses_tensors:
         first = replace(cast("Any", first), keep=first.kept_count(dimension))
     return [first, *later_stages]
 

@@ -186,6 +186,7 @@ class CompressorCapabilities(Capabilities):
     The batch methods process the vectors of many devices at once, and check their own results.
 
     Attributes:
+        uses_tensors: The class has the members of `LayerwiseCompressor`, which declares this.
         compresses_batches: `compress_batch(vectors, draws)` replaces `compress`.
         reads_batches: `read_batch(messages, dimension, masks)` replaces `read`.
         reads_index_batches: `read_indices_batch(codes, dimension, masks)` replaces `read_indices`.
@@ -215,6 +216,7 @@ class CompressorCapabilities(Capabilities):
             must have exactly the bytes that the server computes.
     """
 
+    uses_tensors: bool = need(requires=["with_tensors"])
     compresses_batches: bool = shortcut(bypasses=["compress"], requires=["compress_batch"])
     reads_batches: bool = shortcut(bypasses=["read"], requires=["read_batch"])
     reads_index_batches: bool = shortcut(bypasses=["read_indices"], requires=["read_indices_batch"])
@@ -236,6 +238,9 @@ class CompressorCapabilities(Capabilities):
         if self.tolerates_rounding and not self.checks_intervals:
             message = "tolerates_rounding=True requires checks_intervals=True; declare both or none"
             raise ConfigError(message, code="missing")
+        if self.uses_tensors and self.separable:
+            message = "a compressor that uses the tensors needs whole vectors; remove separable"
+            raise ConfigError(message, code="conflict")
 
 
 class Compressor(Protocol):

@@ -13,6 +13,7 @@ from comlad.algorithms.compression._chain import chain_stages
 from comlad.algorithms.compression._interface import (
     MASK_KEY_BYTES,
     Compressor,
+    CompressorCapabilities,
     Draws,
     Sparsifier,
     mask_scope,
@@ -48,6 +49,8 @@ def stage_overlaps(compressor: Compressor, dimension: int, rng: Generator) -> li
             dimension = kept_count  # the next stage receives only the kept values
         elif isinstance(stage, RoundsToZero):
             overlaps.append(stage.overlap(dimension))
+        elif CompressorCapabilities.of(stage).uses_tensors:  # it needs the model's dimension
+            overlaps.append(_measured_overlap(stage, dimension, rng))
         else:
             overlaps.append(_measured_overlap(stage, min(dimension, _MAX_TEST_DIMENSION), rng))
     return overlaps

@@ -99,6 +99,7 @@ class FlatModule:
     Attributes:
         device: The `torch.device` on which the copies run.
         buffers: Reads and writes the mutable buffers.
+        shapes: The shape of each trainable tensor by name. A tied tensor has only its first name.
         lengths: The number of elements in each trainable tensor.
         dimension: Q, the sum of `lengths`.
         has_half_precision: True if any parameter has a dtype that is narrower than float32.
@@ -144,7 +145,7 @@ class FlatModule:
             log_notice(logger, warning.with_prefix(f"{self._name}: "))
 
         parameters = _trainable(module)
-        self._shapes = {
+        self.shapes = {
             name: tuple(parameter.shape)
             for name, parameter in module.named_parameters()
             if parameter.requires_grad
@@ -167,7 +168,7 @@ class FlatModule:
     def unflatten(self, vector: Vector) -> Tensors:
         """Copy a vector of shape (Q,) into one new tensor for each trainable parameter."""
         values = []
-        parts = (part for _, part in views(self._shapes, vector))
+        parts = (part for _, part in views(self.shapes, vector))
         for part, placeholder in zip(parts, self._empty_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
             value = _empty_aligned(part.shape)

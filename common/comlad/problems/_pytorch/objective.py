@@ -22,7 +22,7 @@ import numpy as np
 import torch
 from numpy.random import Generator, SeedSequence
 
-from comlad.arrays.tensors import to_numpy
+from comlad.arrays.tensors import Shapes, to_numpy
 from comlad.arrays.torch_internals import tree_map
 from comlad.config import is_reference, loaded_function
 from comlad.problems._interface import Floats, Indices, Vector
@@ -156,6 +156,9 @@ class TorchObjective(SampleObjective):
     @property
     def dimension(self) -> int:
         return self._network.dimension
+
+    def parameter_shapes(self) -> Shapes:
+        return self._network.shapes
 
     def initial(self, rng: Generator) -> Vector:
         return self._network.initial_parameters(int(rng.integers(2**63)))

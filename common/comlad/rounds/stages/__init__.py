@@ -29,6 +29,7 @@ from comlad.rounds.stages._local_update import (
 from comlad.rounds.stages._method import (
     DeviceMethod,
     StateLayout,
+    compressor_for_model,
     device_method,
     rows_share_mask,
     split_keys,
@@ -61,6 +62,7 @@ __all__ = [
     "TaskBatch",
     "TrainedModel",
     "compares_updates",
+    "compressor_for_model",
     "device_method",
     "is_distinctive",
     "model_checksum",

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import StateVectors, Vector
 from comlad.algorithms.optimizers import Optimizer
+from comlad.arrays.tensors import Shapes
 from comlad.config import PositiveFloat, PositiveInt32, Validated, require
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rounds.stages._tasks import Samples, Steps
@@ -110,6 +111,9 @@ class LocalTraining(Objective):
     @property
     def dimension(self) -> int:
         return self.base.dimension
+
+    def parameter_shapes(self) -> Shapes:
+        return self.base.parameter_shapes()
 
     def initial(self, rng: Generator) -> NDArray[np.float64]:
         return self.base.initial(rng)

@@ -17,12 +17,15 @@ from comlad.algorithms.compression import (
     MASK_KEY_BYTES,
     Compressor,
     Identity,
+    bind_tensors,
     chain_stages,
     mask_scope,
 )
 from comlad.algorithms.estimators import Estimator, StateVectors, Vector, aggregates_messages
 from comlad.algorithms.optimizers import Optimizer
-from comlad.problems import Objective, ObjectiveCapabilities
+from comlad.arrays.named_tensors import NamedTensors
+from comlad.errors import ConfigError
+from comlad.problems import Objective, ObjectiveCapabilities, model_tensors
 from comlad.rounds.stages._local_steps import Local
 from comlad.rounds.stages._local_update import (
     GradientPairs,
@@ -118,6 +121,16 @@ class DeviceMethod:
     def width(self) -> int:
         """The length of a coded vector: the model's dimension, unless the coding extends it."""
         return self.coding.width(self.local.objective.dimension)
+
+    @cached_property
+    def tensors(self) -> NamedTensors:
+        """The tensors of the model; raises ConfigError if the problem does not name them."""
+        return model_tensors(self.local.objective)
+
+    @cached_property
+    def coded_tensors(self) -> NamedTensors:
+        """The tensors of a coded vector; raises ConfigError if it has none."""
+        return _coded_tensors(self.local.objective, self.coding)
 
     @cached_property
     def dtype(self) -> np.dtype[Any]:
@@ -224,7 +237,26 @@ def device_method(
     else:
         stage = LocalUpdate(objective, coding, device_count, minibatches=minibatches)
     start = OverlappedStart(estimator) if overlap else GlobalStart()
+    compressor = compressor_for_model(compressor, objective, coding)
     return DeviceMethod(stage, estimator, compressor, start=start)
+
+
+def compressor_for_model(
+    compressor: Compressor, objective: Objective, coding: Coding
+) -> Compressor:
+    """Give a layer-wise compressor its tensors; raises ConfigError if that is impossible."""
+    return bind_tensors(compressor, lambda: _coded_tensors(objective, coding))
+
+
+def _coded_tensors(objective: Objective, coding: Coding) -> NamedTensors:
+    width = coding.width(objective.dimension)
+    if width != objective.dimension:
+        message = (
+            f"the model's tensors do not describe coded vectors, which have {width:,} values "
+            f'instead of {objective.dimension:,}; with draco-cyclic, set coding.values = "real"'
+        )
+        raise ConfigError(message, key="coding", code="conflict")
+    return model_tensors(objective)
 
 
 def rows_share_mask(estimator: Estimator, compressors: Sequence[Compressor]) -> bool:
