@@ -235,6 +235,11 @@ def is_object(value: Any) -> bool:
     return is_generator or has_state_dict(value)
 
 
+def is_from_module(value: Any, *prefixes: str) -> bool:
+    """Return True if the name of the module of a value's class, or of a base, has such a prefix."""
+    return any(kind.__module__.startswith(prefixes) for kind in type(value).__mro__)
+
+
 def is_random_generator(value: Any) -> bool:
     """Return True for a random generator of Python, numpy or PyTorch."""
     is_standard = isinstance(value, np.random.Generator | np.random.RandomState | random.Random)

@@ -25,6 +25,7 @@ from comlad_device.script._anchors import (
     contents_of,
     is_array,
     is_data_loader,
+    is_from_module,
     is_random_generator,
 )
 from comlad_device.script._notes import FAILED_ROUNDS, NoteSender
@@ -130,8 +131,7 @@ def find_counters(anchors: Anchors) -> dict[str, int | str]:
     skipped = set()
     counters = {}
     for path, anchor in anchors.by_path.items():
-        modules = [kind.__module__ for kind in type(anchor).__mro__]
-        if any(module.startswith(("torch.optim", "torch.amp")) for module in modules):
+        if is_from_module(anchor, "torch.optim", "torch.amp"):
             skipped.add(path)
         elif is_array(anchor) and "int" in str(anchor.dtype) and np.prod(anchor.shape) == 1:
             counters[path] = anchor.item()

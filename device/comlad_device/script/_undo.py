@@ -5,6 +5,7 @@ except that a round that has failed does not get its random numbers and batches 
 
 - `_snapshots.py` returns the script to the snapshot of its last accepted update.
 - `_never_undo.py` and `_failed_rounds.py` implement the two exceptions.
+- `_backoffs.py` warns if the undo keeps a script from recovering.
 - `_settings.py` and `_references.py` check that the script can continue from a restored state.
 """
 
@@ -16,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from comlad.errors import Notice
+from comlad_device.script._backoffs import UndoneBackoffs
 from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._facts import Readings, ScriptFacts
@@ -62,6 +64,7 @@ class StateKeeper:
         self._state = ScriptState(model, keep_local, state)
         self._never_undone = NeverUndone(never_undo)
         self._accepted = AcceptedChanges(accept_changes)
+        self._backoffs = UndoneBackoffs(self._state.anchors)
         self._references = StaleReferences(self._state.anchors)
         self._never_undone_references = StaleReferences(self._never_undone.anchors, searches=0)
         self._refuse_privacy_in_state()
@@ -158,6 +161,8 @@ class StateKeeper:
         for references in (self._references, self._never_undone_references):
             for warning in references.end_round():
                 self._warn(warning)
+        if was_in_body and not self._has_failed:
+            self._backoffs.reset()
         if is_snapshot_due:
             snapshot = self._state.capture(self._round, self._never_undone.saves)
             snapshots = self._communicator.gather(snapshot)
@@ -201,12 +206,16 @@ class StateKeeper:
     def _restore(self, snapshot: bytes | None) -> None:
         anchors = self._state.anchors
         counters = find_counters(anchors) if self._has_failed else None
+        numbers = self._backoffs.numbers() if self._has_failed else None
         with self._references.restoring():
             self._state.restore(snapshot)
         if self._has_never_undo:
             self._never_undone.require_saves(self._state.never_undo_saves)
         self._is_restored = True
 
+        if numbers is not None:
+            for warning in self._backoffs.add_undo(numbers, initial=self._state.origin.settings):
+                self._warn(warning)
         if counters is not None:
             restored = find_counters(anchors)
             self._undone_counters = [
