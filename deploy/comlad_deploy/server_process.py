@@ -2,8 +2,8 @@
 
 import asyncio
 import json
-import logging
 import signal
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -12,16 +12,14 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from comlad.config import RESOLVED_FILE
-from comlad.errors import ComladError, Notice, log_notice
+from comlad.errors import ComladError
 from comlad.experiment import Experiment
 from comlad_deploy import _subprocesses
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
-from comlad_deploy.launch import describe_devices
 from comlad_deploy.local import server_command
+from comlad_deploy.waits import WaitLog
 from comlad_server.records import Summary, parse_summary, read_summary
 from comlad_server.storage.result_files import write_experiment_file
-
-logger = logging.getLogger(__name__)
 
 # A callback that receives each event of a run, such as {"event": "round", ...}.
 Watch = Callable[[dict[str, Any]], None]
@@ -106,6 +104,7 @@ class ServerProcess:
 
     async def pass_events(self) -> None:
         """Pass on the events until the server exits, and warn about long waits."""
+        waits = WaitLog(self._experiment.devices.participants)
         async for event in self._events:
             match event:
                 case {"event": "started"}:
@@ -114,8 +113,7 @@ class ServerProcess:
                     # A finished run has no "started" event.
                     self.has_started = round >= self._experiment.rounds
                     self.first_round = round
-            if notice := _describe_wait(event):
-                log_notice(logger, notice)
+            waits.observe(event, time.monotonic())
             self._watch(event)
 
     async def wait(self) -> bool:
@@ -163,17 +161,3 @@ class ServerProcess:
             assert self._process is not None
             status = max(self._process.returncode or 1, 1)  # a signal gives a negative return code
             raise ProcessError(reason, status)
-
-
-def _describe_wait(event: dict[str, Any]) -> Notice | None:
-    match event:
-        case {"event": "waiting", "devices": ids} if ids:
-            text = f"still waiting for {describe_devices(ids)} to connect"
-            return Notice("processes-not-connected", text, devices=tuple(ids))
-        case {"event": "paused", "round": round, "devices": ids}:
-            text = f"round {round} is paused for {describe_devices(ids)}"
-            return Notice("processes-paused", text, devices=tuple(ids))
-        # Once everything is sent, the devices are only loading their model.
-        case {"event": "downloading", "mb": sent, "of_mb": total} if sent < total:
-            return Notice("sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB")
-    return None

@@ -5,7 +5,7 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from html import escape
 from importlib.util import find_spec
 from threading import Event, Thread
@@ -101,6 +101,20 @@ def progress_bar(total: int) -> AbstractContextManager[Show] | None:
 
 
 @contextmanager
+def logging_above_display() -> Iterator[None]:
+    """Within a live display of rich, log through the `sys.stderr` that the display has installed.
+
+    The display would otherwise erase the messages, or leave copies of itself between them.
+    """
+    with ExitStack() as stack:
+        for handler in logging.getLogger().handlers:
+            if isinstance(handler, logging.StreamHandler) and handler.stream is sys.__stderr__:
+                stack.callback(handler.setStream, handler.stream)
+                handler.setStream(sys.stderr)
+        yield
+
+
+@contextmanager
 def _terminal_bar(total: int) -> Iterator[Show]:
     from rich import progress as bars
     from rich.console import Console
@@ -112,7 +126,8 @@ def _terminal_bar(total: int) -> Iterator[Show]:
         bars.TimeRemainingColumn(),
         bars.TextColumn("{task.description}", markup=False, table_column=Column(no_wrap=False)),
     )
-    with bars.Progress(*columns, console=Console(stderr=True), transient=True) as bar:
+    bar = bars.Progress(*columns, console=Console(stderr=True), transient=True)
+    with bar, logging_above_display():
         task = bar.add_task("", total=total)
         yield lambda done, description: bar.update(task, completed=done, description=description)
 

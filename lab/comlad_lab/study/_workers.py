@@ -45,6 +45,7 @@ from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
+from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
 from comlad_server.records import EngineFacts, HonestTraffic, RecorderFacts
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare, with_remote_data
 from comlad_server.storage.result_files import versions
@@ -105,6 +106,7 @@ class RunJob:
 Submit = Callable[[RunJob], "Future[RunResult]"]
 
 _MAIN_MODULE_LOCK = Lock()
+_WAIT_SENDER = WaitSender()  # only a worker process installs it
 
 
 def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
@@ -270,7 +272,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
             max_workers=1,
             mp_context=multiprocessing.get_context("spawn"),  # threads do not survive a fork
             initializer=_set_up_worker,
-            initargs=(per_thread.cores,),
+            initargs=(per_thread.cores, wait_queue),
         )
         pools.enter_context(per_thread.pool)
 
@@ -286,7 +288,7 @@ def worker_processes(count: int) -> Iterator[Submit]:
                 start_pool()
         return RunResult(failure="the worker process died twice; it may have run out of memory")
 
-    with watchdog() as watchdog_variables, ExitStack() as pools:
+    with watchdog() as watchdog_variables, logging_waits() as wait_queue, ExitStack() as pools:
         # Workers inherit these variables, since `multiprocessing` cannot set their environment.
         os.environ.update(watchdog_variables)
         for name in watchdog_variables:
@@ -342,11 +344,12 @@ def _hiding_main_module() -> Iterator[None]:
             sys.modules["__main__"] = main
 
 
-def _set_up_worker(cores: Sequence[int]) -> None:
+def _set_up_worker(cores: Sequence[int], wait_queue: WaitQueue) -> None:
     """Pin the worker to cores, make it exit with its parent, and leave Ctrl-C to the parent."""
     with suppress(AttributeError, OSError):  # only Linux has it, and a sandbox may forbid it
         os.sched_setaffinity(0, cores)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    _WAIT_SENDER.install(wait_queue)
     skip_collection_at_exit()
     keep_freed_memory()
     Thread(target=_exit_with_parent, args=(multiprocessing.parent_process(),), daemon=True).start()
@@ -354,6 +357,7 @@ def _set_up_worker(cores: Sequence[int]) -> None:
 
 def _compute_in_worker(job: RunJob) -> RunResult:
     """The entry point in a local worker process."""
+    _WAIT_SENDER.run_name = job.name
     return compute(job, _fork_server_of_worker())
 
 

@@ -1,0 +1,128 @@
+"""Tell the user why a run is waiting, if comlad has started the server and hides its log.
+
+The server repeats its events for as long as a wait lasts, and a device can cause waits at will. So
+each kind of warning appears at most once a minute. While the same wait lasts, that interval doubles
+up to an hour.
+"""
+
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from comlad.errors import Notice, log_notice
+from comlad.system.printable import printable
+from comlad_deploy.launch import describe_devices
+from comlad_server.events import event_notice
+
+logger = logging.getLogger(__name__)
+
+_FIRST_INTERVAL_S = 60.0
+_LONGEST_INTERVAL_S = 3600.0
+_MAX_TEXT_LENGTH = 1000
+# The codes of the server's "warning" events that explain a wait.
+_WAIT_CODES = ("devices-delay-run", "download-too-slow", "large-final-model")
+
+
+@dataclass(frozen=True, slots=True)
+class _Shown:
+    """The latest warning of one kind."""
+
+    time: float
+    devices: tuple[int, ...]
+    interval_s: float  # until the next reminder of the same wait
+    wait: int  # see `WaitLog._wait`
+
+
+class WaitLog:
+    """Logs the warnings that explain a wait, given the events of a server.
+
+    A log record has the attribute `is_reminder`, which is true if its wait was reported before.
+
+    Args:
+        participants: The number of devices that take part in a round.
+    """
+
+    def __init__(self, participants: int) -> None:
+        self._participants = participants
+        self._wait = 0  # increases whenever the run makes progress
+        self._shown: dict[str, _Shown] = {}  # by code
+        self._stuck_round: int | None = None  # the latest round that had too few replies
+        self._notable_round_s = 0.0
+
+    def observe(self, event: Mapping[str, Any], now: float) -> None:
+        """Handle an event that has arrived at the monotonic time `now`."""
+        match event:
+            case {"event": "started" | "round"}:
+                self._wait += 1
+            case {"event": "repeated" | "paused", "round": round}:
+                self._stuck_round = round
+
+        # At the level INFO, the server's own log is shown.
+        if logger.isEnabledFor(logging.INFO):
+            return
+        if event["event"] == "long_round":
+            self._log_long_round(event, now)
+        elif notice := _describe_wait(event):
+            self._log_if_due(notice, now)
+
+    def _log_long_round(self, event: Mapping[str, Any], now: float) -> None:
+        """Name the devices that keep the others waiting for much longer than ever before."""
+        devices = tuple(event["devices"])
+        seconds = event["seconds"]
+        is_explained = event["round"] == self._stuck_round
+        are_all_computing = len(devices) >= self._participants
+        if is_explained or are_all_computing or seconds < self._notable_round_s:
+            return
+
+        self._notable_round_s = seconds + min(seconds, _LONGEST_INTERVAL_S)
+        awaited = describe_devices(devices)
+        text = f"still waiting for {awaited} in round {event['round']} after {seconds:,.0f} s"
+        self._log(Notice("long-round", text, devices), now)
+
+    def _log_if_due(self, notice: Notice, now: float) -> None:
+        shown = self._shown.get(notice.code)
+        elapsed_s = math.inf if shown is None else now - shown.time
+        is_same_wait = shown and (shown.wait, shown.devices) == (self._wait, notice.devices)
+        if shown and is_same_wait:
+            if elapsed_s >= shown.interval_s:
+                self._log(notice, now, min(2 * shown.interval_s, _LONGEST_INTERVAL_S))
+        elif elapsed_s >= _FIRST_INTERVAL_S:
+            self._log(notice, now)
+
+    def _log(self, notice: Notice, now: float, interval_s: float = _FIRST_INTERVAL_S) -> None:
+        shown = self._shown.get(notice.code)
+        is_reminder = shown is not None and shown.wait == self._wait
+        self._shown[notice.code] = _Shown(now, notice.devices, interval_s, self._wait)
+
+        text = printable(notice.text, _MAX_TEXT_LENGTH)
+        log_notice(logger, replace(notice, text=text), extra={"is_reminder": is_reminder})
+
+
+def _describe_wait(event: Mapping[str, Any]) -> Notice | None:
+    devices = tuple(event.get("devices", ()))
+    match event:
+        case {"event": "waiting"} if devices:
+            text = f"still waiting for {describe_devices(devices)} to connect"
+            if "advice" in event:
+                text += f"; {event['advice']}"
+            return Notice("processes-not-connected", text, devices)
+        # Once everything is sent, the devices are only loading their model.
+        case {"event": "downloading", "mb": sent, "of_mb": total} if sent < total:
+            return Notice("sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB")
+        case {"event": "paused"}:
+            return Notice("processes-paused", event_notice(dict(event)).text, devices)
+        case {"event": "delivering"}:
+            text = f"still waiting for {describe_devices(devices)} to confirm the final model"
+            return Notice("final-model-unconfirmed", text, devices)
+    return event_notice(dict(event)) if _is_shown_unchanged(event) else None
+
+
+def _is_shown_unchanged(event: Mapping[str, Any]) -> bool:
+    kind = event["event"]
+    if kind == "warning":
+        return event["code"] in _WAIT_CODES
+    if kind == "late":  # a configured deadline needs no explanation
+        return "waited_s" in event
+    return kind in ("repeated", "searching")
