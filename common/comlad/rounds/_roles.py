@@ -38,7 +38,7 @@ class Secrets:
     @cached_property
     def always_byzantine(self) -> frozenset[int]:
         """The devices that are Byzantine in every round; empty if they are redrawn."""
-        return frozenset() if self.devices.redraw else byzantine_devices(self.devices, self.seed)
+        return fixed_attackers(self.devices, self.seed)
 
     def byzantine(self, round: int) -> frozenset[int]:
         """The devices that are Byzantine in a round."""
@@ -87,6 +87,11 @@ def _select(
     if devices.trusted is not None:
         shuffled_ids = shuffled_ids[shuffled_ids != devices.trusted]
     return frozenset(shuffled_ids[:number_or_ids].tolist())
+
+
+def fixed_attackers(devices: Devices, seed: int) -> frozenset[int]:
+    """The ids of the devices that are Byzantine in every round; empty if they are redrawn."""
+    return frozenset() if devices.redraw else byzantine_devices(devices, seed)
 
 
 def process_groups(devices: Devices, seed: int, per_process: int) -> tuple[_Groups, _Groups]:

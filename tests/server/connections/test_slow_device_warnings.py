@@ -60,6 +60,17 @@ def test_states_the_measured_time_and_the_setting(deadline_s: float | None, advi
     assert "0 of 12 rounds" in warning.text
 
 
+def test_does_not_advise_waiting_for_a_configured_attacker() -> None:
+    logged: list[Notice] = []
+    hook = SlowDevices(Devices(3, deadline_s=10.0), logged.extend, attackers={2})
+    miss(hook, 1, 20.0)
+    miss(hook, 2, 20.0)
+
+    warnings = hook.warnings(totals_of(12, 0, 0))
+
+    assert [notice.devices for notice in (*logged, *warnings)] == [(1,), (1,)]
+
+
 def test_has_one_warning_for_each_cause() -> None:
     hook = SlowDevices(Devices(6, deadline_s=10.0), lambda _: None)
     for device, seconds in ((0, 11.0), (2, None), (3, 20.0), (4, 40.0)):

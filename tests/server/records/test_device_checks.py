@@ -273,6 +273,40 @@ class TestGroups:
         assert [row.device for row in review.rows if row.concern] == [0]
 
 
+class TestConfiguredAttackers:
+    @staticmethod
+    def warnings(norms: list[float], **devices: Any) -> list[tuple[str, tuple[int, ...]]]:
+        count = len(norms)
+        totals = Totals(count)
+        for number in range(3):
+            totals.add(round_event(number, count, **measured(norms))["record"])
+        review = DeviceReview(totals, Devices(count=count, **devices), seed=0)
+        return [(notice.code, notice.devices) for notice in review.warnings()]
+
+    @pytest.mark.parametrize("norm", [0, 0.001, 100])
+    def test_need_no_check(self, norm: float) -> None:
+        assert self.warnings([1] * 7 + [norm] * 3, byzantine=(7, 8, 9)) == []
+
+    def test_do_not_hide_a_broken_honest_device(self) -> None:
+        warnings = self.warnings([50] + [1] * 6 + [100] * 3, byzantine=(7, 8, 9))
+
+        assert warnings == [("device-may-be-broken", (0,))]
+
+    def test_explain_honest_devices_that_look_large(self) -> None:
+        norms = [0.5] * 8 + [1] * 4 + [6] * 8  # as in `TestGroups`
+
+        assert self.warnings(norms, byzantine=tuple(range(8))) == []
+
+    def test_do_not_explain_groups_of_honest_devices(self) -> None:
+        assert self.warnings([1] * 7 + [9] * 3, byzantine=(0,)) == [("updates-form-groups", ())]
+
+    def test_can_be_any_device_if_they_are_redrawn(self) -> None:
+        assert self.warnings([1] * 9 + [100], byzantine=1, redraw=True) == []
+
+    def test_keep_their_concern_in_the_table(self) -> None:
+        assert concerns([measured([1, 1, 1, 1, 9])] * 3, byzantine=(4,)) == {4: "large"}
+
+
 @pytest.mark.parametrize(("f", "expected"), [(0, (1, 1)), (1, (0.75, 1.5)), (2, (0.5, 2))])
 def test_f_attackers_can_move_the_median_norm_by_f_half_ranks(
     f: int, expected: tuple[float, float]

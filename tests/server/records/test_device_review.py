@@ -196,6 +196,13 @@ class TestWarnings:
 
         assert table_of(totals, byzantine=(1,)).warnings() == []
 
+    def test_let_a_simulated_attacker_run_its_own_versions(self) -> None:
+        first = {"script_versions": {"0": "a", "1": "b", "2": "a"}}
+        totals = totals_of(first, {"script_versions": {"1": "c"}})
+
+        assert table_of(totals, byzantine=(1,)).warnings() == []
+        assert len(table_of(totals, byzantine=(0,)).warnings()) == 2
+
     def test_report_a_change_of_version_but_not_a_restart(self) -> None:
         first = {"script_versions": dict.fromkeys("012", "a")}
         upgraded = {"script_versions": dict.fromkeys("012", "b")}
