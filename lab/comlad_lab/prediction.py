@@ -25,6 +25,7 @@ from comlad.problems.datasets import (
     evaluation_data,
     far_columns,
     read_new_samples,
+    unused_warnings,
 )
 from comlad.system.threads import restoring_torch_threads
 from comlad_server.records import translate_read_errors
@@ -113,13 +114,17 @@ class Model:
             unscored = "not every sample has a label"
         else:
             try:
-                true_labels = encoding.arranged_labels(source, raw.labels)
+                labels = self.problem.with_flat_labels(source, raw).labels
+                true_labels = encoding.arranged_labels(source, labels)
             except ConfigError as error:  # an unknown label only prevents scoring
                 unscored = str(error)
 
         arrays = self.problem.encoded(encoding, features, true_labels)
         outputs = self._outputs(arrays["features"])
-        for warning in self._warnings(features, arrays["features"]):
+        for warning in (
+            *unused_warnings(raw.unused),
+            *self._warnings(features, arrays["features"]),
+        ):
             log_notice(logger, warning)
 
         metrics = {}

@@ -189,6 +189,7 @@ class LanguageModel(Pretrained):
             features=np.concatenate([part.features for part in parts]),
             labels=np.concatenate([part.labels for part in parts]),
             owners=np.repeat(np.arange(subsets), sizes),
+            unused=tuple(unused for part in parts for unused in part.unused),
         )
 
     def blank_sample(self, encoding: Encoding) -> Arrays:

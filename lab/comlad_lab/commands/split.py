@@ -18,7 +18,7 @@ from comlad.config import (
     with_assignments,
 )
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.problems.datasets import SampleData, is_json_file, read_lines
+from comlad.problems.datasets import SampleData, is_json_file, read_lines, unused_warnings
 from comlad.system.files import csv_text, write_file
 
 logger = logging.getLogger(__name__)
@@ -35,6 +35,12 @@ class _SplitFile(NamedTuple):
     name: str
     contents: bytes
     summary: str
+
+
+class _SplitData(SampleData):
+    def has_raw_labels(self) -> bool:
+        """Keep the shape of the labels for a custom loss, unless the split needs their classes."""
+        return self.split in ("iid", "owner")
 
 
 def split_data(
@@ -73,7 +79,7 @@ def split_data(
 
 def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
     table = load_references(with_assignments({"data": data, "split": "dirichlet"}, assignments))
-    problem = read_fields(SampleData, {"standardize": False, **table})
+    problem = read_fields(_SplitData, {"standardize": False, **table})
     for key, split in (("alpha", "dirichlet"), ("similarity", "similarity")):
         if key in table and problem.split != split:
             notice = Notice(
@@ -82,6 +88,8 @@ def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[
             log_notice(logger, notice)
 
     samples = problem.read_with_test_set(devices)
+    for warning in unused_warnings(samples.unused):
+        log_notice(logger, warning)
     parts = problem.split_into(devices, 0, samples)
     boundaries = np.cumsum(parts.train["sizes"])[:-1].tolist()
     device_features = np.split(parts.train["features"], boundaries)

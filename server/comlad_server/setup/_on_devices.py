@@ -16,7 +16,7 @@ from comlad.problems.datasets import (
     Scales,
     columns_without_scales,
     device_arrays,
-    device_column_warnings,
+    device_data_warnings,
     hold_out,
     is_on_devices,
     read_device_samples,
@@ -97,7 +97,7 @@ def with_device_data(
         assert is_on_devices(problem)
     else:
         prepared = _with_warnings(prepared, scale_warnings(problem, samples_by_device))
-    prepared = _with_warnings(prepared, device_column_warnings(problem, samples_by_device))
+    prepared = _with_warnings(prepared, device_data_warnings(problem, samples_by_device))
 
     arrays = device_arrays(problem, samples_by_device, device_count)
     held_out: dict[int, Arrays] = {}

@@ -12,7 +12,7 @@ from comlad.problems.datasets._device_data import (
     columns_without_scales,
     described_encoding,
     device_arrays,
-    device_column_warnings,
+    device_data_warnings,
     evaluation_data,
     hold_out,
     read_device_samples,
@@ -31,7 +31,7 @@ from comlad.problems.datasets._sample_data import (
     states_samples_at_join,
     weights_by_samples,
 )
-from comlad.problems.datasets._samples import Samples, data_error
+from comlad.problems.datasets._samples import Samples, UnusedPart, data_error
 from comlad.problems.datasets._sources import (
     NAMED,
     PACKAGED,
@@ -41,6 +41,7 @@ from comlad.problems.datasets._sources import (
 )
 from comlad.problems.datasets._splits import dirichlet_split
 from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
+from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
@@ -55,11 +56,13 @@ __all__ = [
     "SampleData",
     "Samples",
     "Scales",
+    "UnusedPart",
     "columns_without_scales",
     "data_error",
+    "describe_unused_arrays",
     "described_encoding",
     "device_arrays",
-    "device_column_warnings",
+    "device_data_warnings",
     "dirichlet_split",
     "encode_training_data",
     "evaluation_data",
@@ -81,6 +84,7 @@ __all__ = [
     "select_subsets",
     "source_files",
     "states_samples_at_join",
+    "unused_warnings",
     "weights_by_samples",
     "with_common_scales",
     "with_test_scales",

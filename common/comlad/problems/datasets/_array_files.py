@@ -15,6 +15,7 @@ from zipfile import is_zipfile
 import numpy as np
 
 from comlad.errors import ConfigError
+from comlad.problems.datasets._array_names import find_array_names
 from comlad.problems.datasets._samples import (
     Array,
     Samples,
@@ -23,8 +24,8 @@ from comlad.problems.datasets._samples import (
     data_error,
     zero_matrix,
 )
+from comlad.problems.datasets._unused import describe_unused_arrays, with_unused
 
-_NPZ_NAMES = ("features", "labels", "owners", "test_features", "test_labels")
 _OBJECT_ARRAY_HINT = (
     "save text with .to_numpy(str), a DataFrame with .to_numpy(float), and a sparse matrix with "
     ".toarray()"
@@ -46,26 +47,29 @@ def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
 
     The file has the arrays `features` and `labels`. It may also have `owners`, and a test set in
     `test_features` and `test_labels`. If `needs_labels` is False, `labels` is optional too.
+    `_array_names.py` describes the other names that these arrays may have.
 
     Raises:
-        ConfigError: The file is unreadable, or an array is missing or malformed.
+        ConfigError: The file is unreadable, or an array is missing, ambiguous or malformed.
     """
-    names, arrays = read_arrays(source, _NPZ_NAMES)
-    required = ("features", "labels") if needs_labels else ("features",)
-    for name in required:
-        problem = f"the array {name} is missing; found {', '.join(names) or 'no arrays'}"
-        check_data(name in arrays, source, problem, "missing")
-    if "labels" not in arrays:
-        return Samples.unlabelled(source, arrays["features"])
+    all_names, _ = read_arrays(source, wanted=())
+    names = find_array_names(source, all_names, needs_labels=needs_labels)
+    used = [name for name in names if name is not None]
+    _, arrays = read_arrays(source, used)
 
-    has_test_features = "test_features" in arrays
-    has_test_labels = "test_labels" in arrays
-    problem = "test_features and test_labels must be given together"
-    check_data(has_test_features == has_test_labels, source, problem, "missing")
-    test = (arrays["test_features"], arrays["test_labels"]) if has_test_features else None
-    return Samples.checked(
-        source, arrays["features"], arrays["labels"], owners=arrays.get("owners"), test=test
-    )
+    features = arrays[names.features]
+    if names.labels is None:
+        samples = Samples.unlabelled(source, features)
+    else:
+        owners = arrays[names.owners] if names.owners else None
+        test = None
+        if names.test_features and names.test_labels:
+            test = (arrays[names.test_features], arrays[names.test_labels])
+        samples = Samples.checked(source, features, arrays[names.labels], owners=owners, test=test)
+
+    if unused := [name for name in all_names if name not in used]:
+        return with_unused(samples, source, describe_unused_arrays(unused, used))
+    return samples
 
 
 def read_arrays(source: str, wanted: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
@@ -113,12 +117,17 @@ def read_idx_directory(source: str) -> Samples:
         problem = f"the file {prefix}train-{kind}-idx{dimensions}-ubyte[.gz] is missing"
         check_data(f"train {kind}" in by_content, source, problem, "unreadable")
 
+    test_files = [by_content[name] for name in ("test images", "test labels") if name in by_content]
     test = None
-    if "test images" in by_content and "test labels" in by_content:
+    if len(test_files) == 2:
         test = _read_idx(by_content["test images"]), _read_idx(by_content["test labels"])
     images = _read_idx(by_content["train images"])
     labels = _read_idx(by_content["train labels"])
-    return Samples.checked(source, images, labels, test=test)
+    samples = Samples.checked(source, images, labels, test=test)
+    if len(test_files) == 1:
+        description = f"ignoring {test_files[0].name}, because a test set needs images and labels"
+        return with_unused(samples, source, description)
+    return samples
 
 
 def idx_files(source: Path) -> dict[tuple[str, str], Path]:
@@ -239,7 +248,10 @@ def _token_error(
 ) -> ConfigError:
     if line_number == 1 and b"\0" in line:
         problem = "the file is binary, but a LIBSVM file is text"
-        fix = "if it is an archive such as .zip or .tar, unpack it first"
+        fix = (
+            "if it is an archive such as .zip or .tar, unpack it first; convert a different format "
+            "with np.savez(FILE, features=..., labels=...), or save a table as .csv"
+        )
         return data_error(source, f"{problem}; {fix}", "unreadable")
 
     text = token.decode("ascii", "backslashreplace")

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from numbers import Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,6 +23,13 @@ MISSING_VALUES = frozenset(
 _MAX_DENSE_GIB = 4
 
 
+class UnusedPart(NamedTuple):
+    """A part of a data source that is not used. The description starts with "ignoring"."""
+
+    source: str
+    description: str
+
+
 @dataclass(frozen=True, slots=True)
 class Samples:
     """The m labelled samples of a data source, with its test set if it has one.
@@ -37,6 +44,8 @@ class Samples:
         omits_zeros: True if the file format drops trailing features that are 0 in all samples, as
             LIBSVM does.
         has_labels: False if the labels are unknown. `labels` then contains only zeros.
+        unused: The parts of the source that were left out.
+        is_named: True for a named dataset, whose parts the user has not chosen.
     """
 
     features: Array
@@ -46,6 +55,8 @@ class Samples:
     columns: tuple[str, ...] | None = None
     omits_zeros: bool = False
     has_labels: bool = True
+    unused: tuple[UnusedPart, ...] = ()
+    is_named: bool = False
 
     @classmethod
     def checked(
@@ -67,6 +78,8 @@ class Samples:
         features, labels = _checked_pair(source, features, labels)
         if owners is not None:
             owners = np.asarray(owners)
+            if owners.shape[1:] == (1,):
+                owners = owners[:, 0]
             problem = f"owners has shape {owners.shape}, but labels has shape {labels.shape}"
             check_data(owners.shape == labels.shape[:1], source, problem, "mismatch")
 
@@ -170,8 +183,10 @@ def _column_names(features: Any) -> tuple[str, ...] | None:
 
 
 def _to_typed_array(values: Any) -> Array:
-    """Convert to an array, replacing pandas' object dtype by strings or numbers."""
+    """Convert to an array, replacing bytes and pandas' object dtype by strings or numbers."""
     array = np.asarray(values)
+    if array.dtype.kind == "S":  # as in arrays from HDF5 files
+        return np.char.decode(array, "utf-8")
     if array.dtype != object:
         return array
     if all(isinstance(value, Real | np.bool_) for value in array.flat):
@@ -198,7 +213,12 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
     has_empty_axis = 0 in features.shape[1:] or 0 in labels.shape[1:]
     if features.ndim < 2 or labels.shape[:1] != features.shape[:1] or has_empty_axis:
         problem = f"{both_names} have shapes {features.shape} and {labels.shape}"
-        raise data_error(source, f"{problem}; expected (m, …) and (m,) for m samples", "mismatch")
+        problem += "; expected (m, …) and (m,) for m samples"
+        if features.ndim == 1 and len(features) == labels.size:
+            problem += f"; for a single feature, save {features_name}.reshape(-1, 1)"
+        elif features.ndim >= 2 and len(features) == labels.size:
+            problem += f"; save {labels_name}.ravel()"
+        raise data_error(source, problem, "mismatch")
     check_data(len(labels) > 0, source, f"{features_name} contains no samples", "missing")
 
     if labels.dtype.kind == "U":

@@ -23,6 +23,7 @@ from comlad.problems.datasets._array_files import (
 )
 from comlad.problems.datasets._samples import Array, Samples, check_data, data_error
 from comlad.problems.datasets._table_files import is_table_file, read_table
+from comlad.problems.datasets._unused import only_test_set
 
 # The datasets that ship with scikit-learn.
 PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
@@ -62,7 +63,7 @@ def _read_path(source: str, label: str, owner: str | None) -> Samples:
         return read_idx_directory(source)
     if not path.is_file():
         raise _not_found_error(source)
-    if path.suffix == ".npz":
+    if path.suffix.lower() == ".npz":
         return read_npz(source)
     if is_table_file(source):
         return read_table(source, label, owner)
@@ -87,9 +88,9 @@ def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tu
             problem = "the model was trained without column names; use an .npz file"
             check_data(columns is not None, source, problem, "mismatch")
             return source, read_table(source, label, owner=None, columns=columns)
-        if is_file and source.endswith(".npz"):
-            return source, read_npz(source, needs_labels=False).test_set()
-        return source, read_samples(source).test_set()
+        if is_file and source.lower().endswith(".npz"):
+            return source, only_test_set(read_npz(source, needs_labels=False), source)
+        return source, only_test_set(read_samples(source), source)
 
     source = "samples"
     if columns is not None and hasattr(data, "columns"):
@@ -139,6 +140,8 @@ def call_function(source: str) -> Any:
 
 def _read_function(source: str) -> Samples:
     result = call_function(source)
+    if _is_pair(result) and all(map(_is_pair_of_arrays, result)):  # as from Keras's load_data
+        result = (*result[0], *result[1])
     if not isinstance(result, tuple | list) or len(result) not in (2, 4):
         expected = "(features, labels) or (features, labels, test_features, test_labels)"
         raise data_error(source, f"the function must return {expected}", "wrong-type")
@@ -146,11 +149,19 @@ def _read_function(source: str) -> Samples:
     return Samples.checked(source, features, labels, test=test or None)
 
 
+def _is_pair(value: Any) -> bool:
+    return isinstance(value, tuple) and len(value) == 2
+
+
+def _is_pair_of_arrays(value: Any) -> bool:
+    return _is_pair(value) and np.ndim(value[0]) >= 2 and np.ndim(value[1]) >= 1
+
+
 def _read_fashion_mnist(source: str) -> Samples:
     fix = "install the Debian package dataset-fashion-mnist, or set data to your own copy"
     problem = f"{_FASHION_MNIST} does not exist; {fix}"
     check_data(_FASHION_MNIST.is_dir(), source, problem, "not-installed")
-    return read_idx_directory(str(_FASHION_MNIST))
+    return replace(read_idx_directory(str(_FASHION_MNIST)), is_named=True)
 
 
 def _not_found_error(source: str) -> ConfigError:

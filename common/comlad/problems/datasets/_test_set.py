@@ -45,7 +45,7 @@ def with_test_set(samples: Samples, test: Samples, *, source: str, label: str) -
     train_shape = samples.labels.shape[1:]
     problem = f"each label has shape {test_shape}, but those of data have shape {train_shape}"
     check_data(test_shape == train_shape, source, problem, "mismatch")
-    return replace(samples, test=(features, test.labels))
+    return replace(samples, test=(features, test.labels), unused=(*samples.unused, *test.unused))
 
 
 def leakage_warnings(samples: Samples) -> list[Notice]:

@@ -25,6 +25,7 @@ from comlad.problems.datasets._array_files import read_arrays
 from comlad.problems.datasets._samples import Array, Samples, as_data_error, check_data, data_error
 from comlad.problems.datasets._sources import call_function
 from comlad.problems.datasets._table_files import is_table_file
+from comlad.problems.datasets._unused import with_unused
 
 # This token id marks padding, which is any position at which `attention_mask` is 0.
 PADDING = -1
@@ -83,7 +84,13 @@ def read_tokens(source: str, length: int, load_tokenizer: Callable[[], Any]) -> 
 
     is_kept = (labels[:, 1:] != IGNORED).any(axis=1)
     check_data(bool(is_kept.any()), source, "no sequence has a token to predict", "missing")
-    return Samples(ids[is_kept], labels[is_kept])
+    samples = Samples(ids[is_kept], labels[is_kept])
+    # A text can end with a sequence of one token, but then the user has not chosen the sequences.
+    dropped_count = np.count_nonzero(~is_kept & (labels[:, 0] == IGNORED))
+    if dropped_count:
+        description = f"ignoring the {dropped_count:,} of {len(ids):,} sequences without a label"
+        return with_unused(samples, source, description)
+    return samples
 
 
 def read_lines(source: str) -> list[str]:

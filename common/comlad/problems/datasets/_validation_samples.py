@@ -11,6 +11,7 @@ from comlad.problems.datasets._data import Arrays, Data
 from comlad.problems.datasets._encoding import Encoding
 from comlad.problems.datasets._sample_data import SampleData
 from comlad.problems.datasets._samples import Array, names_where
+from comlad.problems.datasets._unused import unused_warnings, without_test_set
 
 _KEY = "problem.validation"
 _WHY_SEPARATE = "the validation samples tune the model, which would inflate the test metrics"
@@ -35,10 +36,13 @@ def with_validation_samples(problem: SampleData, data: Data) -> Data:
             raise _not_separate(f"validation and {key} are the same source")
 
     with error_context("validation:"):
-        samples = replace(problem.read_source(source), test=None)
+        samples = without_test_set(
+            problem.read_source(source), source, "this is the validation set"
+        )
         samples = encoding.arranged(source, samples)
     validation = problem.encoded(encoding, samples.features, samples.labels)
-    warnings = _overlap_warnings(validation, data.held_out)
+    warnings = unused_warnings(samples.unused)
+    warnings += _overlap_warnings(validation, data.held_out)
     warnings += _class_warnings(samples.labels, encoding)
     return replace(data, validation=validation, warnings=(*data.warnings, *warnings))
 

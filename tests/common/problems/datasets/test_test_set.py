@@ -113,7 +113,7 @@ def test_replaces_the_test_set_of_the_data() -> None:
         (np.ones((2, 4, 3), np.uint8), [0, 1], "(4, 3)"),
         (np.ones((2, 4), np.uint8), [0, 1], "(4,)"),
         (np.ones((2, 4, 4)), [0, 1], "float64"),
-        (np.ones((2, 4, 4), np.uint8), [[0], [1]], "(1,)"),
+        (np.ones((2, 4, 4), np.uint8), [[0, 2], [1, 2]], "(2, 2)"),
     ],
 )
 def test_arrays_must_fit_the_training_images(features: Any, labels: Any, fact: str) -> None:

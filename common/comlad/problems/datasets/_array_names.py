@@ -1,0 +1,106 @@
+"""Find the features and labels among the arrays of an .npz file, by their usual names.
+
+A name consists of a role and an optional part, in either order and in any case: `X`, `y_train` as
+in Keras, or `test_images` as in MedMNIST. If two arrays could be meant, the file is refused.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from comlad.errors import join_names
+from comlad.problems.datasets._samples import check_data
+
+_ROLES = {
+    **dict.fromkeys(("features", "x", "images", "inputs", "data"), "features"),
+    **dict.fromkeys(("labels", "label", "y", "targets", "target"), "labels"),
+}
+_PARTS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("val", "valid", "validation"), "validation"),
+    "test": "test",
+}
+_UNNAMED_PART = ""
+_OWN_NAMES = ("features", "labels", "test_features", "test_labels")
+_RENAME_FIX = "name them as in np.savez(FILE, features=..., labels=...)"
+
+# The names of the arrays, indexed as `candidates[part][role]`.
+_Candidates = dict[str, dict[str, list[str]]]
+
+
+class ArrayNames(NamedTuple):
+    """The names under which a file has its arrays; None for those that it lacks."""
+
+    features: str
+    labels: str | None
+    test_features: str | None
+    test_labels: str | None
+    owners: str | None
+
+
+def find_array_names(source: str, names: Sequence[str], *, needs_labels: bool) -> ArrayNames:
+    """Select the arrays to read. If the file has only one part, these are its samples.
+
+    Raises:
+        ConfigError: An array is missing, or several could be meant.
+    """
+    candidates = _candidates(names)
+    main_part = _main_part(source, names, candidates)
+
+    def select(part: str, role: str) -> str | None:
+        matches = candidates[part][role]
+        # Earlier versions read only these names, so a file with `features` keeps its meaning.
+        own_matches = [name for name in matches if name in _OWN_NAMES]
+        if own_matches and "features" in names:
+            return own_matches[0]
+        problem = f"the arrays {join_names(matches)} could each be the {role}"
+        check_data(len(matches) < 2, source, f"{problem}; {_RENAME_FIX}", "conflict")
+        return matches[0] if matches else None
+
+    features = select(main_part, "features")
+    labels = select(main_part, "labels")
+    assert features is not None
+    problem = f"no array has the labels of {features}; found {join_names(names)}; {_RENAME_FIX}"
+    check_data(labels is not None or not needs_labels, source, problem, "missing")
+
+    test_features = None
+    test_labels = None
+    if main_part != "test" and labels is not None:
+        test_features = select("test", "features")
+        test_labels = select("test", "labels")
+    problem = (
+        f"a test set needs two arrays, such as test_features and test_labels, but there is only "
+        f"{test_features or test_labels}; add the missing array, or remove this one"
+    )
+    check_data((test_features is None) == (test_labels is None), source, problem, "missing")
+
+    owners = "owners" if "owners" in names and labels is not None else None
+    return ArrayNames(features, labels, test_features, test_labels, owners=owners)
+
+
+def _candidates(names: Sequence[str]) -> _Candidates:
+    candidates: _Candidates = defaultdict(lambda: defaultdict(list))
+    for name in names:
+        words = name.lower().split("_")
+        parts = [_PARTS[word] for word in words if word in _PARTS]
+        others = [word for word in words if word not in _PARTS]
+        if len(parts) <= 1 and len(others) == 1 and others[0] in _ROLES:
+            part = parts[0] if parts else _UNNAMED_PART
+            candidates[part][_ROLES[others[0]]].append(name)
+    return candidates
+
+
+def _main_part(source: str, names: Sequence[str], candidates: _Candidates) -> str:
+    """The part that has the training samples, or else the only part."""
+    if "features" in names:
+        return _UNNAMED_PART
+
+    parts = [part for part, by_role in candidates.items() if by_role.get("features")]
+    problem = f"no array has the features; found {join_names(names) or 'no arrays'}; {_RENAME_FIX}"
+    check_data(bool(parts), source, problem, "missing")
+
+    choices = [part for part in parts if part in (_UNNAMED_PART, "train")] or parts
+    arrays = [name for part in choices for name in candidates[part]["features"]]
+    problem = f"the arrays {join_names(arrays)} could each be the features; {_RENAME_FIX}"
+    check_data(len(choices) == 1, source, problem, "conflict")
+    return choices[0]
