@@ -107,7 +107,7 @@ COMMANDS = (
         "comlad_lab.commands.demo:demo",
         "compare five methods under attack",
         "Train on handwritten digits with a server and ten device processes, three of which "
-        "attack. Compares the accuracy and the bytes of five methods in tables and figures.",
+        "attack. Compares the accuracy and the bytes of five methods, and saves a report.",
         option("--out", "DIR", "output directory", type=Path, default=Path("out/demo")),
         option("--rounds", "T", "rounds per method", type=int, default=100),
         option("--seed", "S", "random seed", type=int, default=0),

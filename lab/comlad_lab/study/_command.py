@@ -217,19 +217,24 @@ def finish_study(
     return results
 
 
-def report_results(results: StudyResults, out: Path, *, as_json: bool, command: str) -> None:
-    """Write and print the report of a study; see `finish_study`."""
+def report_results(
+    results: StudyResults, out: Path, *, as_json: bool, command: str, brief_caption: str = ""
+) -> None:
+    """Write and print the report of a study; see `finish_study` and `Report.print_briefly`."""
     from comlad_lab.study._report import Report
 
     report = Report(results, command)
     _warn_of_dropped_runs(report, out)
-    _write_and_print(report, out, as_json)
+    _write_and_print(report, out, as_json, brief_caption)
 
 
-def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults:
+def complete_study(
+    study: Study, out: Path, options: RunOptions, *, warn: bool = True
+) -> StudyResults:
     """Compute the missing runs of a study, including those of [tune] and [search].
 
-    Finished runs are cached in `out`/runs. A run that fails is recorded in the results.
+    Finished runs are cached in `out`/runs. A run that fails is recorded in the results. `warn`
+    selects whether the warnings about the study's settings are logged.
 
     Raises:
         ConfigError: No variant is valid, or the study names an unknown metric.
@@ -237,14 +242,15 @@ def complete_study(study: Study, out: Path, options: RunOptions) -> StudyResults
     """
     tuning = None
     if study.tune is not None:
-        tuning = Runner(study.tuning(), out, options).run()
+        tuning = Runner(study.tuning(), out, options).run(warn=warn)
         study = study.with_choice(Choices(tuning).labels())
 
     trials: list[Trial] = []
     if study.search is not None:
         study, trials = with_strongest_attacks(study, out, options)
 
-    results = Runner(study, out, options).run(warn=tuning is None)  # tuning has already warned
+    has_warned = tuning is not None
+    results = Runner(study, out, options).run(warn=warn and not has_warned)
     return replace(results, tuning=tuning, trials=trials)
 
 
@@ -369,11 +375,13 @@ def _warn_of_dropped_runs(report: "Report", out: Path) -> None:
             log_notice(logger, notice)
 
 
-def _write_and_print(report: "Report", out: Path, as_json: bool) -> None:
+def _write_and_print(report: "Report", out: Path, as_json: bool, brief_caption: str = "") -> None:
     """Write and print the results; raises RoundError if every run failed."""
     report.write(out)
     if as_json:
         print(json.dumps(report.to_json(curves=False), indent=2))
+    elif brief_caption:
+        report.print_briefly(brief_caption)
     else:
         report.print(out)
 

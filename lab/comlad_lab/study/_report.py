@@ -200,17 +200,12 @@ class Report:
         """Print the tables, failures and claims, and name the output directory."""
         console = Console(highlight=False, markup=False)
         captioned_tables = [
-            (tables.study_table(cells, lambda text: f"* {text}"), tables.caption(cells, "*"))
+            (tables.study_table(cells, _starred), tables.caption(cells, "*"))
             for cells in self._tables
             if cells.options.form != "heat map"
         ]
         captioned_tables += self._extra_tables(emphasize=str)
-        for table, caption in captioned_tables:
-            table.print(console)
-            console.print(f"\n{caption}\n", style="dim")
-
-        for heading, lines in self._caveats():
-            console.print(heading, *lines, "", sep="\n")
+        self._print_tables(console, captioned_tables)
 
         for claim in self.claims:
             if claim.holds:
@@ -222,6 +217,19 @@ class Report:
         if self.claims:
             print(f"{self._claims_summary()}\n")
         print(f"results in {out}")
+
+    def print_briefly(self, caption: str) -> None:
+        """Print only the first table, with the given caption, and any failures."""
+        table = tables.study_table(self._tables[0], _starred)
+        self._print_tables(Console(highlight=False, markup=False), [(table, caption)])
+
+    def _print_tables(self, console: Console, captioned: Iterable[tuple[Table, str]]) -> None:
+        for table, caption in captioned:
+            table.print(console)
+            console.print(f"\n{caption}\n", style="dim")
+
+        for heading, lines in self._caveats():
+            console.print(heading, *lines, "", sep="\n")
 
     def failures(self) -> Iterator[str]:
         """One line per failure message, with the affected variants and seeds."""
@@ -410,6 +418,10 @@ def _class_counts(results: StudyResults) -> dict[str, ClassCounts | None]:
         prepared = job.prepare()
         panels[title] = count_classes(prepared.experiment, prepared.all_data)
     return panels
+
+
+def _starred(text: str) -> str:
+    return f"* {text}"
 
 
 def _bold(text: str) -> str:

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from support.document_text import read_page
 from support.expected_errors import raises
+from support.notices import codes
 
 from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
 from comlad_lab.cli import main
@@ -69,14 +70,24 @@ def rows_of(markdown: str) -> dict[str, list[str]]:
 
 @pytest.mark.long
 @pytest.mark.integration
-def test_compares_five_methods(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compares_five_methods(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
     main(["demo", "--rounds", "3", "--out", str(tmp_path)])
 
-    text = capsys.readouterr().out
-    assert "Three devices are Byzantine" in " ".join(text.split())
-    assert "3 rounds per method, seed 0." in " ".join(text.split())
-    assert f"results in {tmp_path}\ndashboard saved as {tmp_path}/dashboard.html\n" in text
-    assert "Watch the runs at http://127.0.0.1:" in text
+    text, progress = capsys.readouterr()
+    introduction, printed_table, caption, next_steps = text.split("\n\n")
+    assert "Watch the runs at http://127.0.0.1:" in introduction
+    assert [line[:3] for line in progress.splitlines()] == ["1/5", "2/5", "3/5", "4/5", "5/5"]
+    assert codes(caplog) == []
+    assert all(method in printed_table for method in METHODS)
+    assert len(caption.splitlines()) == 2
+    assert "after 3 rounds, seed 0" in caption
+    *saved_files, next_page = [line.rpartition(": ")[2] for line in next_steps.splitlines()]
+    assert saved_files == [str(tmp_path / "demo.md"), str(tmp_path / "dashboard.html")]
+    assert read_page(next_page)
+    assert "HTTP/2" not in text
+    assert "HTTP/2" in (tmp_path / "demo.md").read_text("utf-8")
     results = json.loads((tmp_path / "results.json").read_text("utf-8"))
     assert [run["labels"]["method"] for run in results["runs"]] == METHODS
     for run in results["runs"]:
