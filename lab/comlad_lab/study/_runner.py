@@ -357,9 +357,7 @@ class Runner:
                     require_free_axis_names(self._study.axes, result.metrics)
                     results[job.key] = result
 
-                    metrics = ", ".join(
-                        f"{name} {value:.4g}" for name, value in result.final.items()
-                    )
+                    metrics = _describe_metrics(result, self._study)
                     text = f"{job.name}: {result.failure or metrics or 'finished'}"
                     needs_line = bar is None or result.failure is not None
                     if needs_line and not self._options.hidden:
@@ -381,6 +379,16 @@ class Runner:
         # The processes of a single networked run already use all cores.
         default = 1 if self._study.engine == "processes" else available_cores()
         return worker_processes(min(self._options.jobs or default, job_count))
+
+
+def _describe_metrics(result: RunResult, study: Study) -> str:
+    """The final metrics that the study's tables name, or all of them if the tables name none."""
+    final = result.final
+    in_tables: set[str | None] = set()
+    for table in study.tables:
+        in_tables.update(table.value if isinstance(table.value, tuple) else [table.value])
+    names = [name for name in final if name in in_tables] or list(final)
+    return ", ".join(f"{name} {final[name]:.4g}" for name in names)
 
 
 def _check_own_devices(experiment: Experiment, study: Study, data: str | None) -> None:

@@ -1,4 +1,5 @@
 import json
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -79,6 +80,7 @@ def test_compares_five_methods(
     introduction, printed_table, caption, next_steps = text.split("\n\n")
     assert "Watch the runs at http://127.0.0.1:" in introduction
     assert [line[:3] for line in progress.splitlines()] == ["1/5", "2/5", "3/5", "4/5", "5/5"]
+    assert all(re.search(r"seed 0: accuracy [\d.]+$", line) for line in progress.splitlines())
     assert codes(caplog) == []
     assert all(method in printed_table for method in METHODS)
     assert len(caption.splitlines()) == 2
