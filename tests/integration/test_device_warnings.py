@@ -99,7 +99,8 @@ def test_ipm_makes_the_summary_name_no_honest_device() -> None:
 
     summary = simulate(tables)
 
-    assert only_notice(summary, "updates-form-groups").devices == ()
+    # The configured attackers explain why the honest updates look large.
+    assert "updates-form-groups" not in codes(summary)
     assert {row["concern"] for row in summary["site_table"]} <= {"", "ignored"}
 
 
