@@ -170,7 +170,7 @@ class TestArraysFile:
             ({"features": np.ones((5, 2))}, ("invalid-value", "arrays")),
             ({"targets": np.ones(3)}, ("invalid-value", "arrays")),
             ({"targets": np.float64(1)}, ("invalid-value", "arrays")),
-            ({"targets": np.ones((4, 2))}, ("mismatch", "features")),
+            ({"targets": np.ones((4, 2))}, ("invalid-value", "arrays")),
             ({"features": np.ones(4)}, ("mismatch", "features")),
             ({"features": np.ones((4, 0))}, ("mismatch", "features")),
             ({"targets": np.array([1, np.nan, 1, 1])}, ("invalid-value", "arrays")),

@@ -22,6 +22,7 @@ from comlad.problems.datasets import (
     unused_warnings,
     with_validation_samples,
 )
+from comlad_lab.commands.split import split_data
 
 RNG = np.random.default_rng(0)
 X = RNG.integers(256, size=(30, 6, 6, 3), dtype=np.uint8)
@@ -173,6 +174,18 @@ class TestLabels:
 
         assert fix in str(caught.value)
         assert load(saved(X=features.reshape(30, -1), y=labels.ravel())).has_classes
+
+
+def test_split_writes_classes_for_one_hot_labels(caplog: pytest.LogCaptureFixture) -> None:
+    source = saved(x_train=X, y_train=np.eye(3)[Y], names=np.arange(3))
+
+    split_data(source, 3, ["split=label"], Path("by-label"))
+    split_data(source, 3, ["split=iid"], Path("iid"))
+
+    with np.load("by-label/device-0.npz") as by_label, np.load("iid/device-0.npz") as iid:
+        assert by_label["labels"].ndim == 1
+        assert iid["labels"].shape == (8, 3)  # a custom loss may need this shape
+    assert codes(caplog) == [UNUSED] * 2
 
 
 class TestUnusedParts:
