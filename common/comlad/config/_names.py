@@ -1,8 +1,8 @@
 """Build errors for unknown keys, kinds and options that suggest the name that comlad uses.
 
-An *alias* is another library's name for the same thing. Aliases are never accepted, but
-_aliases.toml lists them so that an error can name their replacement. _removed.toml lists the names
-of removed features, so that an error can name the alternative.
+An *alias* is another library's name for a setting or component. Aliases are never accepted, but
+_aliases.toml lists them so that an error can give the equivalent settings, or name the difference.
+_removed.toml lists the names of removed features, so that an error can name the alternative.
 """
 
 import re
@@ -55,7 +55,10 @@ def unknown_name_error(
     spellings = {_normalized(known_name): known_name for known_name in names}
     advice = _advice_by_alias(category, name, known=names, table=table, settable_keys=settable_keys)
     for spelling, known_name in spellings.items():
-        advice[spelling] = f"use {known_name!r}"
+        # An alias such as "MultiKrum" differs from its kind in more than the spelling.
+        is_alias_of_kind = key == "kind" and spelling in advice
+        if not is_alias_of_kind:
+            advice[spelling] = f"use {known_name!r}"
     if normalized in advice:
         return ConfigError(f"{problem}; {advice[normalized]}", key=key, code="renamed")
 

@@ -1,5 +1,6 @@
 """Other libraries' names get an error with comlad's name, and following the suggestion works."""
 
+import re
 from collections.abc import Iterator
 from dataclasses import fields
 from pathlib import Path
@@ -51,12 +52,44 @@ def test_suggests_only_keys_that_exist() -> None:
     assert {key for row in ALIASES["key"] for key in row["new"]} <= set(all_keys())
 
 
+def test_notes_mention_only_keys_that_exist() -> None:
+    removed = read_toml(Path(comlad.config.__file__).with_name("_removed.toml"))
+    texts = [feature["explanation"] for feature in removed.values()]
+    texts += [row.get("note", "") for rows in ALIASES.values() for row in rows]
+
+    dotted_names = set(re.findall(r"(?<![\w/-])[a-z]+(?:\.[a-z_]+)+", " ".join(texts)))
+
+    assert dotted_names - set(all_keys()) == {"comlad.join"}
+
+
+@pytest.mark.parametrize(
+    ("wrong", "expected"),
+    [
+        # With only `tolerate`, the run would have no attackers.
+        ("devices.f=3", "set devices.byzantine"),
+        ("devices.nb_honest_clients=3", "also counts the Byzantine devices"),
+        # The attack foe has a key tau, but with a different meaning.
+        ('attack={kind="ipm",tau=2}', "use 'epsilon'"),
+        ('attack={kind="alie",tau=2}', 'direction = "plus"'),
+        ('aggregator={kind="centered-clipping",tau=2}', "use 'radius'"),
+        ('aggregator={kind="trimmed-mean",beta=0.2}', "use 'trim'"),
+        ("step.learning_rate_decay=0.5", "use 'factor'"),
+        ("patience=3", "[evaluation]"),
+    ],
+)
+def test_does_not_suggest_a_key_with_a_different_meaning(wrong: str, expected: str) -> None:
+    with raises("renamed") as caught:
+        read(wrong)
+
+    assert expected in str(caught.value)
+
+
 @pytest.mark.parametrize("family", REGISTRIES)
 def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
     registry = REGISTRIES[family]
     for row in ALIASES[family[:-1]]:
         if "set" in row:
-            read(f"{family[:-1]}.kind={row['old'][0]}", *row["set"].split(" and "))
+            read("aggregator.kind=mean", *row["set"].split(" and "))
         else:
             registry.lookup(*row["new"])
         for old in row["old"]:
@@ -101,7 +134,7 @@ def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
         ("keep=3", "'top-k'", 'compressor={kind="top-k",keep=3}'),
         ("aggregator.kind=FedAvg", "'mean'", "aggregator.kind=mean"),
         ("aggregator.kind=TrimmedMean", "'trimmed-mean'", "aggregator.kind=trimmed-mean"),
-        ("aggregator.kind=centred_clipping", "'centered-clipping'", "rounds=2"),
+        ("aggregator.kind=centred_clipping", '"centered-clipping"', "rounds=2"),
         ("compressor.kind=topk", "'top-k'", 'compressor={kind="top-k",keep=3}'),
         ("compressor.kind=RandK", "'random-sparsification'", "rounds=2"),
         ("problem.kind=external", "'script'", "rounds=2"),

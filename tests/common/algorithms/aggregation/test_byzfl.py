@@ -1,4 +1,4 @@
-"""Rules against recorded results of byzfl 0.0.11 (tests/tools/byzfl_values.py)."""
+"""The rules that hints suggest, against results of byzfl 0.0.11 (tests/tools/byzfl_values.py)."""
 
 import itertools
 import json
@@ -8,32 +8,29 @@ import numpy as np
 import pytest
 from numpy.random import Generator
 from numpy.typing import NDArray
+from support.hints import suggested_table
 from support.samples import InOrder, context, fresh_rng
 from tools.byzfl_values import INPUTS, RECORDED, digest
 
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Context
 from comlad.algorithms.aggregation._coordinate_wise import MeanAroundMedian
 
-# By byzfl's name, our table with the parameters of byzfl's variant.
+_AGGREGATOR_NAMES = (
+    "Average",
+    "Median",
+    "TrMean",
+    "GeometricMedian",
+    "Krum",
+    "MultiKrum",
+    "CenteredClipping",
+    "MDA",
+    "MoNNA",
+    "Meamed",
+)
+# By byzfl's name, the table that the error for this name suggests.
 RULES: dict[str, dict[str, Any]] = {
-    "Average": {"kind": "mean"},
-    "Median": {"kind": "median"},
-    "TrMean": {"kind": "trimmed-mean"},
-    "GeometricMedian": {
-        "kind": "geometric-median",
-        "iterations": 3,
-        "smoothing": 0.1,
-        "start": "zero",
-    },
-    "Krum": {"kind": "krum", "neighbors": "n-f-1"},
-    "MultiKrum": {"kind": "multi-krum", "neighbors": "n-f-1"},
-    "CenteredClipping": {"kind": "centered-clipping", "radius": 100.0, "iterations": 1},
-    "MDA": {"kind": "mda"},
-    "MoNNA": {"kind": "monna", "trusted": 0},
-    "Meamed": {"kind": "meamed"},
-    "NNM": {"kind": "nnm"},
-    "Clipping": {"kind": "clipping", "limit": 2.0},
-    "ARC": {"kind": "arc"},
+    **{name: suggested_table(AGGREGATORS, name) for name in _AGGREGATOR_NAMES},
+    **{name: suggested_table(PREAGGREGATORS, name) for name in ("NNM", "Clipping", "ARC")},
 }
 VALUES = json.loads(RECORDED.read_text())
 # Here byzfl breaks ties by np.argpartition, whose result depends on the order of the vectors
