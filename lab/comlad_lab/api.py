@@ -229,7 +229,7 @@ def study(
 
     report = Report(results)
     report.write(directory)
-    report.results.log_warnings()
+    report.results.log_warnings(with_failures=True)
     if not report.results.finished:
         raise RoundError("\n".join(["every run failed:", *report.failures()]))
     return FinishedStudy(directory.absolute(), report)
@@ -289,6 +289,7 @@ class FinishedRun:
         """Plot the given metrics (default: all) over the rounds."""
         require_packages("a figure", "matplotlib")
         from comlad_lab.output.figures import COLORS, drawing
+        from comlad_lab.output.labels import figure_text
 
         names = metrics or list(self.metrics) or ["loss"]
         with drawing(width=4.4 * len(names), height=2.8) as figure:
@@ -299,7 +300,8 @@ class FinishedRun:
                 rounds = np.array([row["rounds"] for row in self._rows], float)
                 values = np.array([row.get(name) for row in self._rows], float)
                 is_finite = np.isfinite(values)  # rounds without an evaluation are NaN
-                axes = figure.add_subplot(1, len(names), number, xlabel="rounds", ylabel=name)
+                axes = figure.add_subplot(1, len(names), number, xlabel="rounds")
+                axes.set_ylabel(figure_text(name))
                 axes.plot(rounds[is_finite], values[is_finite], color=COLORS[3])
         return figure
 

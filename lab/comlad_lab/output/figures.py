@@ -1,15 +1,21 @@
-"""The shared style of all figures. Requires matplotlib, from the `lab` extra."""
+"""The shared style of all figures. Requires matplotlib, from the `lab` extra.
 
-from collections.abc import Iterator
+matplotlib interprets "$", so pass any text from a user through `figure_text`.
+"""
+
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
-from textwrap import fill
 from typing import Any
 
 import matplotlib
+from matplotlib import ticker
+from matplotlib.axis import Axis
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
+
+from comlad_lab.output.labels import figure_text
 
 # The colorblind-safe Okabe-Ito palette, without the colors that are too light for text.
 COLORS = ("#6E6E6E", "#D55E00", "#009E73", "#0072B2", "#CC79A7", "#000000")
@@ -29,6 +35,22 @@ _STYLE: Any = matplotlib.rc_params_from_file(
     Path(__file__).with_name("figures.mplstyle"), use_default_template=False
 )
 
+# The width of one column of a two-column paper, and of both columns.
+COLUMN_WIDTH_INCHES = 3.3
+PAGE_WIDTH_INCHES = 6.8
+_PAPER_STYLE: Any = {
+    **_STYLE,
+    "font.size": 7.5,
+    "axes.titlesize": 7.5,
+    "lines.linewidth": 1.0,
+    "legend.columnspacing": 1.0,
+    "figure.constrained_layout.use": True,
+}
+_NOTE_FONT_SIZE = 7
+_NOTE_CHARACTERS_PER_INCH = 17
+
+_SUPERSCRIPTS = str.maketrans("-0123456789", "⁻⁰¹²³⁴⁵⁶⁷⁸⁹")
+
 # The character width and line height of a caption.
 _CHARACTER_WIDTH_INCHES = 0.066
 _LINE_HEIGHT_INCHES = 0.145
@@ -44,9 +66,12 @@ _TITLE_GAP_INCHES = 0.04  # between the caption and the title
 class StyledFigure(Figure):
     """A figure that is saved without clipping labels, and renders in notebooks without pyplot."""
 
+    is_for_paper = False  # such a figure keeps its exact width
+
     def savefig(self, fname: Any, **options: Any) -> None:
-        options = {"bbox_inches": "tight", "pad_inches": _MARGIN_INCHES, **options}
-        with matplotlib.rc_context(_STYLE):
+        if not self.is_for_paper:
+            options = {"bbox_inches": "tight", "pad_inches": _MARGIN_INCHES, **options}
+        with matplotlib.rc_context(_PAPER_STYLE if self.is_for_paper else _STYLE):
             super().savefig(fname, **options)
 
     def save_reproducibly(self, path: Path) -> None:
@@ -60,11 +85,8 @@ class StyledFigure(Figure):
         box = self.get_tightbbox()  # in inches
         heading_inches = max(box.width, _MIN_HEADING_WIDTH_INCHES)
         characters_per_line = round(heading_inches / _CHARACTER_WIDTH_INCHES)
-        paragraphs = [
-            fill(line, characters_per_line, break_on_hyphens=False) for line in caption.splitlines()
-        ]
-        wrapped_caption = "\n".join(paragraphs)
-        wrapped_title = fill(title, round(_TITLE_LINE_FRACTION * characters_per_line))
+        wrapped_caption = figure_text(caption, characters_per_line)
+        wrapped_title = figure_text(title, round(_TITLE_LINE_FRACTION * characters_per_line))
 
         # Position the texts in fractions of the figure, because cropping the figure when it is
         # saved would shift coordinates in inches.
@@ -76,6 +98,13 @@ class StyledFigure(Figure):
         self.text(left, caption_bottom, wrapped_caption, va="bottom", fontsize=8.5, color="#555555")
         self.text(left, title_bottom, wrapped_title, va="bottom", weight="bold")
 
+    @matplotlib.rc_context(_PAPER_STYLE)
+    def add_note(self, note: str) -> None:
+        """Write a note below a figure for a paper, which has no heading."""
+        text = figure_text(note, round(_NOTE_CHARACTERS_PER_INCH * self.get_figwidth()))
+        self.supxlabel(text, x=0.01, ha="left", fontsize=_NOTE_FONT_SIZE)
+        self.set_figheight(self.get_figheight() + _LINE_HEIGHT_INCHES * len(text.splitlines()))
+
     def _repr_png_(self) -> bytes:
         content = BytesIO()
         self.savefig(content, format="png", dpi=100)
@@ -83,9 +112,34 @@ class StyledFigure(Figure):
 
 
 @contextmanager
-def drawing(width: float, height: float) -> Iterator[StyledFigure]:
-    """Yield a figure of this size in inches; the shared style applies inside the block."""
-    with matplotlib.rc_context(_STYLE):
+def drawing(width: float, height: float, *, for_paper: bool = False) -> Iterator[StyledFigure]:
+    """Yield a figure of this size in inches; the shared style applies inside the block.
+
+    A figure for a paper has smaller fonts, and arranges its panels to fit its size.
+    """
+    with matplotlib.rc_context(_PAPER_STYLE if for_paper else _STYLE):
         figure = StyledFigure(figsize=(width, height))
+        figure.is_for_paper = for_paper
         FigureCanvasAgg(figure)
         yield figure
+
+
+def label_log_ticks(
+    axis: Axis, formatter: ticker.Formatter | Callable[[float, float], str]
+) -> None:
+    """Label enough ticks of a logarithmic axis, even if it spans less than two decades."""
+    low, high = axis.get_view_interval()
+    if high < 100 * low:
+        locator = ticker.LogLocator(subs=(1, 2, 5)) if high > 4 * low else ticker.AutoLocator()
+        axis.set_major_locator(locator)
+    axis.set_major_formatter(formatter)
+    axis.set_minor_formatter("")
+
+
+def power_of_ten(value: float, position: float) -> str:
+    """Format a tick such as 10⁻⁵, in the font of the other ticks."""
+    mantissa, _, exponent = f"{value:g}".partition("e")
+    if not exponent:
+        return mantissa
+    superscript = str(int(exponent)).translate(_SUPERSCRIPTS)
+    return f"10{superscript}" if mantissa == "1" else f"{mantissa}·10{superscript}"

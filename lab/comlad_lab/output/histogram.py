@@ -56,7 +56,9 @@ def count_classes(experiment: Experiment, data: Data) -> ClassCounts | None:
     )
 
 
-def draw_histograms(panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
+def draw_histograms(
+    panels: Mapping[str, ClassCounts | None], *, for_paper: bool = False
+) -> "StyledFigure":
     """Draw one bar per device, stacked by class. `panels` maps each panel's title to its counts.
 
     Raises:
@@ -65,7 +67,8 @@ def draw_histograms(panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
     from matplotlib import colormaps
     from matplotlib.patches import Patch
 
-    from comlad_lab.output.figures import drawing
+    from comlad_lab.output.figures import COLUMN_WIDTH_INCHES, drawing
+    from comlad_lab.output.labels import figure_text
 
     shown = {title: data for title, data in panels.items() if data is not None}
     if not shown:
@@ -78,13 +81,17 @@ def draw_histograms(panels: Mapping[str, ClassCounts | None]) -> "StyledFigure":
     palette = colormaps["tab10" if len(classes) <= 10 else "tab20"]
     colors = {label: palette(index % palette.N) for index, label in enumerate(classes)}
 
-    with drawing(width=6.5, height=3.0 * len(shown)) as figure:
-        figure.subplots_adjust(hspace=0.5)
+    width, panel_height = (COLUMN_WIDTH_INCHES, 2.0) if for_paper else (6.5, 3.0)
+    with drawing(width, panel_height * len(shown), for_paper=for_paper) as figure:
+        if not for_paper:
+            figure.subplots_adjust(hspace=0.5)
         for number, (title, data) in enumerate(shown.items(), start=1):
             axes = figure.add_subplot(len(shown), 1, number, ylabel="training samples")
-            _draw_panel(axes, title, data, colors)
+            _draw_panel(axes, figure_text(title), data, colors)
         if len(classes) <= _MAX_CLASSES_IN_LEGEND:
-            handles = [Patch(color=color, label=label) for label, color in colors.items()]
+            handles = [
+                Patch(color=color, label=figure_text(label)) for label, color in colors.items()
+            ]
             handles.reverse()  # the order in which the bars are stacked
             figure.axes[0].legend(
                 handles=handles, title="class", loc="center left", bbox_to_anchor=(1, 0.5)

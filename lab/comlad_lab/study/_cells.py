@@ -13,23 +13,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import require
-from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX
+from comlad.rounds import SITE_PREFIX
 from comlad.wire import BYTE_UNITS
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._marks import describe_failures, marks_of
 from comlad_lab.study._options import Axis, TableOptions
-from comlad_lab.study._run_result import RunResult, measure
+from comlad_lab.study._run_result import ACCURACIES, RunResult, is_higher_better, measure
 
 # Significance level of the paired t-test between two cells.
 _SIGNIFICANCE_LEVEL = 0.05
 # The t-test is applied only with at least this many seeds. With fewer seeds, it cannot distinguish
 # even accuracies of 0.5 and 0.8.
 TESTED_SEEDS = 5
-ACCURACIES = ("accuracy", "balanced_accuracy")
-# The built-in metrics whose best value is 1.
-SCORES = (*ACCURACIES, "f1", "auc", "r2")
-# The totals that are byte counts of one device, and those that are ratios to float32.
+# The totals that are byte counts of one device.
 ROUND_BYTES = ("bytes_up", "bytes_down")
-SAVINGS = ("saving", "two_way_saving")
 # The smallest mean of a column is shown with 3 to 5 significant digits, depending on the errors.
 _MIN_DIGITS = 3
 _MAX_DIGITS = 5
@@ -45,11 +42,14 @@ class Cell:
     """One cell of a table: the result of a variant, or the worst or mean of several variants.
 
     Attributes:
-        values: The value for each seed, of shape (seeds,). It is NaN for a run that failed.
+        values: The value for each seed, of shape (seeds,). It is NaN if a run has no value.
         is_best: Whether the cell has the best mean of its column.
         is_within_noise: Whether the cell is worse than the best one, but not significantly.
         worst: If the table shows the worst result over an axis, the label that had that result.
-        failure: The error message of the cell's first failed run, if any.
+        failed_runs: The number of the cell's runs that have failed.
+        shortfall: Why the cell has no mean, such as "1 of 4 failed". It is empty if the cell has a
+            mean, or if all of its runs have finished without a value.
+        marks: The marks of the runs from which the cell was computed; see `marks_of`.
         is_tunneled: Whether the value depends on TCP bytes that omit an SSH tunnel's overhead.
     """
 
@@ -57,7 +57,9 @@ class Cell:
     is_best: bool = False
     is_within_noise: bool = False
     worst: str = ""
-    failure: str | None = None
+    failed_runs: int = 0
+    shortfall: str = ""
+    marks: str = ""
     is_tunneled: bool = False
 
     @property
@@ -170,6 +172,11 @@ class Cells:
             self.table[row] = {column: self._cell(row, column) for column in self.columns}
         for column in self.columns:
             self._mark_best(column)
+
+    @property
+    def marks(self) -> str:
+        """The marks of all cells, with repetitions."""
+        return "".join(cell.marks for row in self.table.values() for cell in row.values())
 
     def value_of(self, column: str) -> str:
         """The metric, total or function that a column shows."""
@@ -315,8 +322,7 @@ class Cells:
     def _is_higher_better(self, value: str) -> bool:
         if self.options.best is not None:
             return self.options.best == "largest"
-        name = value.removeprefix(SITE_PREFIX).removeprefix(LOCAL_PREFIX)
-        return name in (*SCORES, *SAVINGS)
+        return is_higher_better(value)
 
     def _choose_axes(self) -> tuple[list[str], str | None]:
         """The row axes and the column axis; the latter is None if each column shows a value."""
@@ -341,19 +347,48 @@ class Cells:
         value = self.value_of(column)
         uses_tcp_bytes = self.at == "traffic" or value == "setup_bytes"
         candidates = []
+        compared_runs = []
         for label, variants in self._variants_by_worst_label(row, column).items():
-            values = np.mean([self._measure_seeds(variant, value) for variant in variants], axis=0)
+            values = np.array([self._measure_seeds(each, value) for each in variants], float)
+            values[~np.isfinite(values)] = math.nan  # an infinite accuracy must not be the best
             runs = [run for variant in variants for run in self.results.runs[variant]]
-            failure = next((run.failure for run in runs if run.failure), None)
-            is_tunneled = uses_tcp_bytes and any(run.tunneled_hosts for run in runs)
-            candidates.append(Cell(values, worst=label, failure=failure, is_tunneled=is_tunneled))
+            baselines = [run for variant in variants for run in self._baseline_runs(variant, value)]
+            compared_runs += runs + baselines
+            cell = Cell(
+                values.mean(axis=0),
+                worst=label,
+                failed_runs=sum(run.failure is not None for run in runs),
+                shortfall=self._describe_shortfall(value, values, runs, baselines),
+                is_tunneled=uses_tcp_bytes and any(run.tunneled_hosts for run in runs),
+            )
+            candidates.append(cell)
 
-        def badness(cell: Cell) -> float:
-            if math.isnan(cell.mean):  # a failed variant counts as the worst
-                return math.inf
-            return -cell.mean if self.largest_is_best(column) else cell.mean
+        def badness(cell: Cell) -> tuple[float, int]:
+            if math.isnan(cell.mean):  # a variant without a value counts as the worst
+                return math.inf, cell.failed_runs
+            return -cell.mean if self.largest_is_best(column) else cell.mean, 0
 
-        return max(candidates, key=badness)
+        # An attack that did not arrive might have been the worst one, so all candidates count.
+        return replace(max(candidates, key=badness), marks=marks_of(compared_runs))
+
+    def _describe_shortfall(
+        self,
+        value: str,
+        values: NDArray[np.float64],
+        runs: Sequence[RunResult],
+        baselines: Sequence[RunResult],
+    ) -> str:
+        """The `shortfall` of a cell whose runs have these values."""
+        if failures := describe_failures(runs):
+            return failures
+        if describe_failures(baselines):
+            return "baseline failed"
+
+        count = int(np.isfinite(values).sum())
+        if count in (0, values.size):
+            return ""
+        verb = "reached" if self._shows_cost_of_target(value) else "measured"
+        return f"{count} of {values.size} {verb}"
 
     def _variants_by_worst_label(
         self, row: tuple[str, ...], column: str
@@ -374,25 +409,32 @@ class Cells:
     def _measure_seeds(self, variant: tuple[str, ...], value: str) -> list[float]:
         """Return the value of a variant for each seed."""
         runs = self.results.runs[variant]
+        baselines = self._baseline_runs(variant, value)
+        if not baselines:
+            return [self.measure(run, value) for run in runs]
+
+        # Each run's target is relative to the final metric of the baseline with the same seed.
+        measurements = []
+        for run, baseline in zip(runs, baselines, strict=True):
+            offset = math.nan  # no run reaches a target of NaN
+            if baseline.failure is None and value in baseline.metrics:
+                final = float(baseline.values(value, start=_BASELINE_START).mean())
+                offset = final if math.isfinite(final) else math.nan
+            measurements.append(self.measure(run, value, target_offset=offset))
+        return measurements
+
+    def _baseline_runs(self, variant: tuple[str, ...], value: str) -> Sequence[RunResult]:
+        """The runs that set the targets of a variant; empty without `relative_to`."""
         baseline_label = self.options.relative_to
         if baseline_label is None or value not in self.results.metrics:
-            return [self.measure(run, value) for run in runs]
+            return ()
 
         # The baseline differs from the variant on one axis, where it has the label `relative_to`.
         baseline = tuple(
             baseline_label if baseline_label in axis_labels else label
             for label, axis_labels in zip(variant, self.results.study.axes.values(), strict=True)
         )
-
-        def final_mean(run: RunResult) -> float:
-            return float(run.values(value, start=_BASELINE_START).mean())
-
-        # Each run's target is relative to the final metric of the baseline with the same seed.
-        measurements = []
-        for run, baseline_run in zip(runs, self.results.runs[baseline], strict=True):
-            baseline_final = measure(final_mean, baseline_run)
-            measurements.append(self.measure(run, value, target_offset=baseline_final))
-        return measurements
+        return self.results.runs[baseline]
 
     def _mark_best(self, column: str) -> None:
         """Mark the best cells of a column, and those that are not significantly worse."""

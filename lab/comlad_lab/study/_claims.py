@@ -1,7 +1,7 @@
 """Claims about the results of a study, evaluated on the mean over its seeds."""
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -11,6 +11,8 @@ from comlad.config import error_context, loaded_function
 from comlad.errors import ConfigError, describe_exception
 from comlad_lab.study._cells import Cell, with_error
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._marks import marks_of
+from comlad_lab.study._run_result import RunResult
 from comlad_server.records import finite
 
 # If a claim has more comparisons than this, only the failing ones or the closest one are shown.
@@ -66,6 +68,8 @@ class Comparison:
         limit = "" if self.limit == 1 else f", limit {self.limit:g}"
         seeds_below_limit = int((np.asarray(self.values) < self.limit).sum())
         details = f"{seeds_below_limit} of {len(self.values)} seeds{limit}"
+        if missing_count := int(np.isnan(self.values).sum()):
+            details += f", {missing_count} without a value"
         return f"{self.what}: {with_error(self.mean, self.standard_error)} ({details})"
 
 
@@ -77,12 +81,14 @@ class Claim:
         comparisons: The comparisons that decide the claim.
         earlier: Maps a number of rounds to whether the claim held after that many rounds. The
             study's setting `claims_after` lists these numbers.
+        uses_flawed_runs: Whether a comparison depends on a run that has failed or has a mark.
     """
 
     def __init__(self, text: str, *comparisons: Comparison) -> None:
         self.text = text
         self.comparisons = comparisons
         self.earlier: dict[int, bool] = {}
+        self.uses_flawed_runs = False
 
     @property
     def holds(self) -> bool:
@@ -136,6 +142,7 @@ class Claim:
             "holds": self.holds,
             "measured": self.measured,
             "is_clear": self.is_clear,
+            "uses_flawed_runs": self.uses_flawed_runs,
             "reasons": self.reasons,
             "earlier": {str(rounds): holds for rounds, holds in self.earlier.items()},
             "comparisons": comparisons,
@@ -161,7 +168,39 @@ def judge(results: StudyResults) -> list[Claim]:
             earlier = _call_claims_function(reference, results.until(rounds))
             for index, claim in enumerate(claims):
                 claim.earlier[rounds] = earlier[index].holds
+    _note_flawed_runs(claims, reference, results)
     return claims
+
+
+def _note_flawed_runs(claims: list[Claim], reference: str, results: StudyResults) -> None:
+    """Set `uses_flawed_runs`.
+
+    A diverged run can hide in a ratio, such as 1 / ∞. So the claims are evaluated again with NaN
+    for each flawed run, which then appears in every value that depends on it.
+    """
+
+    def is_flawed(run: RunResult) -> bool:
+        return run.failure is not None or bool(marks_of([run]))
+
+    if not any(is_flawed(run) for _, _, run in results.all_runs()):
+        return
+    masked_runs = {
+        labels: [
+            replace(run, failure="masked", verdict="") if is_flawed(run) else run for run in runs
+        ]
+        for labels, runs in results.runs.items()
+    }
+    try:
+        masked_claims = _call_claims_function(reference, replace(results, runs=masked_runs))
+    except ConfigError:  # the function cannot do without these runs
+        masked_claims = []
+
+    masked_by_text = {claim.text: claim for claim in masked_claims}
+    for claim in claims:
+        masked = masked_by_text.get(claim.text)
+        claim.uses_flawed_runs = masked is None or any(
+            np.isnan(comparison.values).any() for comparison in masked.comparisons
+        )
 
 
 def _call_claims_function(reference: str, results: StudyResults) -> list[Claim]:

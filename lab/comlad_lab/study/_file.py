@@ -47,7 +47,7 @@ _RESERVED_COLUMNS = {
     "perplexity", "attack_success_rate", "gradient_norm", "estimate_error",
     # table.csv and search.csv
     "value", "mean", "standard_error", "standard_deviation", "seeds", "worst",
-    "is_best", "is_within_noise", "chosen_as",
+    "is_best", "is_within_noise", "chosen_as", "failed_runs", "remark",
 }  # fmt: skip
 
 # Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
@@ -81,6 +81,7 @@ class _Settings:
     title: str = ""
     text: str = ""  # the introduction of the report, in Markdown
     curves: tuple[str, ...] = ()  # the metrics to plot over the rounds
+    panels: str | None = None  # the axis whose labels each get a row of panels in these plots
     pdf: bool = False
     histogram: bool = False  # whether to plot the class distribution of each device
     claims: str | None = None  # "FILE.py:FUNCTION"
@@ -187,6 +188,9 @@ class Study(_Settings):
         if self.tune is not None:
             tuned_axes = [self.tune.axis]
             self._require_distinct_axes(tuned_axes + self.tune.worst_axes)
+        if self.panels is not None:
+            plotted_axes = [axis for axis in self.axes if axis not in tuned_axes]
+            require_known("panels", self.panels, plotted_axes)
         for table in self.tables:
             self._require_distinct_axes(table.axes + tuned_axes)
 

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import is_reference, unknown_name_error
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.rounds import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
@@ -43,6 +43,7 @@ class Trial:
         harm: The strength of the attack; higher is stronger. It is infinite if the attack made a
             run fail, and NaN if a run could not start.
         failure: The error message of the first failed run, if any.
+        marks: The marks of its runs, such as the one for an attack that did not arrive.
         chosen_as: The labels of the "attack" axis under which the study reports this attack.
     """
 
@@ -52,6 +53,7 @@ class Trial:
     values: tuple[float, ...] = ()
     harm: float = math.nan
     failure: str | None = None
+    marks: str = ""
     chosen_as: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -132,12 +134,18 @@ class StudyResults:
             for seed, run in zip(self.study.seeds, runs, strict=True):
                 yield dict(zip(self.study.axes, labels, strict=True)), seed, run
 
-    def log_warnings(self) -> None:
-        """Log each kind of warning of the runs once, and say which variants have it."""
+    def log_warnings(self, *, with_failures: bool = False) -> None:
+        """Log each kind of warning of the runs once, and say which variants have it.
+
+        Pass `with_failures` unless a printed report lists the failed runs.
+        """
         occurrences = []
         for labels, seed, run in self.all_runs():
             variant = ", ".join(labels.values()) or self.study.name
             occurrences += [Occurrence(notice, variant, seed) for notice in run.notices]
+            if with_failures and run.failure is not None:
+                notice = Notice("run-failed", f"failed: {run.failure}")
+                occurrences.append(Occurrence(notice, variant, seed))
         log_once_per_code(occurrences, run_count=len(self.runs) * len(self.study.seeds))
 
     def check_value(self, key: str, name: str) -> None:
@@ -153,7 +161,8 @@ class StudyResults:
     def each(self, value: Measure) -> Values:
         """Compute one number for every run, and return an array over the seeds for each variant.
 
-        The number is infinite if the run diverged, and NaN if it failed for a different reason.
+        The number is NaN if the run failed. For a diverged run it is infinite instead, except
+        for the metrics in which larger is better, such as the accuracy.
 
         Args:
             value: The name of a final metric, such as "loss", or a function of a `RunResult`.
@@ -183,7 +192,8 @@ class StudyResults:
             if all(variant[axis] == label for axis, label in labels.items()):
                 remaining_labels = tuple(variant[axis] for axis in remaining_axes)
                 runs.setdefault(remaining_labels, []).append(run)
-        return StudyResults(replace(self.study, axes=remaining_axes, tables=(), chosen={}), runs)
+        study = replace(self.study, axes=remaining_axes, tables=(), panels=None, chosen={})
+        return StudyResults(study, runs)
 
     def until(self, rounds: float) -> "StudyResults":
         """The results as they were after a given number of rounds."""

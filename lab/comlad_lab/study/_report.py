@@ -1,7 +1,7 @@
 """Write and print the report of a study: tables, figures, raw results and a Markdown page."""
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -18,11 +18,13 @@ from comlad_lab.study import _plots as plots
 from comlad_lab.study import _result_tables as tables
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._claims import judge
-from comlad_lab.study._file import require_free_axis_names, require_known
+from comlad_lab.study._curves import MAX_CURVES, draw_curves
+from comlad_lab.study._file import Study, require_free_axis_names, require_known
 from comlad_lab.study._grid import StudyResults
+from comlad_lab.study._marks import explain_marks, lost_attack_warning, marks_of
 from comlad_lab.study._options import TableOptions
 from comlad_lab.study._run_result import RunResult, to_json
-from comlad_lab.study._tuning import Choices
+from comlad_lab.study._tuning import Choices, varies_attack
 from comlad_lab.study._workers import RunJob
 
 # Maps each kind of figure to the function that draws it, and to the sentence that its caption adds.
@@ -32,13 +34,15 @@ _TABLE_FIGURES = {
     "time": (plots.draw_times, "Colors: the parts of a mean round."),
 }
 _ATTACK_SUCCESS_RATE = "attack_success_rate"
+_FAILED_CURVES_NOTE = "If a run failed, thin lines show single seeds, and × ends each failed run."
 
 
 class _PlannedFigure(NamedTuple):
     """A figure that is drawn only when it is needed."""
 
     caption: str
-    draw: Callable[[], StyledFigure]
+    draw: Callable[..., StyledFigure]  # takes the keyword argument `for_paper`
+    notes: Sequence[str] = ()  # about failed and marked runs; a PDF keeps them
 
 
 class Report:
@@ -70,15 +74,15 @@ class Report:
                 self._figure_names[cells] = kind if number == 1 else f"{kind}-{number}"
 
         # The axis whose labels each get a row of panels in the curve plots.
-        self._panel_axis = self._tables[0].across
-        axes = list(results.study.axes)
-        if self._panel_axis is None and len(axes) > 1:
-            self._panel_axis = axes[0]
+        self._panel_axis = results.study.panels or _default_panel_axis(results.study)
 
     def write(self, out: Path) -> None:
         """Write the tables, the raw results, the figures and the Markdown report to a directory."""
         study = self.results.study
-        markdown = [tables.study_table(cells, _bold).to_markdown() for cells in self._tables]
+        markdown = []
+        for cells in self._tables:
+            markdown.append(tables.study_table(cells, _bold).to_markdown())
+            markdown += explain_marks(cells.marks)
         write_file(out / "table.md", "\n\n".join(markdown) + "\n")
         write_file(out / "table.tex", self.latex())
         write_file(out / "table.csv", to_csv(self.cell_rows()))
@@ -91,10 +95,9 @@ class Report:
             write_file(out / "search.csv", to_csv(tables.search_rows(self.results)))
 
         for name in self.figures:
-            figure = self.figure(name)
-            figure.save_reproducibly(out / f"{name}.png")
+            self.figure(name).save_reproducibly(out / f"{name}.png")
             if study.pdf:
-                figure.save_reproducibly(out / f"{name}.pdf")
+                self.figure(name, for_paper=True).save_reproducibly(out / f"{name}.pdf")
         write_file(out / f"{study.name}.md", self.page())
 
     def latex(self) -> str:
@@ -110,16 +113,22 @@ class Report:
         """The rows of results.csv, one per run."""
         return tables.results_rows(self.results)
 
-    def figure(self, name: str) -> StyledFigure:
-        """Draw one of `figures`, with its heading; raises ConfigError for an unknown name."""
+    def figure(self, name: str, *, for_paper: bool = False) -> StyledFigure:
+        """Draw one of `figures`; raises ConfigError for an unknown name.
+
+        A figure for a paper fits into a column, and has no heading.
+        """
         if name not in self.figures:
             raise unknown_name_error("figure", name, self.figures)
 
         study = self.results.study
         planned = self.figures[name]
-        figure = planned.draw()
-        subtitle = f"{planned.caption}\n{tables.conditions(study)}."
-        figure.add_heading(study.title or study.name, subtitle)
+        figure = planned.draw(for_paper=for_paper)
+        if not for_paper:
+            caption = " ".join([planned.caption, *planned.notes])
+            figure.add_heading(study.title or study.name, f"{caption}\n{tables.conditions(study)}.")
+        elif planned.notes:
+            figure.add_note(" ".join(planned.notes))
         return figure
 
     @cached_property
@@ -131,27 +140,33 @@ class Report:
             kind, _, _ = name.partition("-")
             draw, legend = _TABLE_FIGURES[kind]
             description = tables.measured(cells, with_error=kind == "points")
-            figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells))
+            notes = explain_marks(cells.marks) if kind == "time" else tables.cell_notes(cells)
+            figures[name] = _PlannedFigure(f"{description} {legend}", partial(draw, cells), notes)
 
         seed_count = len(results.study.seeds)
         over_seeds = f": mean over {seed_count} seeds" if seed_count > 1 else ", for a single seed"
+        has_failures = any(run.failure is not None for _, _, run in results.all_runs())
+        curve_notes = explain_marks(marks_of(results.finished))
+        if has_failures:
+            curve_notes.insert(0, _FAILED_CURVES_NOTE)
         for index, metric in enumerate(self._curve_metrics()):
             name = "curves" if index == 0 else f"curves-{metric}"
             caption = f"{tables.value_name(metric).capitalize()} during training{over_seeds}."
             if seed_count > 1:
                 caption += " Bands: minimum to maximum."
-            draw_curves = partial(plots.draw_curves, results, metric, self._panel_axis)
-            figures[name] = _PlannedFigure(caption, draw_curves)
+            draw_metric = partial(draw_curves, results, metric, self._panel_axis)
+            figures[name] = _PlannedFigure(caption, draw_metric, curve_notes)
 
         if results.study.engine == "processes" and results.rounds > 0:
             caption = f"Bytes per device, in both directions{over_seeds}."
             if results.tunneled_hosts:
                 caption += " They omit the overhead of SSH tunnels."
-            figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results))
+            notes = ["Failed runs are not included."] if has_failures else []
+            figures["bytes"] = _PlannedFigure(caption, partial(plots.draw_traffic, results), notes)
         if results.study.histogram and results.finished:
             caption = "Training samples of each device, by class."
             figures["classes"] = _PlannedFigure(
-                caption, lambda: draw_histograms(_class_counts(results))
+                caption, lambda **options: draw_histograms(_class_counts(results), **options)
             )
         return figures
 
@@ -193,6 +208,9 @@ class Report:
 
         for heading, lines in self._caveats():
             blocks += [heading, "\n".join(lines)]
+        # In a terminal, a warning has this information.
+        if lost_attacks := list(self._lines_by_message(lost_attack_warning)):
+            blocks += ["Runs whose attack did not arrive:", "\n".join(lost_attacks)]
         blocks.append(self._footer())
         return "\n\n".join(block for block in blocks if block)
 
@@ -208,10 +226,11 @@ class Report:
         self._print_tables(console, captioned_tables)
 
         for claim in self.claims:
+            remark = f" ({tables.FLAWED_CLAIM})" if claim.uses_flawed_runs else ""
             if claim.holds:
-                console.print(f"holds  {claim.text}")
+                console.print(f"holds  {claim.text}{remark}")
             else:
-                console.print(f"FAILS  {claim.text}")
+                console.print(f"FAILS  {claim.text}{remark}")
                 for text in (claim.measured, *claim.reasons):
                     console.print(f"       {text}")
         if self.claims:
@@ -326,7 +345,7 @@ class Report:
         if all(cells.options.form == "points" for cells in self._tables):
             return ()
         panel_count = 1 if self._panel_axis is None else len(study.axes[self._panel_axis])
-        if len(self.results.runs) > plots.MAX_CURVES * panel_count:
+        if len(self.results.runs) > MAX_CURVES * panel_count:
             return ()
 
         for metric in study.curves:
@@ -336,6 +355,24 @@ class Report:
         wanted = dict.fromkeys(study.curves or table_values)
         metrics = [metric for metric in wanted if metric in available_metrics]
         return metrics or [self.results.default_metric]
+
+
+def _default_panel_axis(study: Study) -> str | None:
+    """The axis of the attacks or of the links, so that each panel compares the methods.
+
+    If the study has neither, this is its second axis. A study with one axis has a single panel.
+    """
+    axes = study.axes
+    if len(axes) < 2:
+        return None
+
+    attack_axes = [axis for axis, labels in axes.items() if varies_attack(axis, labels)]
+    link_axes = [
+        axis
+        for axis, labels in axes.items()
+        if axis == "link" or {key for changes in labels.values() for key in changes} == {"network"}
+    ]
+    return [*attack_axes, *link_axes, list(axes)[1]][0]
 
 
 def _figure_kind(cells: Cells) -> str | None:

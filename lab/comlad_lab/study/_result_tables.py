@@ -1,7 +1,6 @@
 """Build the tables of a study, their captions, and the rows of its CSV files."""
 
 import math
-import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -12,13 +11,15 @@ from comlad.config import DEVICE_ID, is_reference, loaded_function
 from comlad.problems import PROBLEMS
 from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
+from comlad_lab.output.labels import latex_text
 from comlad_lab.output.tables import Table
 from comlad_lab.output.text import TUNNEL_MARK, TUNNELED_LAYERS, explain_tunnel_mark
-from comlad_lab.study._cells import ROUND_BYTES, SAVINGS, TESTED_SEEDS, Cell, Cells
+from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._run_result import RunResult
+from comlad_lab.study._marks import describe_failures, explain_marks, marks_of
+from comlad_lab.study._run_result import SAVINGS, RunResult
 from comlad_lab.study._tuning import Choices
 
 _PROTOCOL_LAYERS = ("payload", "message", "tcp", "link")
@@ -52,24 +53,13 @@ _CONDITION_TEMPLATES = {
     "attack.kind": "attack {}",
 }
 
-# The last word of a name such as "GREEK SMALL LETTER ALPHA" is also the LaTeX command.
-_GREEK_NAMES = {
-    letter: unicodedata.name(letter).split()[-1].lower() for letter in "αβγδεζηθκμνξπρστφχψω"
-}
-_GREEK_NAMES["λ"] = "lambda"  # Unicode spells it "lamda"
-
-# Braces and backslashes are not escaped, because `to_latex` inserts commands first.
-_LATEX_ESCAPES = str.maketrans(
-    {character: f"\\{character}" for character in "%&#_$"}
-    | {"^": r"\^{}", "~": r"\textasciitilde{}", "±": r"$\pm$", "−": "$-$"}
-    | {"†": r"$^\dagger$", "×": r"$\times$", "≥": r"$\geq$", "≤": r"$\leq$", "<": "$<$", ">": "$>$"}
-    | {TUNNEL_MARK: r"$^\ddagger$"}
-    | {letter: f"$\\{name}$" for letter, name in _GREEK_NAMES.items()}
-)
+FLAWED_CLAIM = "uses failed or marked runs"
 
 
-def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
-    """Format the cells as a table; `emphasize` marks the best ones."""
+def study_table(
+    cells: Cells, emphasize: Callable[[str], str] = str, escape: Callable[[str], str] = str
+) -> Table:
+    """Format the cells as a table. `escape` converts each text, and `emphasize` marks the best."""
     if cells.across:
         headings = list(cells.columns)
     else:
@@ -79,22 +69,24 @@ def study_table(cells: Cells, emphasize: Callable[[str], str] = str) -> Table:
     formats = {column: cells.format(column) for column in cells.columns}
 
     def cell_text(column: str, cell: Cell) -> str:
-        text = "failed" if cell.failure else formats[column](cell.mean, cells.error(cell))
-        if cell.is_best:
-            text = emphasize(text)
+        text = escape(cell.shortfall or formats[column](cell.mean, cells.error(cell)))
+        suffix = ""
         if cell.is_within_noise:
-            text += " †"
+            suffix += " †"
         if cell.is_tunneled:
-            text += f" {TUNNEL_MARK}"
+            suffix += f" {TUNNEL_MARK}"
+        if cell.marks:
+            suffix += f" {cell.marks}"
         if cell.worst:
-            text += f" ({cell.worst})"
-        return text
+            suffix += f" ({cell.worst})"
+        return (emphasize(text) if cell.is_best else text) + escape(suffix)
 
     rows = []
     for labels, row in cells.table.items():
         texts = [cell_text(column, cell) for column, cell in row.items()]
-        rows.append([*labels, *texts])
-    return Table([*cells.rows, *headings], rows, text_columns=max(len(cells.rows), 1))
+        rows.append([*map(escape, labels), *texts])
+    columns = [escape(heading) for heading in (*cells.rows, *headings)]
+    return Table(columns, rows, text_columns=max(len(cells.rows), 1))
 
 
 def value_name(value: str) -> str:
@@ -184,6 +176,7 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += " †: not significantly different from the best (paired t-test, p ≥ 0.05)."
     if is_comparison and any(map(cells.is_measured_time, cells.columns)):
         text += " A measured time is marked only if it wins significantly over several seeds."
+    text = " ".join([text, *cell_notes(cells)])
 
     if cells.options.target == "common":
         text += " The target is the best value that every run reaches in some round."
@@ -209,6 +202,15 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
     return text
 
 
+def cell_notes(cells: Cells) -> list[str]:
+    """The sentences that explain the marks and the dashes in a table or in its figure."""
+    notes = explain_marks(cells.marks)
+    all_cells = [cell for row in cells.table.values() for cell in row.values()]
+    if any(math.isnan(cell.mean) and not cell.shortfall for cell in all_cells):
+        notes.append("–: no value." if cells.target is None else "–: not reached.")
+    return notes
+
+
 def _setup_caption(cells: Cells) -> str:
     """Explain the setup bytes; a table of savings that has no column for them states them here."""
     if "setup_bytes" in cells.values:
@@ -228,15 +230,27 @@ def search_table(results: StudyResults) -> tuple[Table, str]:
     # The description of each winning attack, indexed as `winners[method][label]`.
     winners: dict[tuple[str, ...], dict[str, str]] = {}
     for trial in results.trials:
+        row = winners.setdefault(tuple(trial.method.values()), {})
         for label in trial.chosen_as:
             found_nothing = label == SEARCHED and trial.is_default
             text = "nothing stronger found" if found_nothing else str(trial)
-            winners.setdefault(tuple(trial.method.values()), {})[label] = text
+            if trial.failure is not None:
+                text += " (ends a run)"
+            row[label] = f"{text} {trial.marks}".strip()
 
     columns = [*results.trials[0].method, BEST_DEFAULT, SEARCHED]
-    rows = [[*method, row[BEST_DEFAULT], row[SEARCHED]] for method, row in winners.items()]
-    tried = f"The strongest of {len(results.trials):,} attacks tried on separate seeds"
-    return Table(columns, rows, text_columns=len(columns)), f"{tried}; see search.csv."
+    rows = [
+        [*method, *(row.get(label, "no attack could run") for label in (BEST_DEFAULT, SEARCHED))]
+        for method, row in winners.items()
+    ]
+
+    unranked_count = sum(math.isnan(trial.harm) for trial in results.trials)
+    ranked_count = len(results.trials) - unranked_count
+    notes = [f"The strongest of {ranked_count:,} attacks tried on separate seeds; see search.csv."]
+    if unranked_count:
+        notes.append(f"{unranked_count:,} more could not run.")
+    notes += explain_marks("".join(trial.marks for trial in results.trials if trial.chosen_as))
+    return Table(columns, rows, text_columns=len(columns)), " ".join(notes)
 
 
 def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
@@ -249,6 +263,7 @@ def search_rows(results: StudyResults) -> Iterator[dict[str, Any]]:
             "value": sum(trial.values) / len(trial.values),
             "chosen_as": ", ".join(trial.chosen_as),
             "failure": trial.failure,
+            "remark": " ".join(explain_marks(trial.marks)),
         }
 
 
@@ -261,9 +276,15 @@ def tuning_table(choices: Choices, emphasize: Callable[[str], str]) -> tuple[Tab
 
     rows = []
     for method, choice in choices.methods.items():
-        texts = {label: number_format(score) for label, score in choice.scores.items()}
+        texts = {}
+        for label, score in choice.scores.items():
+            runs = choices.runs_of(method, label)
+            text = describe_failures(runs) or number_format(score)
+            texts[label] = f"{text} {marks_of(runs)}".strip()
         texts[choice.label] = emphasize(texts[choice.label])
         chosen = f"{choice.label} (end of the grid)" if choice.is_at_end else choice.label
+        if not math.isfinite(choice.scores[choice.label]):
+            chosen += " (no label has a score)"
         rows.append([*method, chosen, *texts.values()])
 
     columns = [*choices.axes, "chosen", *choices.grid.study.axes[choices.axis]]
@@ -284,7 +305,7 @@ def _tuning_caption(choices: Choices) -> str:
     if at_end:
         text += f" {len(at_end)} of {len(choices.methods)} choices are at the end of the grid,"
         text += " so a wider grid may give better results."
-    return text
+    return " ".join([text, *explain_marks(marks_of(choices.grid.finished))])
 
 
 def _describe_reductions(mean_axes: Sequence[str], worst_axes: Sequence[str]) -> str:
@@ -356,14 +377,20 @@ def _describe_value(value: str) -> str:
 
 
 def to_latex(cells: Cells) -> str:
-    """The table in LaTeX; requires the booktabs package."""
+    """The table in LaTeX, with the meaning of any marks; requires the booktabs package."""
 
     def latex_row(texts: Sequence[str]) -> str:
-        return " & ".join(text.translate(_LATEX_ESCAPES) for text in texts) + r" \\"
+        line = " & ".join(texts) + r" \\"
+        # The command that ends the previous line would take a leading [ or * as its argument.
+        return "{}" + line if line.lstrip().startswith(("[", "*")) else line
 
-    table = study_table(cells, emphasize=lambda text: r"\textbf{" + text + "}")
-    number_columns = len(table.columns) - table.text_columns
-    alignment = "l" * table.text_columns + "r" * number_columns
+    table = study_table(cells, emphasize=lambda text: r"\textbf{" + text + "}", escape=latex_text)
+    column_count = len(table.columns)
+    alignment = "l" * table.text_columns + "r" * (column_count - table.text_columns)
+    notes = [
+        rf"\multicolumn{{{column_count}}}{{l}}{{\footnotesize {latex_text(note)}}} \\"
+        for note in explain_marks(cells.marks)
+    ]
     lines = [
         r"\begin{tabular}{" + alignment + "}",
         r"\toprule",
@@ -371,6 +398,7 @@ def to_latex(cells: Cells) -> str:
         r"\midrule",
         *(latex_row(row) for row in table.rows),
         r"\bottomrule",
+        *notes,
         r"\end{tabular}",
     ]
     return "\n".join(lines) + "\n"
@@ -387,7 +415,10 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
     rows = []
     for labels, runs in results.runs.items():
         finished = [run for run in runs if run.failure is None]
-        if finished:
+        failures = describe_failures(runs)
+        if not finished:
+            rows.append([*labels, failures, *["–"] * (len(keys) + has_setup)])
+        else:
             up = [_format_mean_bytes(finished, "up", key) for key in keys]
             down = [_format_mean_bytes(finished, "down", key) for key in keys]
             if has_setup:
@@ -396,10 +427,14 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
             no_labels = [""] * len(labels)
             rows.append([*labels, "up", *up])
             rows.append([*no_labels, "down", *down])
+            if failures:
+                rows.append([*no_labels, failures, *[""] * len(up)])
 
     axes = list(results.study.axes)
     headings = [*axes, "", *layers, *overhead.values()]
     text = "Bytes per round and device."
+    if len(results.finished) < len(results.runs) * len(results.study.seeds):
+        text += " Failed runs are not included."
     if has_setup:
         headings.append("setup")
         text += f" Setup: {_SETUP_MEANING}."
@@ -437,6 +472,8 @@ def parts_table(results: StudyResults) -> tuple[Table, str]:
             total = fmean(run.seconds[-1] / run.rounds[-1] for run in runs)
             milliseconds = [f"{1000 * seconds:,.0f}" for seconds in (total, *parts)]
             rows.append([*labels, *milliseconds, _utilization_cell(runs)])
+        elif failures := describe_failures(runs):
+            rows.append([*labels, failures, *["–"] * (len(ROUND_PARTS) + 1)])
         if any(run.is_distorted for run in runs):
             distorted.append(", ".join(labels))
 
@@ -470,6 +507,8 @@ def claims_table(claims: Sequence[Claim]) -> Table:
         verdict = "yes" if claim.holds else "**no**"
         if not claim.is_clear:
             verdict += ", within error"
+        if claim.uses_flawed_runs:
+            verdict += f" ({FLAWED_CLAIM})"
         earlier = ["yes" if claim.earlier[rounds] else "no" for rounds in earlier_rounds]
         rows.append([claim.text, verdict, claim.measured, *earlier])
 
@@ -494,6 +533,8 @@ def cell_rows(cells: Cells) -> Iterator[dict[str, Any]]:
                 "is_best": cell.is_best,
                 "is_within_noise": cell.is_within_noise,
                 "worst": cell.worst,
+                "failed_runs": cell.failed_runs,
+                "remark": " ".join([cell.shortfall, *explain_marks(cell.marks)]).strip(),
             }
 
 

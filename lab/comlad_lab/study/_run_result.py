@@ -28,7 +28,7 @@ from comlad.errors import ConfigError, Notice, describe_exception
 from comlad.experiment import Experiment, write_experiment
 from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
-from comlad.rounds import Devices, is_local_metric
+from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
 from comlad.system.files import write_file
 from comlad.wire import Bytes
 from comlad_lab.output.text import member_count, setup_per_device
@@ -53,6 +53,12 @@ from comlad_server.setup import read_start
 # Increase this whenever the same experiment gives different results than before.
 _CACHE_VERSION = 9
 _KEY_HEX_DIGITS = 20
+
+ACCURACIES = ("accuracy", "balanced_accuracy")
+# The built-in metrics whose best value is 1.
+SCORES = (*ACCURACIES, "f1", "auc", "r2")
+# The totals that are ratios to float32.
+SAVINGS = ("saving", "two_way_saving")
 
 
 class CurvePoint(NamedTuple):
@@ -307,17 +313,24 @@ class RunResult:
 Measure = str | Callable[[RunResult], float]
 
 
+def is_higher_better(name: str) -> bool:
+    """Return True for the built-in metrics and totals whose largest value is the best."""
+    return name.removeprefix(SITE_PREFIX).removeprefix(LOCAL_PREFIX) in (*SCORES, *SAVINGS)
+
+
 def measure(value: Measure, run: RunResult) -> float:
     """Compute one number that describes a run.
 
     Returns:
-        The number. It is infinite if the run diverged, and NaN if it failed for a different reason.
+        The number. It is NaN if the run failed. For a diverged run it is infinite instead, unless
+        that would be the best possible value, as for an accuracy.
 
     Raises:
         ConfigError: A function that was named as "FILE.py:FUNCTION" raised an exception.
     """
     if run.failure is not None:
-        return math.inf if run.verdict == "diverged" else math.nan
+        is_score = isinstance(value, str) and is_higher_better(value)
+        return math.inf if run.verdict == "diverged" and not is_score else math.nan
 
     if not isinstance(value, str):
         return float(value(run))

@@ -27,6 +27,7 @@ from comlad.experiment import Experiment, read_experiment
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, Variant
 from comlad_lab.study._grid import StudyResults, Trial
+from comlad_lab.study._marks import marks_of
 from comlad_lab.study._options import Search, TableOptions
 from comlad_lab.study._run_result import RunResult
 from comlad_lab.study._runner import Runner, RunOptions
@@ -381,4 +382,4 @@ def _scored(trial: Trial, runs: Sequence[RunResult], scoring: TableOptions) -> T
         harm = _HARM_IF_RUN_ENDED if all_runs_began else _HARM_IF_NOT_STARTED
 
     failure = next((run.failure for run in runs if run.failure), None)
-    return replace(trial, values=values, harm=harm, failure=failure)
+    return replace(trial, values=values, harm=harm, failure=failure, marks=marks_of(runs))

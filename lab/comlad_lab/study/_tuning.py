@@ -10,6 +10,7 @@ from comlad_lab.study._cells import Cells
 from comlad_lab.study._file import Tables, leaves
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._options import TableOptions
+from comlad_lab.study._run_result import RunResult
 
 Labels = tuple[str, ...]
 
@@ -59,7 +60,7 @@ class Choices:
             shared_axes = [
                 axis
                 for axis in other_axes
-                if axis == table.worst or _varies_attack(axis, study.axes[axis])
+                if axis == table.worst or varies_attack(axis, study.axes[axis])
             ]
         else:
             self.mean = []
@@ -90,6 +91,14 @@ class Choices:
             method = self._labels_on(variant, self.axes)
             chosen[self._labels_on(variant, other_axes)] = self.methods[method].label
         return chosen
+
+    def runs_of(self, method: Labels, label: str) -> list[RunResult]:
+        """The runs behind the score of a method with one label on the tuned axis."""
+        runs: list[RunResult] = []
+        for variant, variant_runs in self.grid.runs.items():
+            if self._labels_on(variant, [*self.axes, self.axis]) == (*method, label):
+                runs += variant_runs
+        return runs
 
     def _labels_on(self, variant: Labels, axes: list[str]) -> Labels:
         """The labels of a variant on some of the axes."""
@@ -135,7 +144,7 @@ class Choices:
         return Choice(best, worst_scores, is_at_end=best in end_labels)
 
 
-def _varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
+def varies_attack(axis: str, labels: Mapping[str, Tables]) -> bool:
     """Return True if the axis only changes the attack or switches it off."""
     if axis == "attack":
         return True

@@ -233,7 +233,7 @@ def test_a_run_that_failed_is_the_worst(tmp_path: Path) -> None:
     cells = Cells(results, study.tables[0])
 
     failed = cells.table["mean",]["loss"]
-    assert (failed.worst, failed.failure) == ("d = 1", "it diverged")
+    assert (failed.worst, failed.shortfall) == ("d = 1", "failed")
     assert not failed.is_best
 
 

@@ -38,7 +38,7 @@ def test_holds_only_if_all_its_comparisons_do() -> None:
         ([0.5, 1.5], "a / b: 1.00 ± 0.50 (1 of 2 seeds)"),
         ([0.5], "a / b: 0.5 (1 of 1 seeds)"),
         ([0.5, math.inf], "a / b: not finite (1 of 2 seeds)"),
-        ([0.5, math.nan], "a / b: not finite (1 of 2 seeds)"),
+        ([0.5, math.nan], "a / b: not finite (1 of 2 seeds, 1 without a value)"),
     ],
 )
 def test_says_what_was_measured(values: list[float], text: str) -> None:

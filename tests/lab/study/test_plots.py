@@ -12,6 +12,7 @@ from support.study_samples import AXES, made_up, result, study_of
 
 from comlad_lab.study import Report, _plots
 from comlad_lab.study._cells import Cells
+from comlad_lab.study._curves import draw_curves
 from comlad_lab.study._result_tables import conditions
 
 
@@ -34,7 +35,7 @@ def test_a_loss_has_readable_numbers(
 ) -> None:
     results = made_up(study_of(tmp_path, AXES), lambda *_: result(loss=losses))
 
-    figure = _plots.draw_curves(results, "loss", None)
+    figure = draw_curves(results, "loss", None)
 
     figure.canvas.draw()
     axes = figure.axes[0]
@@ -81,9 +82,12 @@ def test_a_curve_keeps_its_end_if_seeds_differ_by_a_byte(tmp_path: Path) -> None
     ends = count(2000, -1)
     run = result(loss=[9, 5, 1])
     study = study_of(tmp_path, AXES)
-    results = made_up(study, lambda *_: replace(run, uplink=[0, 1000, next(ends)]))
+    sizes = {"mean": 1, "median": 2}  # with equal bytes, the figure would omit their panel
+    results = made_up(
+        study, lambda rule, *_: replace(run, uplink=[0, 1000, sizes[rule] * next(ends)])
+    )
 
-    figure = _plots.draw_curves(results, "loss", None)
+    figure = draw_curves(results, "loss", None)
 
     assert np.asarray(figure.axes[1].lines[0].get_ydata())[-1] == pytest.approx(1, abs=0.01)
 
