@@ -165,7 +165,7 @@ def test_a_network_has_each_trained_tensor_once(model: str, expected: dict[str, 
     np.savez("images.npz", features=features, labels=np.arange(60) % 3)
     problem = {"kind": "torch", "model": f"{TORCH_NETS}:{model}", "data": "images.npz"}
     objective = prepared(problem=problem).objective
-    vector = np.arange(objective.dimension, dtype=np.float32)
+    vector = np.arange(objective.dimension, dtype=np.float64)
 
     tensors = model_tensors(objective)
 

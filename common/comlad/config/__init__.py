@@ -5,6 +5,7 @@ to dataclasses. _registry.py selects the dataclass by the table's `kind`. _check
 build the error messages, and _installation.py says how to install a missing package.
 _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME that name an object
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
+_copies.py gives each user of a plug-in its own copy, and _hidden_state.py finds a plug-in's state.
 _saved.py reads the settings that a run has saved.
 """
 
@@ -25,6 +26,7 @@ from comlad.config._checks import (
     require_packages,
     unreadable_file_error,
 )
+from comlad.config._copies import ComponentCopies, PrivateCopy, fresh_copy, plugins_in
 from comlad.config._fields import (
     NOT_A_KEY,
     FiniteFloat,
@@ -41,6 +43,7 @@ from comlad.config._fields import (
     read_fields,
     write_fields,
 )
+from comlad.config._hidden_state import is_plugin
 from comlad.config._installation import install_advice
 from comlad.config._names import OptionParser, unknown_name_error
 from comlad.config._plugin_files import (
@@ -75,6 +78,7 @@ __all__ = [
     "NOT_A_KEY",
     "RESOLVED_FILE",
     "Capabilities",
+    "ComponentCopies",
     "FiniteFloat",
     "Fraction",
     "MomentumFactor",
@@ -84,6 +88,7 @@ __all__ = [
     "PositiveFloat",
     "PositiveInt",
     "PositiveInt32",
+    "PrivateCopy",
     "Probability",
     "Registry",
     "Validated",
@@ -92,10 +97,12 @@ __all__ = [
     "check_resumable",
     "error_context",
     "format_ids",
+    "fresh_copy",
     "import_root",
     "install_advice",
     "invalid_value_error",
     "is_loopback",
+    "is_plugin",
     "is_record",
     "is_reference",
     "is_saved_by_run",
@@ -108,6 +115,7 @@ __all__ = [
     "parse_assignment",
     "parse_ids",
     "parse_ranges",
+    "plugins_in",
     "promise",
     "read_fields",
     "read_file",

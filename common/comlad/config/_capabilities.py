@@ -20,7 +20,7 @@ No fast path can therefore bypass the code of a subclass, unless that subclass d
 from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from difflib import get_close_matches
-from functools import cache
+from functools import lru_cache
 from inspect import get_annotations
 from types import FunctionType
 from typing import Any, NamedTuple, Self, cast
@@ -28,6 +28,8 @@ from typing import Any, NamedTuple, Self, cast
 from comlad.errors import ConfigError
 
 _ATTRIBUTE = "capabilities"
+# The caches have a limit, because copies of a plug-in may have their own classes.
+_CACHED_CLASSES = 256
 # The value of a capability that a declaration does not mention.
 _UNDECLARED: Any = None
 
@@ -124,7 +126,7 @@ def overrides_without(component: type, method: str, other: str) -> bool:
     return False
 
 
-@cache  # the server reads the capabilities of the compressor for every reply
+@lru_cache(_CACHED_CLASSES)  # the server reads the capabilities of the compressor for every reply
 def _constant_capabilities(family: Any, component: Any) -> Capabilities | None:
     """The capabilities of all instances of a class; None if a property computes some of them."""
     values = []
@@ -136,7 +138,7 @@ def _constant_capabilities(family: Any, component: Any) -> Capabilities | None:
     return _resolved(family, component, tuple(values))
 
 
-@cache
+@lru_cache(_CACHED_CLASSES)
 def _declarations(family: type[Capabilities], component: type) -> list[tuple[type, object]]:
     """Each class that has a declaration, together with it, starting with the most derived class."""
     declarations = []
@@ -147,7 +149,7 @@ def _declarations(family: type[Capabilities], component: type) -> list[tuple[typ
     return declarations
 
 
-@cache
+@lru_cache(_CACHED_CLASSES)
 def _resolved(family: Any, component: Any, values: tuple[object, ...]) -> Capabilities:
     """Combine the values of the `_declarations` of a class by the rules of inheritance."""
     owners = [owner for owner, _ in _declarations(family, component)]

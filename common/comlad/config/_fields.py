@@ -10,7 +10,7 @@ the conversion by defining the methods `from_table(table)` and `to_table()`.
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import MISSING, Field, fields, is_dataclass
-from functools import cache, lru_cache
+from functools import lru_cache
 from inspect import get_annotations
 from math import inf, isfinite
 from types import MappingProxyType, NoneType, UnionType
@@ -208,7 +208,7 @@ class _FieldRange(NamedTuple):
     requirement: str
 
 
-@cache
+@lru_cache(256)
 def _declared_ranges(cls: Any) -> list[_FieldRange]:
     """Collect the ranges that a class and its bases declare for their fields.
 

@@ -3,7 +3,7 @@
 The key `kind` references a component class ("./my_attack.py:Mirror"), and any other key references
 a function (`model = "./nets.py:cnn"`).
 
-Only two public functions execute files. `load_references` loads the files that a local experiment
+Only two public functions load files. `load_references` loads the files that a local experiment
 file or an option names. `load_server_references` loads the files that a server announces by name
 and SHA-256, and it searches only the --code directories. The lookup functions never execute a file,
 so a network message cannot make a process run code that its user did not provide.
@@ -26,8 +26,9 @@ from itertools import count
 from os.path import isfile
 from pathlib import Path, PurePath
 from traceback import walk_tb
-from types import ModuleType
-from typing import Any, NamedTuple
+from types import CodeType, ModuleType
+from typing import Any, NamedTuple, cast
+from weakref import WeakKeyDictionary
 
 from comlad.config._checks import (
     error_context,
@@ -43,6 +44,7 @@ from comlad.errors import ConfigError
 class _LoadedFile(NamedTuple):
     digests: dict[str, bytes]  # the SHA-256 of the file and its local imports when it was executed
     module: ModuleType
+    code: CodeType  # the file may have been edited since
 
 
 class _SourceFile(NamedTuple):
@@ -61,7 +63,9 @@ _loaded_files: dict[Path, _LoadedFile] = {}
 # Maps each reference, with an absolute path, to the class or function that it names.
 _loaded_members: dict[str, Callable[..., Any]] = {}
 # Maps each loaded component class back to its reference.
-_class_references: dict[type[Any], str] = {}
+_class_references: WeakKeyDictionary[type[Any], str] = WeakKeyDictionary()
+# Maps each of these classes to the version of the file that defined it.
+_class_files: WeakKeyDictionary[type[Any], _LoadedFile] = WeakKeyDictionary()
 
 # The placeholder for the device ID in the name of a data source.
 DEVICE_ID = "{device}"
@@ -125,6 +129,21 @@ def loaded_function(reference: str) -> Callable[..., Any]:
 def reference_of(component: object) -> str | None:
     """The reference of a component's class, or None if it was not loaded from a file."""
     return _class_references.get(type(component))
+
+
+def reloaded_class(component: type[Any]) -> type[Any]:
+    """Execute the file of a loaded class again, and return the class of this separate module."""
+    reference = _class_references[component]
+    file = _class_files[component]
+    module_attributes = ("__name__", "__file__", "__package__", "__spec__", "__loader__")
+    namespace = {name: getattr(file.module, name, None) for name in module_attributes}
+    exec(file.code, namespace)
+
+    _, name = _split_reference("kind", reference)
+    reloaded: Any = namespace[name]
+    _class_references[reloaded] = reference
+    _class_files[reloaded] = file
+    return cast("type[Any]", reloaded)
 
 
 def referenced_files(tables: Any) -> dict[Path, bytes]:
@@ -286,6 +305,7 @@ def _load_reference(key: str, path: PurePath, name: str) -> str:
         _loaded_members[reference] = member
         if key == "kind":
             _class_references[member] = reference
+            _class_files[member] = _loaded_files[path]
     return f"{path}:{name}"
 
 
@@ -327,10 +347,11 @@ def _load_module(path: Path) -> ModuleType:
     invalidate_caches()  # the file may be newer than Python's cached directory listing
 
     try:
-        module = _execute_as_module(path, root)
+        code = compile(read_file(path), str(path), "exec")
+        module = _execute_as_module(path, root, code)
     except (Exception, SystemExit) as error:
         raise _load_error(path, error) from error
-    _loaded_files[path] = _LoadedFile(digests, module)
+    _loaded_files[path] = _LoadedFile(digests, module, code)
     return module
 
 
@@ -376,7 +397,7 @@ def _evict_stale_modules(path: Path, files: Mapping[Path, bytes]) -> None:
             del sys.modules[name]
 
 
-def _execute_as_module(path: Path, root: Path) -> ModuleType:
+def _execute_as_module(path: Path, root: Path, code: CodeType) -> ModuleType:
     """Execute a file, under its importable name if it has one."""
     is_in_package = path.parent != root
     if is_in_package:
@@ -403,7 +424,7 @@ def _execute_as_module(path: Path, root: Path) -> ModuleType:
 
     sys.modules[module.__name__] = module  # dataclasses and pickle look it up by name
     try:
-        exec(compile(read_file(path), str(path), "exec"), vars(module))
+        exec(code, vars(module))
     except BaseException:
         del sys.modules[module.__name__]
         raise

@@ -1,9 +1,11 @@
 """Compute the replies of a process's devices. Everything here may run in a thread."""
 
+import logging
 import time
 from collections.abc import Sequence
 from dataclasses import replace
 
+from comlad.errors import log_notice
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, device_messages
 from comlad.rounds.stages import FailureReason, LocalUpdate
 from comlad.wire import Diagnostics, encode_declined, encode_diagnostics, encode_report
@@ -13,6 +15,8 @@ from comlad_device.launcher.process import OutdatedScriptError
 from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.next_round import next_assignment, slots_ahead, train_ahead
 from comlad_device.training.pacing import within_budget
+
+logger = logging.getLogger(__name__)
 
 
 class Trainer:
@@ -86,6 +90,8 @@ class Trainer:
                 self._attempt.replace_script(error)
                 payloads, after = device_messages(group, limited, before)
 
+        for warning in group.copies.warnings_after_round():
+            log_notice(logger, warning)
         payloads = self._process.states.add(assignment, group, before, after, payloads)
         diagnostics = self._diagnostics(group, assignment.round)
         if local.evaluator is None:

@@ -29,6 +29,7 @@ from comlad.algorithms.compression import (
     read_all,
 )
 from comlad.algorithms.estimators import LAST_MODEL, StateVectors, Vector
+from comlad.config import ComponentCopies, plugins_in
 from comlad.errors import ConfigError, MessageError
 from comlad.rng import RandomStream, device_key, server_generator
 from comlad.rounds import (
@@ -45,6 +46,8 @@ from comlad_server.audit._evidence import Case, SentReply
 from comlad_server.rounds import plan_round
 from comlad_server.stages import Method
 
+# The trial for hidden state first computes a reply at a model that is this far away per parameter.
+_EARLIER_MODEL_SHIFT = 0.01
 # The third test moves the parameters by `_SHIFT` units in the last place, far more than hosts
 # differ, along `_DIRECTIONS` directions and their opposites. It allows `_MARGIN` times the effect.
 _SHIFT = 256
@@ -101,7 +104,7 @@ class Verifier:
         self._groups: list[DeviceGroup] = []  # a group of one for each device
         for device in devices:
             key = device_key(method.seed, device)
-            self._groups.append(DeviceGroup(method, (device,), (key,)))
+            self._groups.append(DeviceGroup.simulated(method, device, key))
 
     @np.errstate(all="ignore")
     def verify(self, case: Case, scale: float) -> Verdict:
@@ -161,6 +164,7 @@ class Verifier:
                 "different results; remove the unseeded randomness, or remove [audit]"
             )
             raise ConfigError(message, key="audit", code="conflict")
+        self._refuse_hidden_state(case, honest.payload)
         if self._is_exact or honest.has_diverged:
             return 0.0
 
@@ -190,6 +194,26 @@ class Verifier:
         if not largest <= float(np.finfo(self._method.dtype).max):
             raise MessageError("its values are not finite", key="values", code="not-finite")
         return payload
+
+    def _refuse_hidden_state(self, case: Case, expected: Payload) -> None:
+        """Raise ConfigError if a device's plug-ins make its reply depend on earlier rounds."""
+        method = self._method
+        if not plugins_in((method.estimator, method.compressor)):
+            return
+        live = replace(self._groups[case.device], copies=ComponentCopies())
+        earlier = replace(case.assignment, model=case.assignment.model + _EARLIER_MODEL_SHIFT)
+        for assignment in (earlier, case.assignment):
+            run = run_devices(live, assignment, [_state_before(case)])
+            payload = cast("Payload", run.payloads[0])
+            run.state_after(0, payload)  # an estimator may remember this call too
+
+        if not _has_bytes(expected, SentReply(payload.value_bytes, payload.index_bytes)):
+            message = (
+                "[audit] would accuse honest devices, because the custom compressor or estimator "
+                "keeps a history that the server cannot see; keep it in the estimator's state, or "
+                "remove [audit]"
+            )
+            raise ConfigError(message, key="audit", code="conflict")
 
     def _describe_mismatch(self, case: Case, honest: Payload, expected: Vector) -> str:
         """The reason why a reply fails the first test."""
@@ -277,7 +301,8 @@ class Verifier:
 
     def _compressor(self, case: Case) -> Compressor:
         assignment = case.assignment
-        return self._method.compressors(assignment.full_round, assignment.starts_fresh())[0]
+        (template,) = self._method.compressors(assignment.full_round, assignment.starts_fresh())
+        return self._groups[case.device].copies.of("compressor", template, case.device)
 
 
 def _has_bytes(payload: Payload, sent: SentReply) -> bool:

@@ -40,6 +40,7 @@ from comlad.arrays.tensors import Layout
 from comlad.config import (
     Capabilities,
     error_context,
+    fresh_copy,
     invalid_value_error,
     overrides_without,
     unknown_name_error,
@@ -194,12 +195,12 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
     width = coding.width(objective.dimension)
     dtype = coded_dtype(coding, objective.dtype)
 
-    check_declarations(compressor, experiment.seed)
+    check_declarations(fresh_copy(compressor), experiment.seed)
     compressor = with_default_dtype(compressor, "float32" if dtype == np.float32 else "float64")
     compressor = compressor_for_model(compressor, objective, coding)
     compressor.check(width)
     if not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor)):
-        _check_compressor_bytes(compressor, width, dtype)
+        _check_compressor_bytes(fresh_copy(compressor), width, dtype)
     # A code that only needs devices to send equal vectors is checked by the compatibility table.
     # Other codes need a linear compressor.
     if isinstance(coding, DecodableCoding) and coding.requires != "equality":
@@ -279,7 +280,7 @@ def _check_custom_components(experiment: Experiment, objective: Objective) -> No
     if not ESTIMATORS.is_builtin(experiment.estimator):
         with error_context(f"[estimator] {type(experiment.estimator).__name__}"):
             width = experiment.coding.width(objective.dimension)
-            _check_state(experiment.estimator, objective, width)
+            _check_state(fresh_copy(experiment.estimator), objective, width)
 
 
 def _check_declarations(experiment: Experiment, objective: Objective) -> None:
@@ -302,7 +303,7 @@ def _check_declarations(experiment: Experiment, objective: Objective) -> None:
 
 def _check_blockwise(experiment: Experiment) -> None:
     """Try out each custom aggregator and pre-aggregator that declares `blockwise`."""
-    aggregation = experiment.aggregator
+    aggregation = fresh_copy(experiment.aggregator)
     devices = experiment.devices
     *counts_before, counts = aggregation.input_counts(
         devices.participants, devices.tolerated_per_round

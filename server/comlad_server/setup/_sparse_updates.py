@@ -24,6 +24,7 @@ from comlad.algorithms.compression import (
     first_stage_capabilities,
     stage_overlaps,
 )
+from comlad.config import fresh_copy
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rng import RandomStream, server_generator
@@ -99,8 +100,9 @@ def _discarded_share(aggregation: Aggregation, n: int, f: int, overlap: float) -
     context = Context(f, rng, devices=tuple(range(n)))
     try:
         with np.errstate(all="ignore"):
-            kept = float(aggregation(vectors, context).sum())
-            reference = float(aggregation(np.tile(vectors[0], (n, 1)), context).sum())
+            kept = float(fresh_copy(aggregation)(vectors, context).sum())
+            equal_vectors = np.tile(vectors[0], (n, 1))
+            reference = float(fresh_copy(aggregation)(equal_vectors, context).sum())
     except Exception:  # it may need the real model; the run itself reports any other failure
         return 0.0
     return 1 - kept / reference if reference > 0 and kept < reference else 0.0

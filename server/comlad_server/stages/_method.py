@@ -1,6 +1,6 @@
 """`Method`: all stages of a round, and properties that depend on several of them."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import cast
 
@@ -16,6 +16,7 @@ from comlad.algorithms.compression import (
     mask_scope,
 )
 from comlad.algorithms.estimators import aggregates_messages
+from comlad.config import ComponentCopies
 from comlad.rounds.stages import DeviceMethod
 from comlad_server.stages._aggregator import RoundAggregator
 from comlad_server.stages._downlink_compression import DownlinkStage
@@ -32,6 +33,18 @@ class Method(DeviceMethod):
     seed: int  # the seed of the server's random streams
     claim_bytes: int = 0  # the size of each reply's commitment or sample count, if it needs one
     robust_buffers: bool = True  # buffers get the median of the replies instead of their mean
+
+    def with_live_components(self, copies: ComponentCopies) -> "Method":
+        """The stages for the server's real rounds in one run, which have their own plug-ins."""
+        aggregation = copies.of("aggregator", self.aggregator.aggregation)
+        step = copies.of("step", self.optimizer.step)
+        return replace(
+            self,
+            estimator=copies.of("estimator", self.estimator),
+            compressor=copies.of("compressor", self.compressor),
+            aggregator=replace(self.aggregator, aggregation=aggregation),
+            optimizer=replace(self.optimizer, step=step),
+        )
 
     @property
     def extra_bytes(self) -> int:

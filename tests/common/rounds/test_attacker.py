@@ -19,6 +19,7 @@ from support.samples import (
     sparse_payload,
 )
 from support.simulated_rounds import simulate
+from support.spies import SharedList
 
 from comlad.algorithms.attacks import ATTACKS, Attack, AttackCapabilities, View
 from comlad.algorithms.coding import Cyclic
@@ -48,7 +49,7 @@ class Recorder:
     """An attack that records its views and always sends the same message."""
 
     message: Any = None
-    views: list[View] = field(default_factory=list)
+    views: list[View] = field(default_factory=SharedList)
 
     def __call__(self, view: View) -> Any:
         self.views.append(view)

@@ -8,6 +8,7 @@ import pytest
 from support.expected_errors import raises
 from support.samples import small, with_estimator
 from support.simulated_rounds import simulate
+from support.spies import SharedDict, SharedList
 
 from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.attacks import AttackCapabilities, View
@@ -56,7 +57,7 @@ METHODS: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class RecordingMedian:
-    rows: list[Any] = field(default_factory=list)
+    rows: list[Any] = field(default_factory=SharedList)
 
     def shortfall(self, n: int, f: int) -> None:
         return None
@@ -70,8 +71,10 @@ class RecordingMedian:
 class Predicting:
     """Sends −3 M, and records the rows that it expects the aggregator to receive."""
 
-    rows: dict[int, Any] = field(default_factory=dict)  # by round
-    effects: dict[int, Any] = field(default_factory=dict)  # on the median, as a search sees them
+    rows: dict[int, Any] = field(default_factory=SharedDict)  # by round
+    effects: dict[int, Any] = field(
+        default_factory=SharedDict
+    )  # on the median, as a search sees them
 
     capabilities = AttackCapabilities(uses_honest_vectors=True, uses_uplink=True)
 

@@ -79,7 +79,7 @@ def start(snapshot: Snapshot | None = None) -> tuple[Simulation, Watchdog]:
         prepared.experiment, prepared.data, prepared.objective, prepared.evaluation_objective
     )
     simulation = Simulation(job, snapshot=snapshot)
-    (hook,) = simulation.session.hooks
+    hook = simulation.session.hooks[0]
     assert isinstance(hook, Watchdog)
     return simulation, hook
 

@@ -9,9 +9,9 @@ import pytest
 from support.attack_samples import BACKDOORS
 from support.samples import small, with_estimator
 from support.simulated_rounds import simulate
+from support.spies import CALLED
 
 from comlad.algorithms.compression import Identity, chain_stages
-from comlad.config._plugin_files import loaded_class
 from comlad.errors import ConfigError
 from comlad.experiment import write_experiment
 from comlad_lab.output.listing import REGISTRIES
@@ -25,7 +25,8 @@ class Own(REGISTRIES[{family!r}].lookup({kind!r})):
 """
 SPY = """
 def {method}(self, *arguments):
-    self.called.add({method!r})
+    from support.spies import CALLED
+    CALLED.add({method!r})
     return super().{method}(*arguments)
 """
 METHODS = {
@@ -84,9 +85,12 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ("family", "kind"),
     [(family, kind) for family in METHODS for kind in REGISTRIES[family].builtin],
 )
-def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> None:
+def test_calls_each_replaced_method(
+    family: str, kind: str, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comlad_server.rounds._hidden_state._TRIAL_ROUNDS", 0)  # only real calls
     for method in METHODS[family]:
-        table = derived(directory, family, kind, "called = set()" + SPY.format(method=method))
+        table = derived(directory, family, kind, SPY.format(method=method))
         changes: dict[str, Any] = {family.removesuffix("s"): table}
         if family == "preaggregators":
             changes = {"aggregator": {"kind": "median", "before": [table]}}
@@ -103,12 +107,11 @@ def test_calls_each_replaced_method(family: str, kind: str, directory: Path) -> 
             changes |= {"compressor": {"kind": "round-robin", "keep": 10}}
             changes |= {"estimator": {"kind": "ef14"}}
         prepared = small(**SPARSE | changes)
-        called = loaded_class(table["kind"]).called
-        called.clear()  # of the checks before the run
+        CALLED.clear()  # of the checks before the run
 
         list(simulate(prepared))
 
-        assert called == {method}
+        assert {method} == CALLED
         assert table["kind"] in str(write_experiment(prepared.experiment))
 
 

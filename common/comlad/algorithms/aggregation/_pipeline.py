@@ -6,6 +6,7 @@ an error message that explains why there are too few vectors for a given f.
 
 import math
 from collections.abc import Mapping
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NoReturn, cast
@@ -49,6 +50,7 @@ from comlad.algorithms.aggregation._reference import MERGED_VECTORS_MESSAGE
 from comlad.config import (
     error_context,
     invalid_value_error,
+    is_plugin,
     require,
 )
 from comlad.errors import ConfigError, Notice
@@ -451,7 +453,12 @@ class Aggregation:
             if context.weights is None:
                 _, f = self._output_counts(n, context.f)
                 context = replace(context, f=f)
-            reports.append(Report(partial(self.rule.column_coefficients, context=context)))
+            try:
+                # A plug-in may need the state of its last call, but measuring must not change it.
+                rule = deepcopy(self.rule) if is_plugin(self.rule) else self.rule
+            except TypeError:  # it holds a lock or a file, so the influence stays unknown
+                return None
+            reports.append(Report(partial(rule.column_coefficients, context=context)))
         return reports if len(reports) == len(self.before) + 1 else None
 
     def _column_reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:

@@ -24,6 +24,7 @@ from comlad.algorithms.attacks._interface import (
     StatefulAttack,
     View,
 )
+from comlad.algorithms.attacks._simulated import with_simulated_aggregators
 from comlad.algorithms.attacks._uplink import Uplink
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.tensors import to_array, to_type_of
@@ -180,7 +181,8 @@ def _build_attack(
     table = load_references({**base_table, **parameters})
     if "aggregator" in table:
         table["aggregator"] = Aggregation.of(table["aggregator"])
-    return ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))
+    configured = ATTACKS.read(ATTACKS.with_defaults(table, {"f": f, "tolerate": f}))
+    return with_simulated_aggregators(configured)
 
 
 def _check_usable_in_loop(configured_attack: Attack, n: int, *, has_state: bool) -> None:

@@ -62,7 +62,7 @@ class View:
         objective: The losses of the subsets. With fixed tasks, it may contain only the device's own
             subsets. If devices take local steps, its "gradients" are the honest local updates.
         coding: The gradient code of the run.
-        compressor: The compressor of the device's honest message in this round.
+        compressor: A copy of the compressor of the device's honest message in this round.
         compress: Compresses a vector with the same random draws as the honest message.
         generator: Creates `rng` on first use.
         honest_vectors: The vectors of all honest devices; requires `uses_honest_vectors=True`.

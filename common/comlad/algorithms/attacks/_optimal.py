@@ -20,6 +20,7 @@ from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import HonestVectors, unit
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
 from comlad.algorithms.attacks._poisoning import Backdoor, without_local_steps
+from comlad.algorithms.attacks._simulated import simulated
 from comlad.arrays.named_tensors import NamedTensors
 from comlad.config import (
     FiniteFloat,
@@ -262,6 +263,7 @@ def aggregator_effect(
             would otherwise have too few vectors.
         tolerate: The number of Byzantine devices that the aggregator expects; None means f.
     """
+    aggregator = simulated(aggregator)
     uplink = view.uplink
     honest = uplink.honest
     honest_count, column_count = honest.vectors.shape

@@ -18,6 +18,7 @@ from comlad.algorithms.compression._interface import (
     Sparsifier,
     mask_scope,
 )
+from comlad.config import fresh_copy
 
 # A compressor that declares nothing is tested on vectors with at most this many coordinates.
 _MAX_TEST_DIMENSION = 2**14
@@ -65,7 +66,7 @@ def _measured_overlap(compressor: Compressor, dimension: int, rng: Generator) ->
     try:
         for row in rows:
             draws = Draws(lambda: rng, mask_key=rng.bytes(MASK_KEY_BYTES))
-            compressor.compress(rng.laplace(size=dimension), draws).write_to(row)
+            fresh_copy(compressor).compress(rng.laplace(size=dimension), draws).write_to(row)
     except Exception:  # it may need the real dimension; the run itself reports any other failure
         return 1.0
 

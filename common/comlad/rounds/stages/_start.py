@@ -22,6 +22,7 @@ import numpy as np
 
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import Estimator, ServerContext, StateVectors, Vector
+from comlad.config import PrivateCopy
 from comlad.problems import NO_BUFFERS
 from comlad.rounds.stages._local_update import LocalUpdate
 from comlad.rounds.stages._tasks import Start, TaskBatch
@@ -62,7 +63,7 @@ class OverlappedStart(GlobalStart):
     overlaps = True
 
     def __init__(self, estimator: Estimator) -> None:
-        self._estimator = estimator
+        self._estimator = PrivateCopy(estimator)  # it only simulates the server's half
 
     def add_to(self, batch: TaskBatch, states: Sequence[StateVectors]) -> TaskBatch:
         starts = []
@@ -88,7 +89,7 @@ class OverlappedStart(GlobalStart):
 
     def _decode(self, payload: Payload, state: StateVectors, like: Vector) -> Vector:
         """The vector that the server aggregates for this message, in a new array."""
-        estimator = self._estimator
+        estimator = self._estimator.unused()
         decoded = np.empty(len(like), like.dtype)
         payload.write_to(decoded)
 

@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 from support.attack_samples import view_of
 from support.expected_errors import raises
 from support.samples import fresh_rng
+from support.spies import SharedList
 
 from comlad.algorithms.aggregation import Aggregation, Context, Mean, TrimmedMean
 from comlad.algorithms.attacks._optimal import (
@@ -23,7 +24,7 @@ Vector = NDArray[np.float64]
 class RecordingMean:
     """The mean; records its arguments."""
 
-    calls: list[tuple[Vector, Context]] = field(default_factory=list, hash=False)
+    calls: list[tuple[Vector, Context]] = field(default_factory=SharedList, hash=False)
 
     def shortfall(self, n: int, f: int) -> None:
         pass

@@ -1,0 +1,210 @@
+"""Give each user of a plug-in its own copy, so that no hidden state passes between them.
+
+The components of an experiment are only *templates*. The server and each device call a *live* copy
+in the real rounds of one run. Simulations and trials call a copy that has never been used.
+
+A copy is constructed from the template's parameters, just as a separate process would construct
+it. Built-in components have no state, and are never copied.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from copy import deepcopy
+from dataclasses import fields, is_dataclass
+from typing import Any, Generic, TypeVar, cast
+
+from comlad.config._hidden_state import (
+    Variable,
+    is_plugin,
+    may_change_shared_variables,
+    state_checksums,
+)
+from comlad.config._plugin_files import reference_of, reloaded_class
+from comlad.errors import ConfigError, Notice, describe_exception
+
+T = TypeVar("T")
+
+# The declared state that replaces hidden state, by the table that configures a component.
+_DECLARED_STATE = {
+    "aggregator": (
+        "declare uses_previous=True and read context.previous, or uses_state=True and read "
+        "context.states"
+    ),
+    "attack": "return it from next_state(view), and read view.state",
+    "compressor": 'use an estimator for error feedback, such as estimator.kind = "ef14"',
+    "estimator": "keep it in the state that the methods receive, and declare state_size",
+    "step": "keep it in the state that __call__ receives and returns",
+}
+# A variable that changes in only one round is probably a cache.
+_MIN_CHANGES_OF_HISTORY = 2
+
+
+def fresh_copy(template: T) -> T:
+    """Return a component in which every plug-in is new, or `template` if it contains none.
+
+    If a class from a plug-in file can change its class attributes or globals, the file is executed
+    again, so that the copy has its own.
+
+    Raises:
+        ConfigError: A plug-in cannot be copied.
+    """
+    if not plugins_in(template):
+        return template
+    try:
+        return cast("T", _rebuilt(template))
+    except Exception as error:
+        message = (
+            f"{type(plugins_in(template)[0]).__name__} cannot be copied "
+            f"({describe_exception(error)}); make it a dataclass whose fields are its only "
+            "arguments, and create anything else in __post_init__"
+        )
+        raise ConfigError(message, code="wrong-type") from error
+
+
+def plugins_in(component: object) -> list[object]:
+    """The component if it is a plug-in; otherwise the plug-ins among its fields, at any depth."""
+    if isinstance(component, tuple):
+        return [plugin for item in component for plugin in plugins_in(item)]
+    if is_plugin(component):
+        return [component] if is_dataclass(component) or callable(component) else []
+    if not is_dataclass(component):
+        return []
+    return plugins_in(tuple(_arguments(component).values()))
+
+
+def _rebuilt(value: Any) -> Any:
+    if type(value) is tuple:
+        return tuple(_rebuilt(item) for item in value)
+    if not is_dataclass(value):
+        return deepcopy(value)
+    if not plugins_in(value):
+        return value
+
+    cls: Any = type(value)
+    if reference_of(value) is not None and may_change_shared_variables(cls):
+        cls = reloaded_class(cls)
+    return cls(**{name: _rebuilt(argument) for name, argument in _arguments(value).items()})
+
+
+def _arguments(component: Any) -> dict[str, Any]:
+    return {field.name: getattr(component, field.name) for field in fields(component) if field.init}
+
+
+class PrivateCopy(Generic[T]):
+    """A copy of a component that notices when its hidden state changes.
+
+    Attributes:
+        component: The copy.
+
+    Raises:
+        ConfigError: The component cannot be copied.
+    """
+
+    def __init__(self, template: T) -> None:
+        self._template = template
+        self._renew()
+
+    def _renew(self) -> None:
+        self.component = fresh_copy(self._template)
+        self._plugins = plugins_in(self.component)
+        self._initial = self._checksums()
+        self._latest = self._initial
+        self._changes: Counter[tuple[int, Variable]] = Counter()
+
+    @property
+    def has_changed(self) -> bool:
+        """True if the copy may no longer behave like a new one."""
+        return self._checksums() != self._initial
+
+    def unused(self) -> T:
+        """Return the copy, after replacing it if an earlier call has changed it."""
+        if self.has_changed:
+            self._renew()
+        return self.component
+
+    def history_after_round(self) -> Iterator[tuple[object, Variable]]:
+        """Yield the variables that have changed in several rounds, each with its plug-in."""
+        checksums = self._checksums()
+        changed = [key for key in checksums if checksums[key] != self._latest.get(key)]
+        self._latest = checksums
+        self._changes.update(changed)
+        for position, variable in changed:
+            if self._changes[position, variable] >= _MIN_CHANGES_OF_HISTORY:
+                yield self._plugins[position], variable
+
+    def _checksums(self) -> dict[tuple[int, Variable], int]:
+        checksums = {}
+        for position, plugin in enumerate(self._plugins):
+            for variable, checksum in state_checksums(plugin).items():
+                checksums[position, variable] = checksum
+        return checksums
+
+
+class ComponentCopies:
+    """The copies of the components that some owners, such as the devices of a process, call.
+
+    Args:
+        is_simulation: Whether every request returns an unused copy, instead of the live one.
+    """
+
+    def __init__(self, *, is_simulation: bool = False) -> None:
+        self._is_simulation = is_simulation
+        # The templates by their `id`, which stays unique only while they exist.
+        self._templates: dict[int, object] = {}
+        self._with_plugins: set[int] = set()
+        self._copies: dict[tuple[str, int, int], PrivateCopy[Any]] = {}
+        self._warned: set[str] = set()
+
+    def of(self, table: str, template: T, owner: int = 0) -> T:
+        """Return one owner's copy; see `of_each`."""
+        return self.of_each(table, template, [owner])[0]
+
+    def of_each(self, table: str, template: T, owners: Sequence[int]) -> list[T]:
+        """Return each owner's copy of the component that a table such as "compressor" configures.
+
+        Raises:
+            ConfigError: The component cannot be copied.
+        """
+        template_id = id(template)
+        if template_id not in self._templates:
+            self._templates[template_id] = template
+            if plugins_in(template):
+                self._with_plugins.add(template_id)
+        if template_id not in self._with_plugins:
+            return [template] * len(owners)
+
+        components = []
+        for owner in owners:
+            key = (table, template_id, owner)
+            if key not in self._copies:
+                self._copies[key] = PrivateCopy(template)
+            copy = self._copies[key]
+            components.append(copy.unused() if self._is_simulation else copy.component)
+        return components
+
+    def owners_with_changes(self) -> set[int]:
+        """The owners whose copies may no longer behave like new ones."""
+        return {owner for (_, _, owner), copy in self._copies.items() if copy.has_changed}
+
+    def warnings_after_round(self) -> list[Notice]:
+        """Warn about live copies that keep a history, once per table. Call it in every round."""
+        warnings = []
+        for (table, _, _), copy in self._copies.items():
+            history = [] if table in self._warned else list(copy.history_after_round())
+            if history:
+                self._warned.add(table)
+                warnings.append(_history_warning(table, *history[0]))
+        return warnings
+
+
+def _history_warning(table: str, plugin: object, variable: Variable) -> Notice:
+    is_in_own_file = reference_of(plugin) is not None and variable.module == type(plugin).__module__
+    if variable.module is None or is_in_own_file:
+        problem = "which a resume loses, a rollback keeps, and an attacker's simulation lacks"
+    else:
+        problem = "which cannot be copied, so simulations, devices and later runs corrupt it"
+    return Notice(
+        "hidden-state",
+        f"[{table}] {type(plugin).__name__} keeps a history in {variable.name}, {problem}; "
+        f"{_DECLARED_STATE[table]}",
+    )
