@@ -65,6 +65,10 @@ class WaitLog:
         if event["event"] == "long_round":
             self._log_long_round(event, now)
         elif notice := _describe_wait(event):
+            # Devices often need a while to start, which calls for no change of the settings.
+            is_starting = self._wait == 0 and notice.code not in self._shown
+            if "advice" in event and not is_starting:
+                notice = replace(notice, text=f"{notice.text}; {event['advice']}")
             self._log_if_due(notice, now)
 
     def _log_long_round(self, event: Mapping[str, Any], now: float) -> None:
@@ -105,8 +109,6 @@ def _describe_wait(event: Mapping[str, Any]) -> Notice | None:
     match event:
         case {"event": "waiting"} if devices:
             text = f"still waiting for {describe_devices(devices)} to connect"
-            if "advice" in event:
-                text += f"; {event['advice']}"
             return Notice("processes-not-connected", text, devices)
         # Once everything is sent, the devices are only loading their model.
         case {"event": "downloading", "mb": sent, "of_mb": total} if sent < total:

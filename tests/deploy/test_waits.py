@@ -33,7 +33,7 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
     [
         (extended(), "round-extended", REASON),
         ({**extended(), "event": "paused", "seconds": 5}, "processes-paused", REASON),
-        ({"event": "waiting", "advice": "a hint"}, "processes-not-connected", "a hint"),
+        ({"event": "waiting"}, "processes-not-connected", "to connect"),
         (long_round(2, 30), "long-round", "30 s"),
         ({"event": "late", "round": 2, "waited_s": 61}, "deadline-missed", "always_await"),
         ({"event": "searching"}, "auditing-earlier-updates", "recomputing"),
@@ -98,6 +98,14 @@ def test_reports_a_hang_but_not_every_long_round(caplog: pytest.LogCaptureFixtur
     events += [(700 + s, long_round(10, s)) for s in range(30, 300, 30)]
 
     assert times_of_warnings(events, caplog) == [30, 60, 700 + 120, 700 + 240]
+
+
+def test_gives_advice_only_if_the_start_keeps_waiting(caplog: pytest.LogCaptureFixture) -> None:
+    event = {"event": "waiting", "devices": [3], "advice": "a hint"}
+
+    times_of_warnings([(0, event), (60, event)], caplog)
+
+    assert ["a hint" in notice.text for notice in notices_in(caplog)] == [False, True]
 
 
 def test_escapes_control_characters(caplog: pytest.LogCaptureFixture) -> None:

@@ -288,7 +288,7 @@ class TestConfiguredAttackers:
         assert self.warnings([1] * 7 + [norm] * 3, byzantine=(7, 8, 9)) == []
 
     def test_do_not_hide_a_broken_honest_device(self) -> None:
-        warnings = self.warnings([50] + [1] * 6 + [100] * 3, byzantine=(7, 8, 9))
+        warnings = self.warnings([50.0] + [1] * 6 + [100] * 3, byzantine=(7, 8, 9))
 
         assert warnings == [("device-may-be-broken", (0,))]
 
@@ -298,10 +298,10 @@ class TestConfiguredAttackers:
         assert self.warnings(norms, byzantine=tuple(range(8))) == []
 
     def test_do_not_explain_groups_of_honest_devices(self) -> None:
-        assert self.warnings([1] * 7 + [9] * 3, byzantine=(0,)) == [("updates-form-groups", ())]
+        assert self.warnings([1.0] * 7 + [9.0] * 3, byzantine=(0,)) == [("updates-form-groups", ())]
 
     def test_can_be_any_device_if_they_are_redrawn(self) -> None:
-        assert self.warnings([1] * 9 + [100], byzantine=1, redraw=True) == []
+        assert self.warnings([1.0] * 9 + [100.0], byzantine=1, redraw=True) == []
 
     def test_keep_their_concern_in_the_table(self) -> None:
         assert concerns([measured([1, 1, 1, 1, 9])] * 3, byzantine=(4,)) == {4: "large"}

@@ -10,7 +10,8 @@ from support.notices import codes, only_notice
 
 from comlad.config import load_references
 from comlad.errors import ErrorCode
-from comlad.problems import LinearRegression, RidgeRegression, SoftmaxRegression
+from comlad.problems import LinearRegression, SoftmaxRegression
+from comlad.problems._regression import RidgeRegression
 from comlad.problems.datasets import (
     Data,
     SampleData,
@@ -190,7 +191,7 @@ def test_split_writes_classes_for_one_hot_labels(caplog: pytest.LogCaptureFixtur
 
 class TestUnusedParts:
     def test_the_validation_set_of_medmnist(self) -> None:
-        arrays = {}
+        arrays: dict[str, Any] = {}
         for part, x, y in (("train", X, Y), ("val", X[:3], Y[:3]), ("test", X_TEST, Y_TEST)):
             arrays |= {f"{part}_images": x, f"{part}_labels": y[:, None]}
 
