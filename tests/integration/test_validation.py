@@ -152,7 +152,7 @@ def test_names_a_device_whose_norm_overflows() -> None:
     run = comlad.run(experiment('attack={kind="constant",value=1e308}'), progress=False)
 
     assert run.metrics["accuracy"] > 0.8
-    assert only_notice(run.summary, "device-may-be-broken").devices == (4,)
+    assert run.summary["site_table"][4]["concern"] == "large"
 
 
 def test_uses_the_feature_scales_that_devices_report() -> None:

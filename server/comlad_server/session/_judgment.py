@@ -57,6 +57,7 @@ class RunFacts(NamedTuple):
         is_model_finite: Whether all parameters of the final model are finite.
         starts_untrained: Whether the initial model is known to be untrained.
         remedies: The advice for a model that has become worse.
+        attackers: The configured attackers. They only affect warnings, never the verdict.
     """
 
     devices: Devices
@@ -74,6 +75,7 @@ class RunFacts(NamedTuple):
     is_model_finite: bool = True
     starts_untrained: bool = False
     remedies: str = "try a smaller learning rate"
+    attackers: frozenset[int] = frozenset()
 
 
 class Judgment(NamedTuple):
@@ -217,7 +219,7 @@ def _warn_of_devices_without_loss(run: RunFacts) -> Iterator[Notice]:
     for device, by_name in sorted(run.evidence.metrics.items()):
         losses = [ends for name, ends in by_name.items() if name.endswith("loss")]
         lacks_loss = any(ends.last is None and ends.last_round >= from_round for ends in losses)
-        if lacks_loss and device not in run.departed:
+        if lacks_loss and device not in run.departed and device not in run.attackers:
             named.append(device)
 
     if named:

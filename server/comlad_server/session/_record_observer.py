@@ -6,7 +6,7 @@ from typing import cast
 from msgspec import structs
 
 from comlad.errors import Notice
-from comlad.rounds import RoundPlan, fixed_attackers
+from comlad.rounds import RoundPlan
 from comlad.rounds.stages import Failure, FailureReason, compares_updates
 from comlad_server.coordinator import Coordinator
 from comlad_server.records import (
@@ -135,9 +135,7 @@ class RecordObserver(RoundObserver):
         """The warnings about devices that the log should show as soon as `record` is added."""
         if not record.identical and not record.failures:
             return []
-        devices = self._coordinator.devices
-        attackers = fixed_attackers(devices, self._method.seed)
-        return lasting_warnings(self.totals.by_device, devices, attackers)
+        return lasting_warnings(self.totals.by_device, self._coordinator.devices)
 
     def membership_notices(self) -> list[Notice]:
         """Describe a change of membership that takes effect in the next round, for the log."""

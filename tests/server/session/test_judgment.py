@@ -296,6 +296,14 @@ def test_names_the_few_devices_whose_loss_is_not_finite() -> None:
     assert (warning.code, warning.devices) == ("device-loss-not-finite", (1,))
 
 
+def test_does_not_name_a_configured_attacker_whose_loss_is_not_finite() -> None:
+    evidence = reported([(2, 1), (math.nan, math.nan), (2, 1)])
+
+    _, warnings = judge(evidence=evidence, attackers=frozenset({1}))
+
+    assert not warnings
+
+
 @pytest.mark.parametrize("lie", [(1, INF), (1, 1e308), (9, 1)])
 def test_attackers_that_report_alone_are_ignored(lie: Ends) -> None:
     assert kind(evidence=reported([lie] * 2), f=2) == "unchecked"
