@@ -57,7 +57,8 @@ class Case:
         tables: dict[str, Any] = {
             "rounds": self.rounds,
             "seed": seed,
-            "devices": {"count": 4, "tolerate": 1},
+            # The attacker's device has the same data even if it is honest.
+            "devices": {"count": 4, "tolerate": 1, "data_copies": 1},
             "problem": problem,
             "sampling": {"batch_size": 32},
             "local": {"steps": self.steps, "optimizer": optimizer},
