@@ -103,6 +103,24 @@ def test_a_bad_verdict_fails_the_run_and_its_resume_but_keeps_the_results(
     assert "resumed" not in summary_in(tmp_path)
 
 
+def test_a_resumed_run_remembers_the_peak_from_which_it_collapses(tmp_path: Path) -> None:
+    tables = {
+        "rounds": 22,
+        "devices": {"count": 10, "byzantine": 3},
+        "problem": {"kind": "softmax-regression", "data": "digits", "split": "iid"},
+        "step": {"learning_rate": 0.5},
+        "aggregator": {"kind": "mean"},
+        "attack": {"kind": "gaussian", "deviation": 300.0, "schedule": {"first": 20}},
+    }
+    options: dict[str, Any] = {"out": tmp_path, "resume": True}
+
+    finished(tables | {"rounds": 21}, **options)
+    resumed = finished(tables, **options).summary
+
+    assert codes(resumed)[0] == "model-collapsed"
+    assert resumed["verdict"] == finished(tables).summary["verdict"]
+
+
 def test_an_evaluation_is_not_an_untrained_run() -> None:
     assert comlad.run(SMALL | {"rounds": 0}).summary["verdict"]["kind"] == "evaluated"
 

@@ -170,7 +170,8 @@ def test_says_that_the_model_guesses_and_which_class_is_untested(tmp_path: Path)
     two, three = (run_on(tmp_path, {"data": "my.npz", "classes": k})["warnings"] for k in (2, 3))
 
     assert [warning.count("0.50") for warning in two] == [2]  # the accuracy and chance level
-    assert ["class 2" in warning for warning in three] == [True]
+    assert three[:-1] == two  # only the tested classes count for chance level
+    assert "class 2" in three[-1]
 
 
 def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:

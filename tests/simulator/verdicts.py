@@ -1,7 +1,7 @@
 """Promise 4 for metrics: attackers can neither cause a bad verdict nor hide one.
 
-All scripts of a run report a loss that falls, or all report one that rises. The tactic "false
-metrics" replaces the attackers' reports.
+All scripts of a run report a loss with the same course: it falls, it rises, or it collapses at the
+end. The tactic "false metrics" replaces the attackers' reports, and thereby invents peaks.
 """
 
 from collections.abc import Callable
@@ -17,12 +17,16 @@ FINAL_ROUND = 1000
 
 def reported_loss(scenario: Scenario, device: int, round: int) -> float:
     """The loss that a device's script reports for the model of a round."""
-    trend = (1 + round) ** (1 if _loss_rises(scenario) else -1)
+    course = _course(scenario)
+    trend = (1 + round) ** (1 if course == "rises" else -1)
+    if course == "collapses" and round == FINAL_ROUND:
+        trend = 0.9  # better than the initial model, so that only the peak reveals the collapse
     return float((1 + device) * trend)
 
 
-def _loss_rises(scenario: Scenario) -> bool:
-    return bool(scenario.tables["seed"] % 3 == 0)
+def _course(scenario: Scenario) -> str:
+    seed: int = scenario.tables["seed"]
+    return ("rises", "falls", "collapses")[seed % 3]
 
 
 class VerdictOracle:
@@ -31,11 +35,10 @@ class VerdictOracle:
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._scenario = scenario
         self._violate = violate
-        self._first_reporters: set[int] = set()  # the devices with a score of the initial model
+        self._reporters: dict[int, set[int]] = {}  # the devices with a score, by round
 
     def recorded(self, record: RoundRecord) -> None:
-        if record.round == 0:
-            self._first_reporters = set(record.participation.reports)
+        self._reporters[record.round] = set(record.participation.reports)
 
     def judged(self, summary: Summary, honest: set[int]) -> None:
         verdict = summary.verdict
@@ -49,13 +52,16 @@ class VerdictOracle:
         if not self._scenario.uses_scripts or verdict.exit_status:
             return
 
-        expected = "worse" if _loss_rises(self._scenario) else "trained"
+        course = _course(self._scenario)
+        expected = "trained" if course == "falls" else "worse"
         if verdict.kind == "worse" != expected:
             self._violate(f"every honest loss has fallen, but the verdict is {verdict}")
         last_reporters = {
             device for device, claims in summary.claimed.items() if claims.round == summary.rounds
         }
-        witnesses = honest & self._first_reporters & last_reporters
+        witnesses = honest & self._reporters.get(0, set()) & last_reporters
+        if course == "collapses":
+            witnesses &= set().union(*(ids for round, ids in self._reporters.items() if round > 0))
         f = summary.experiment["devices"].get("tolerate") or len(self._scenario.attackers)
         if witnesses == honest and len(honest) > f and verdict.kind != expected:
             self._violate(f"all honest devices show {expected!r}, but the verdict is {verdict}")

@@ -6,7 +6,7 @@ a run that is ready to start.
 """
 
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
-from comlad.experiment._defense import ROBUST_LINE, naming_default_defense
+from comlad.experiment._defense import ROBUST_LINE, naming_default_defense, robust_aggregator
 from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._files import (
@@ -60,6 +60,7 @@ __all__ = [
     "read_experiment_file",
     "replaces_table",
     "rerun_warnings",
+    "robust_aggregator",
     "secrets_of",
     "selects_external_attack",
     "write_experiment",

@@ -69,8 +69,14 @@ def asynchronous_record(record: RoundRecord, line: bytes) -> RoundRecord:
 
 
 def current_totals(text: str) -> str:
-    """Return the JSON totals of a checkpoint without the keys that this version no longer has."""
+    """Return the JSON totals of a checkpoint with the keys of this version."""
     table = json.loads(text)
     for key in _REMOVED_TOTALS:
         table.pop(key, None)
+
+    # Up to version 0.3.0, only the loss had a range. The others start from the last evaluation.
+    if loss_range := table.pop("loss_range", None):
+        latest = table.get("metrics", {})
+        ranges = {name: [value, value] for name, value in latest.items() if value is not None}
+        table["metric_ranges"] = ranges | {"loss": loss_range}
     return json.dumps(table)

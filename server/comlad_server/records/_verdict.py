@@ -1,5 +1,6 @@
 """The verdict on a run, which alone sets the exit status. `judge_run` in the session makes it."""
 
+from enum import Enum, auto
 from typing import Literal, Self
 
 from msgspec import Struct
@@ -9,8 +10,8 @@ from comlad.errors import ErrorCode, RoundError
 VerdictKind = Literal[
     # Exit status 0.
     "trained",  # the model is better than at the start
-    "not-improved",  # neither better nor clearly worse
-    "worse",  # clearly worse; the summary warns
+    "not-improved",  # neither better nor clearly worse, or at chance level
+    "worse",  # clearly worse than at the start or at its peak; the summary warns
     "unchecked",  # the model has changed, but no metric shows its quality
     "evaluated",  # the run has no rounds by design
     # Exit status 1.
@@ -28,6 +29,17 @@ _ERROR_CODES: dict[VerdictKind, ErrorCode] = {
     "stopped": "stopped",
     "failed": "failed",
 }
+
+
+class Symptom(Enum):
+    """The way in which a model is bad, on which the advice depends."""
+
+    DIVERGING = auto()  # its loss is not finite, or has grown by orders of magnitude
+    UNSTABLE = auto()  # it has become worse, or its loss has risen on the way
+    GUESSING = auto()  # it is at chance level, although its loss is steady
+    MEMORIZING = auto()  # it is at chance level, although it fits its training samples
+    LOST_CLASSES = auto()  # it misses some classes, although its loss is steady
+    IMBALANCED = auto()  # it neglects the rare classes
 
 
 class Verdict(Struct, frozen=True):

@@ -6,6 +6,8 @@ Three observers see each closed round, and `_session.py`, which both engines dri
 - `_record_observer.py` builds the lines of rounds.jsonl.
 - `_selection_observer.py` keeps the best model, and stops the run early.
 - `_verdict_observer.py` collects the evidence on whether the run has trained its model.
+
+`_judgment.py` turns that evidence into the verdict, and `_quality.py` has its rules for metrics.
 """
 
 from comlad_server.session._best_model import Selection

@@ -8,7 +8,7 @@ from comlad.errors import Notice
 from comlad.experiment.network import Fleet
 from comlad.rounds import CommittedStates, DeviceGroup, Estimates, Evaluation, ServerState
 from comlad_server.coordinator import Coordinator
-from comlad_server.records import AttackReplies, JobSummary, Metrics, Totals
+from comlad_server.records import AttackReplies, JobSummary, Metrics, Symptom, Totals
 from comlad_server.rounds import HookState, RoundHook
 from comlad_server.stages import Method, ValidationLoss
 
@@ -60,8 +60,12 @@ class Job(Protocol):
     def starts_untrained(self) -> bool:
         """False if the initial model may have been trained before."""
 
-    def remedies(self) -> str:
-        """The advice for a model that has become worse."""
+    @property
+    def class_sizes(self) -> Mapping[str, int]:
+        """The number of held-out samples of each class that has any; empty without classes."""
+
+    def advise(self, symptom: Symptom, model: Vector) -> str:
+        """Suggest a change of the experiment, given the final model and its symptom."""
 
     def device_group(self) -> DeviceGroup:
         """Create all N devices; raises ConfigError if they cannot run in this process."""
@@ -99,10 +103,8 @@ class Job(Protocol):
     ) -> JobSummary:
         """The job's part of the summary."""
 
-    def result_warnings(
-        self, state: ServerState, initial: Metrics, totals: Totals, recall: Mapping[str, float]
-    ) -> list[Notice]:
-        """The warnings about stragglers and the final model, which has this recall by class."""
+    def result_warnings(self, totals: Totals, recall: Mapping[str, float]) -> list[Notice]:
+        """The warnings about stragglers, and about the classes that `recall` does not cover."""
 
     def attacking_devices(self, round: int) -> Set[int]:
         """The devices on which the experiment's attack is active in a round."""

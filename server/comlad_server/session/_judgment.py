@@ -7,7 +7,7 @@
 3. The run has no rounds by design: "evaluated".
 4. Too many rounds were skipped: "skipped".
 5. No training has changed the parameters: "untrained".
-6. The metrics decide between "worse", "trained" and "not-improved". Without any, it is "unchecked".
+6. `_quality.py` decides between "worse", "unchecked", "not-improved" and "trained".
 
 Up to f devices may lie. A bad finding therefore needs 2f + 1 devices, or all but f if there are
 fewer. Attackers can then neither veto the honest devices, nor team up with one unusual device
@@ -16,73 +16,22 @@ against the others. `_metric_changes.py` decides whether a metric is better or w
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 from comlad.config import format_ids
 from comlad.errors import Notice, RoundError
-from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, Evaluation, is_local_metric
+from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
 from comlad.system.printable import printable
-from comlad_server.records import BestModel, Metrics, SkippedRounds, Verdict
+from comlad_server.records import Symptom, Verdict
 from comlad_server.session._metric_changes import (
     MetricChange,
     needed_witnesses,
     reported_changes,
     server_changes,
-    sign_of_worsening,
 )
+from comlad_server.session._metric_names import importance
+from comlad_server.session._quality import judge_quality
+from comlad_server.session._run_facts import Judgment, RunFacts
 from comlad_server.session._training_evidence import MetricEnds, TrainingEvidence
-
-# A good score counts only if its model has at least this share of the run's rounds.
-_MIN_EVALUATED_SHARE = 0.5
-
-_HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the devices test samples"
-
-
-class RunFacts(NamedTuple):
-    """Everything from which a run is judged.
-
-    Attributes:
-        devices: The [devices] table.
-        evaluation: The [evaluation] table.
-        rounds: The number of closed rounds.
-        is_complete: Whether the run has closed all its rounds, or has stopped early by design.
-        failure: The error that has ended the run, if any.
-        is_resumable: Whether the run can continue after that error.
-        skipped: The skipped rounds; None if there are none.
-        evidence: The facts about the updates, the steps and the devices' metrics.
-        departed: The banned and retired devices, whose metrics do not count.
-        initial: The server's metrics of the initial model.
-        final: The server's metrics of the final model.
-        best: The selected model, if there is one.
-        is_model_finite: Whether all parameters of the final model are finite.
-        starts_untrained: Whether the initial model is known to be untrained.
-        remedies: The advice for a model that has become worse.
-        attackers: The configured attackers. They only affect warnings, never the verdict.
-    """
-
-    devices: Devices
-    evaluation: Evaluation
-    rounds: int
-    evidence: TrainingEvidence
-    initial: Metrics
-    final: Metrics
-    is_complete: bool = True
-    failure: RoundError | None = None
-    is_resumable: bool = True
-    skipped: SkippedRounds | None = None
-    departed: Collection[int] = ()
-    best: BestModel | None = None
-    is_model_finite: bool = True
-    starts_untrained: bool = False
-    remedies: str = "try a smaller learning rate"
-    attackers: frozenset[int] = frozenset()
-
-
-class Judgment(NamedTuple):
-    """A verdict, and the warnings that belong to it."""
-
-    verdict: Verdict
-    warnings: Sequence[Notice] = ()
 
 
 def judge_run(run: RunFacts) -> Judgment:
@@ -100,7 +49,7 @@ def judge_run(run: RunFacts) -> Judgment:
     }
     finiteness = _finiteness(run, reported)
     if problem := _describe_divergence(finiteness, is_model_finite=run.is_model_finite):
-        fix = f"; {run.remedies}" if run.rounds else ""
+        fix = f"; {run.advise(Symptom.DIVERGING)}" if run.rounds else ""
         return Judgment(Verdict.of("diverged", f"{problem} after {run.rounds} rounds{fix}"))
 
     warnings = [*_warn_of_other_metrics(finiteness), *_warn_of_devices_without_loss(run)]
@@ -111,10 +60,8 @@ def judge_run(run: RunFacts) -> Judgment:
     elif reason := _describe_missing_training(run.evidence, f):
         verdict = Verdict.of("untrained", reason)
     else:
-        changes = _metric_changes(run, reported)
-        verdict = _judge_quality(run, changes, names=finiteness.keys())
-        if verdict.kind == "worse":
-            warnings.insert(0, _warn_of_worse_model(run, changes))
+        quality = judge_quality(run, _metric_changes(run, reported), names=finiteness.keys())
+        return Judgment(quality.verdict, [*quality.warnings, *warnings])
     return Judgment(verdict, warnings)
 
 
@@ -159,6 +106,15 @@ def _most_recent(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:
     newest_first = sorted((ends.last_round for ends in values), reverse=True)
     oldest_kept = newest_first[: 2 * f + 1][-1]
     return [ends for ends in values if ends.last_round >= oldest_kept]
+
+
+def _metric_changes(
+    run: RunFacts, reported: Mapping[str, Sequence[MetricEnds]]
+) -> list[MetricChange]:
+    """The changes of all comparable metrics by importance. In a tie, the server's come first."""
+    on_devices = reported_changes(reported, run.evaluation, run.devices.tolerated)
+    changes = [*server_changes(run), *on_devices]
+    return sorted(changes, key=lambda change: importance(change.name, run.evaluation))
 
 
 # Metrics that are not finite.
@@ -279,97 +235,3 @@ def _describe_missing_training(evidence: TrainingEvidence, f: int) -> str | None
             "step.learning_rate, and whether the aggregator keeps any update"
         )
     return None
-
-
-# The quality of a trained model.
-
-
-def _metric_changes(
-    run: RunFacts, reported: Mapping[str, Sequence[MetricEnds]]
-) -> list[MetricChange]:
-    """The changes of all comparable metrics, the main one first."""
-    on_server = server_changes(
-        run.initial,
-        run.final,
-        run.evaluation,
-        rounds=run.rounds,
-        starts_untrained=run.starts_untrained,
-    )
-    on_devices = reported_changes(reported, run.evaluation, run.devices.tolerated)
-    changes = [*on_server, *on_devices]
-    return sorted(changes, key=lambda change: change.name != run.evaluation.monitored)
-
-
-def _judge_quality(
-    run: RunFacts, changes: Sequence[MetricChange], names: Collection[str]
-) -> Verdict:
-    """Judge a model that has changed. `names` are those of all its metrics."""
-    if worse := _clearly_worse(changes):
-        better = [change for change in changes if change.is_clearly_better]
-        return Verdict.of("worse", _describe_changes([worse[0], *better, *worse[1:]], run.rounds))
-
-    # Local metrics can reveal a divergence, but not that the global model is good.
-    scores = [change for change in changes if not is_local_metric(change.name)]
-    recent = [change for change in scores if change.rounds >= _MIN_EVALUATED_SHARE * run.rounds]
-    if not recent:
-        cause = _describe_missing_score(run.evaluation, names)
-        if scores:
-            cause = f"its last evaluation came after {scores[0].rounds} of {run.rounds} rounds"
-        return Verdict.of("unchecked", f"the model's quality was not checked, because {cause}")
-
-    # The main metric decides. A different one can overrule it only with a clear gain.
-    main, *others = recent
-    if main.is_better:
-        return Verdict.of("trained", _describe_changes(recent, run.rounds))
-    if better := [change for change in others if change.is_clearly_better]:
-        return Verdict.of("trained", _describe_changes([main, *better], run.rounds))
-
-    reason = _describe_changes(recent, run.rounds)
-    if run.best is not None and run.best.rounds > 0:
-        return Verdict.of("trained", f"{reason}; {_describe_best(run.best)}")
-    return Verdict.of("not-improved", reason)
-
-
-def _clearly_worse(changes: Sequence[MetricChange]) -> list[MetricChange]:
-    """The metrics that are clearly worse. Local ones count only if there are no others."""
-    scores = [change for change in changes if not is_local_metric(change.name)]
-    return [change for change in scores or changes if change.is_clearly_worse]
-
-
-def _warn_of_worse_model(run: RunFacts, changes: Sequence[MetricChange]) -> Notice:
-    change = _clearly_worse(changes)[0]
-    verb = "rose" if change.last > change.first else "fell"
-    text = (
-        f"the final model is worse than the initial one: the {printable(change.name)} {verb} from "
-        f"{change.first:.3g} to {change.last:.3g}; {run.remedies}"
-    )
-    if run.best is not None and run.best.rounds > 0:
-        text += f"; {_describe_best(run.best)}"
-    return Notice("worse-than-at-start", text)
-
-
-def _describe_best(best: BestModel) -> str:
-    return f"best/ has {best.metric} {best.value:.4g}, after {best.rounds} rounds"
-
-
-def _describe_changes(changes: Sequence[MetricChange], rounds: int) -> str:
-    """Describe the first two metrics. The summary has all of them."""
-    texts = []
-    for change in changes[:2]:
-        text = f"{printable(change.name)} {change.first:.4g} -> {change.last:.4g}"
-        if change.rounds < rounds:
-            text += f" after {change.rounds} rounds"
-        texts.append(text)
-    return ", ".join(texts)
-
-
-def _describe_missing_score(evaluation: Evaluation, names: Collection[str]) -> str:
-    scores = [name for name in names if not is_local_metric(name)]
-    if not scores:
-        return f"no metric describes the global model; {_HOW_TO_CHECK}"
-    if any(sign_of_worsening(name, evaluation) for name in scores):
-        return "too few devices have evaluated both an early model and a later one"
-    return (
-        f"comlad does not know whether a higher {printable(scores[0])} is better; name it in "
-        "evaluation.minimize or evaluation.maximize"
-    )

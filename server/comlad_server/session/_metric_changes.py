@@ -1,28 +1,24 @@
-"""Compare a run's first and last metrics, for the verdict. These are pure functions.
+"""Compare a run's last metrics with its first and its best ones. These are pure functions.
 
-comlad does not guess whether a metric should rise or fall. It compares only the metric that
-[evaluation] names, and those with a standard name.
-
-Each device's latest value is compared with its own first value, because honest devices differ from
-each other much more than a run changes them.
+Each device's latest value is compared with its own earlier values, because honest devices differ
+from each other much more than a run changes them. A device that claims a false peak therefore
+spoils only its own comparison, which is trimmed like any other outlier.
 """
 
 import math
-import re
 import sys
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Evaluation, is_local_metric
-from comlad_server.records import Metrics
+from comlad_server.session._metric_names import (
+    compared_names,
+    full_score,
+    sign_of_worsening,
+    standard_name,
+)
+from comlad_server.session._run_facts import RunFacts
 from comlad_server.session._training_evidence import MetricEnds
-
-# The standard names, which may have a prefix as in "val_loss". The direction of any other metric is
-# known only from [evaluation].
-_LOWER_IS_BETTER = ("loss", "rmse", "perplexity")
-_HIGHER_IS_BETTER = ("accuracy", "r2", "f1", "auc")
-# These metrics come first in a verdict.
-_MAIN_NAMES = ("loss", "held_out_loss", "balanced_accuracy", "accuracy", "r2")
 
 # A metric such as a loss is clearly worse if it has risen by more than this share.
 _MAX_RELATIVE_RISE = 0.2
@@ -31,11 +27,21 @@ _MAX_RELATIVE_RISE = 0.2
 _NEGLIGIBLE_RISE = 0.01
 # The factor by which a tiny loss, or the loss of a single batch, can rise by chance.
 _MAX_NOISE_FACTOR = 10
-# A metric such as an accuracy is clearly worse if it has fallen by more than this amount. Above 1,
-# as for a percentage, this is a share of the initial value.
+# A metric such as an accuracy is clearly worse if it has fallen by this share of a perfect score.
 _MAX_FALL = 0.05
-# A metric has improved only if it has changed by more than this share of its initial value.
+# The multiples of these tolerances up to which a metric is flat, and above which it is far worse.
+_FLAT_MULTIPLE = 0.4
+_FAR_MULTIPLE = 2.5
+
+# A metric has improved only if it has changed by more than this share of its initial value, and has
+# kept this share of its best gain.
 _MIN_RELATIVE_GAIN = 1e-4
+_MIN_KEPT_GAIN = 0.1
+
+# A score has collapsed if it has lost a third of its best gain, and this share of a perfect score.
+_COLLAPSE_FALL = 0.2
+# With many classes, even the peak is low. Losing half of it then counts, down to this share.
+_MIN_COLLAPSE_FALL = 0.1
 
 
 class MetricChange(NamedTuple):
@@ -43,43 +49,60 @@ class MetricChange(NamedTuple):
 
     name: str
     first: float
+    best: float
     last: float
     rounds: int  # the number of rounds that produced the model with the last value
     is_better: bool
     is_clearly_better: bool
+    is_flat_or_better: bool
     is_clearly_worse: bool
+    is_far_worse: bool  # by more than a few samples of a small test set can explain
+    has_collapsed: bool  # it is far worse than its best value
 
 
-def server_changes(
-    initial: Metrics, final: Metrics, evaluation: Evaluation, *, rounds: int, starts_untrained: bool
-) -> Iterator[MetricChange]:
-    """Compare the server's metrics of the initial model with those after `rounds` rounds."""
-    for name in _compared_names(final, evaluation):
-        first = initial.get(name)
-        last = final[name]
+class _Margins(NamedTuple):
+    """The amount by which each finding of `MetricChange` holds; it is negative if it does not."""
+
+    better: float
+    clearly_better: float
+    flat_or_better: float
+    clearly_worse: float
+    far_worse: float
+    collapsed: float
+
+
+def server_changes(run: RunFacts) -> Iterator[MetricChange]:
+    """Compare the server's metrics of the final model with its earlier ones."""
+    for name in compared_names(run.final, run.evaluation):
+        first = run.initial.get(name)
+        last = run.final[name]
         if first is None or last is None:
             continue
-        sign = sign_of_worsening(name, evaluation)
-        worsening = sign * (last - first)
+        sign = sign_of_worsening(name, run.evaluation)
+        best = _best_of([first, last, *run.ranges.get(name, ())], sign)
+        margins = _margins(name, sign, first=first, best=best, last=last)
         # Only a model that has already converged can lose a little by chance.
-        is_exact = starts_untrained and name == "loss"
-        tolerance = _tolerance(name, first, sign)
+        is_exact = run.starts_untrained and name == "loss"
         yield MetricChange(
             name,
-            first,
-            last,
-            rounds,
-            is_better=_excess_gain(first, worsening) > 0,
-            is_clearly_better=-worsening > tolerance,
-            is_clearly_worse=worsening > (0 if is_exact else tolerance),
+            first=first,
+            best=best,
+            last=last,
+            rounds=run.rounds,
+            is_better=margins.better > 0,
+            is_clearly_better=margins.clearly_better > 0,
+            is_flat_or_better=margins.flat_or_better >= 0,
+            is_clearly_worse=last > first if is_exact else margins.clearly_worse > 0,
+            is_far_worse=margins.far_worse > 0,
+            has_collapsed=margins.collapsed > 0,
         )
 
 
 def reported_changes(
     reported: Mapping[str, Sequence[MetricEnds]], evaluation: Evaluation, f: int
 ) -> Iterator[MetricChange]:
-    """Compare the devices' first and latest metrics, by name. Up to f devices may lie."""
-    names = _compared_names(reported, evaluation, SITE_PREFIX)
+    """Compare the devices' latest metrics with their earlier ones. Up to f devices may lie."""
+    names = compared_names(reported, evaluation)
     names += [name for name in (f"{SITE_PREFIX}{LOCAL_PREFIX}loss",) if name in reported]
     for name in names:
         sign = sign_of_worsening(name, evaluation)
@@ -87,57 +110,68 @@ def reported_changes(
             yield change
 
 
-def sign_of_worsening(name: str, evaluation: Evaluation) -> int:
-    """Return 1 if a higher value is worse, −1 if it is better, and 0 if that is unknown."""
-    if name == evaluation.monitored:
-        return 1 if evaluation.minimize else -1
-    last_word = re.split("[_/]", name)[-1]
-    if last_word in _LOWER_IS_BETTER:
-        return 1
-    return -1 if last_word in _HIGHER_IS_BETTER else 0
-
-
 def needed_witnesses(device_count: int, f: int) -> int:
     """The number of devices, out of `device_count`, that must agree on a bad finding."""
     return max(min(2 * f + 1, device_count - f), f + 1)
 
 
-def _compared_names(names: Collection[str], evaluation: Evaluation, prefix: str = "") -> list[str]:
-    """The scores whose direction is known, the main one first. All names begin with `prefix`."""
-    misleading = []
-    if f"{prefix}balanced_accuracy" in names:
-        # With rare classes, a model that always predicts one class has a high plain accuracy, and
-        # one that guesses can have a higher F1 score than a trained model.
-        misleading += [f"{prefix}accuracy", f"{prefix}f1"]
-    if f"{prefix}loss" in names and f"{prefix}accuracy" in names:
-        # A classifier's held-out loss rises with its confidence, even while its accuracy improves.
-        misleading.append(f"{prefix}held_out_loss")
-
-    main_names = [prefix + name for name in _MAIN_NAMES]
-    standard = [
-        name
-        for name in (*main_names, *sorted(names))
-        if name not in misleading and not is_local_metric(name)
-    ]
-    candidates = dict.fromkeys([evaluation.monitored or "", *standard])
-    return [name for name in candidates if name in names and sign_of_worsening(name, evaluation)]
+def trimmed_mean(values: Sequence[float], f: int) -> float:
+    """The mean without the f lowest and f highest values; the median if there are too few."""
+    trim = min(f, (len(values) - 1) // 2)
+    kept = sorted(values)[trim : len(values) - trim]
+    return sum(value / len(kept) for value in kept)
 
 
-def _tolerance(name: str, first: float, sign: int) -> float:
-    """The largest worsening of a metric that may be noise."""
+def _best_of(values: Sequence[float], sign: int) -> float:
+    return min(values) if sign > 0 else max(values)
+
+
+def _margins(name: str, sign: int, *, first: float, best: float, last: float) -> _Margins:
+    """Compare three values from one source. Only `last` may be infinite."""
+    worsening = sign * (last - first)
+    best_gain = sign * (first - best)
+    needed_gain = max(_MIN_RELATIVE_GAIN * abs(first), _MIN_KEPT_GAIN * best_gain)
+    if sign > 0:
+        tolerance = _tolerated_rise(name, first)
+        collapsed = _excess_rebound(name, first=first, best=best, last=last)
+    else:
+        unit = full_score(name, best)
+        tolerance = _MAX_FALL * max(unit, abs(first))
+        collapsed = best - last - _tolerated_fall_from_peak(best, best_gain, unit)
+
+    margins = _Margins(
+        better=-worsening - needed_gain,
+        clearly_better=-worsening - tolerance,
+        flat_or_better=_FLAT_MULTIPLE * tolerance - worsening,
+        clearly_worse=worsening - tolerance,
+        far_worse=worsening - _FAR_MULTIPLE * tolerance,
+        collapsed=collapsed,
+    )
+    # Huge false metrics can overflow. NaN cannot be sorted, so it would defeat the trimming.
+    return _Margins(*(-math.inf if math.isnan(margin) else margin for margin in margins))
+
+
+def _tolerated_rise(name: str, first: float) -> float:
+    """The largest rise of a metric such as a loss that may be noise."""
     size = abs(first)
-    if sign < 0:
-        return _MAX_FALL * max(size, 1)
-    # An infinite tolerance could give NaN, which would defeat the trimming of false metrics.
     noise = min((_MAX_NOISE_FACTOR - 1) * size, sys.float_info.max)
     if is_local_metric(name):  # it is often the loss of one batch
         return max(noise, _NEGLIGIBLE_RISE)
     return max(_MAX_RELATIVE_RISE * size, min(noise, _NEGLIGIBLE_RISE))
 
 
-def _excess_gain(first: float, worsening: float) -> float:
-    """The amount by which a metric's improvement exceeds a negligible one."""
-    return -worsening - _MIN_RELATIVE_GAIN * abs(first)
+def _tolerated_fall_from_peak(peak: float, best_gain: float, unit: float) -> float:
+    noise = min(_COLLAPSE_FALL * unit, max(peak / 2, _MIN_COLLAPSE_FALL * unit))
+    # An untrained model's R² can be far below 0, which must not excuse a fall.
+    return max(noise, min(best_gain, unit) / 3)
+
+
+def _excess_rebound(name: str, *, first: float, best: float, last: float) -> float:
+    """The amount by which a metric such as a loss has risen too far from its minimum."""
+    if standard_name(name) == "perplexity" and best >= 1:
+        first, best, last = map(math.log, (first, best, last))
+    tolerated = max((first - best) / 2, abs(first) / 3, _tolerated_rise(name, best))
+    return last - best - tolerated
 
 
 def _paired_change(
@@ -145,44 +179,44 @@ def _paired_change(
 ) -> MetricChange | None:
     """Compare each device with itself; None if at most f devices have two values.
 
-    If the metric is clearly worse on all honest devices, or on none, attackers cannot change that
-    finding.
+    If a bad finding holds on all honest devices, or on none, attackers cannot change it.
     """
     firsts = []
+    bests = []
     lasts = []
     last_rounds = []
     for ends in _earliest(values, f):
         if ends.first is not None and ends.first_round < ends.last_round:
             firsts.append(ends.first)
+            bests.append(_best_of(ends.finite_values, sign))
             lasts.append(sign * math.inf if ends.last is None else ends.last)
             last_rounds.append(ends.last_round)
     if len(firsts) <= f:
         return None
 
-    worsenings = [sign * (last - first) for first, last in zip(firsts, lasts, strict=True)]
-    tolerances = [_tolerance(name, first, sign) for first in firsts]
-    excesses = [each - limit for each, limit in zip(worsenings, tolerances, strict=True)]
-    clear_gains = [-each - limit for each, limit in zip(worsenings, tolerances, strict=True)]
-    gains = [
-        _excess_gain(first, worsening) for worsening, first in zip(worsenings, firsts, strict=True)
+    by_device = [
+        _margins(name, sign, first=first, best=best, last=last)
+        for first, best, last in zip(firsts, bests, lasts, strict=True)
     ]
-    has_witnesses = sum(excess > 0 for excess in excesses) >= needed_witnesses(len(firsts), f)
     return MetricChange(
         name,
-        first=_trimmed_mean(firsts, f),
-        last=_trimmed_mean(lasts, f),
+        first=trimmed_mean(firsts, f),
+        best=trimmed_mean(bests, f),
+        last=trimmed_mean(lasts, f),
         rounds=sorted(last_rounds, reverse=True)[f],
-        is_better=_trimmed_mean(gains, f) > 0,
-        is_clearly_better=_trimmed_mean(clear_gains, f) > 0,
-        is_clearly_worse=has_witnesses and _trimmed_mean(excesses, f) > 0,
+        is_better=trimmed_mean([each.better for each in by_device], f) > 0,
+        is_clearly_better=trimmed_mean([each.clearly_better for each in by_device], f) > 0,
+        is_flat_or_better=trimmed_mean([each.flat_or_better for each in by_device], f) >= 0,
+        is_clearly_worse=_is_witnessed([each.clearly_worse for each in by_device], f),
+        is_far_worse=_is_witnessed([each.far_worse for each in by_device], f),
+        has_collapsed=_is_witnessed([each.collapsed for each in by_device], f),
     )
 
 
-def _trimmed_mean(values: Sequence[float], f: int) -> float:
-    """The mean without the f lowest and f highest values; the median if there are too few."""
-    trim = min(f, (len(values) - 1) // 2)
-    kept = sorted(values)[trim : len(values) - trim]
-    return sum(value / len(kept) for value in kept)
+def _is_witnessed(margins: Sequence[float], f: int) -> bool:
+    """Return True if a bad finding holds on enough devices, and on average."""
+    witness_count = sum(margin > 0 for margin in margins)
+    return witness_count >= needed_witnesses(len(margins), f) and trimmed_mean(margins, f) > 0
 
 
 def _earliest(values: Sequence[MetricEnds], f: int) -> list[MetricEnds]:

@@ -13,12 +13,26 @@ _MAX_NAMES = 64
 
 
 class MetricEnds(NamedTuple):
-    """A device's first and latest value of one metric. None stands for NaN or infinity."""
+    """A device's first, latest and extreme values of one metric.
+
+    None stands for NaN or infinity. The fields are stored by position, and a checkpoint of version
+    0.3.0 has no `extremes`.
+    """
 
     first_round: int
     first: float | None
     last_round: int
     last: float | None
+    extremes: tuple[float, ...] = ()  # the lowest and the highest finite value before the last one
+
+    @property
+    def finite_values(self) -> list[float]:
+        return [value for value in (self.first, self.last, *self.extremes) if value is not None]
+
+    def after_report(self, round: int, value: float | None) -> "MetricEnds":
+        earlier = self.finite_values
+        extremes = (min(earlier), max(earlier)) if earlier else ()
+        return MetricEnds(self.first_round, self.first, round, value, extremes)
 
 
 class TrainingEvidence(Struct, frozen=True):
@@ -63,7 +77,7 @@ class TrainingEvidence(Struct, frozen=True):
         is_change_kept = self.first_change is not None and self.first_change <= rounds
         metrics = {
             device: {
-                name: ends._replace(last_round=ends.first_round, last=ends.first)
+                name: ends._replace(last_round=ends.first_round, last=ends.first, extremes=())
                 for name, ends in by_name.items()
                 if ends.first_round <= rounds
             }
@@ -86,7 +100,7 @@ class TrainingEvidence(Struct, frozen=True):
                 if name.startswith(LOCAL_PREFIX) and device not in trained:
                     continue
                 if ends := by_name.get(name):
-                    by_name[name] = MetricEnds(ends.first_round, ends.first, report.round, value)
+                    by_name[name] = ends.after_report(report.round, value)
                 elif len(by_name) < _MAX_NAMES:
                     by_name[name] = MetricEnds(report.round, value, report.round, value)
             metrics[device] = by_name

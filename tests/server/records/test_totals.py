@@ -78,6 +78,21 @@ def test_has_the_layers_that_were_counted_in_all_rounds_with_messages(
     assert totals.device_bytes["up"] == {layer: [count] * 3 for layer, count in expected.items()}
 
 
+def test_keeps_the_range_of_each_metric_until_a_rollback_discards_its_models() -> None:
+    events = [round_event(round, 3) for round in range(4)]
+    for event, accuracy in zip(events, (0.5, 0.9, None, 0.7), strict=True):
+        event["record"] = structs.replace(event["record"], metrics={"accuracy": accuracy})
+    kept = totals_of(*events)
+
+    last = events[-1]["record"]
+    rollback = RollbackRecord(3, devices=[2], recomputed=5, found=True, restored=1, discarded=3)
+    participation = structs.replace(last.participation, rollback=rollback)
+    events[-1]["record"] = structs.replace(last, participation=participation)
+
+    assert kept.metric_ranges == {"accuracy": (0.5, 0.9)}
+    assert totals_of(*events).metric_ranges == {"accuracy": (0.7, 0.7)}
+
+
 def test_sums_the_costs_of_audits_over_all_rounds() -> None:
     totals = Totals(3)
     audit = AuditRecord(

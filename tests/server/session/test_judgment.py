@@ -10,8 +10,9 @@ import pytest
 from comlad.errors import RoundError
 from comlad.rounds import Devices, Evaluation, MetricReport
 from comlad_server.records import BestModel, SkippedRounds, from_json_values, to_json_values
-from comlad_server.session._judgment import Judgment, RunFacts, diverged_reported_loss, judge_run
+from comlad_server.session._judgment import diverged_reported_loss, judge_run
 from comlad_server.session._metric_changes import reported_changes
+from comlad_server.session._run_facts import Judgment, RunFacts
 from comlad_server.session._training_evidence import TrainingEvidence
 
 ROUNDS = 10
@@ -29,6 +30,7 @@ def judge(*, f: int = 0, count: int = 9, max_skipped: float = 0.25, **changes: A
         evidence=MOVED,
         initial={},
         final={},
+        advise=lambda symptom: symptom.name,
     )
     return judge_run(facts._replace(**changes))
 
@@ -107,7 +109,7 @@ def test_judges_the_servers_and_the_devices_metrics_alike(
     [
         (0.99, "rmse", 1, 100, "worse"),
         (0.99, "auc", 0.95, 0.5, "worse"),
-        (2, "accuracy", 0.5, 0.9, "worse"),
+        (2, "accuracy", 0.5, 0.9, "trained"),
         (1.1, "accuracy", 0.1, 0.101, "not-improved"),
         (1.1, "accuracy", 0.5, 0.9, "trained"),
     ],

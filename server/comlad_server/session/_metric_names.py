@@ -1,0 +1,81 @@
+"""The meaning of a metric's name: its direction, its unit and its importance for the verdict.
+
+comlad does not guess whether a metric should rise or fall. It compares only the metric that
+[evaluation] names, and those with a standard name. A name may have a prefix, as in "val_loss".
+
+A *loss* is the training objective, or a function of it. Any other compared metric is a *task
+metric*, such as the accuracy.
+"""
+
+import re
+from collections.abc import Collection
+
+from comlad.rounds import Evaluation, is_local_metric
+
+# The standard names, in the order of their importance.
+_HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2", "f1", "auc")
+_LOSSES = ("held_out_loss", "loss", "perplexity")
+_STANDARD_NAMES = (*_HIGHER_IS_BETTER, "rmse", *_LOSSES)
+_STANDARD_ENDING = re.compile(f"(?:^|[_/])({'|'.join(_STANDARD_NAMES)})$")
+
+# A share above this value is a percentage. A sum of rounded fractions can exceed 1 slightly.
+_MAX_FRACTION = 1.001
+
+
+def standard_name(name: str) -> str | None:
+    """The standard name with which a name ends, such as "accuracy" for "test/acc"."""
+    spelled_out = re.sub("acc$", "accuracy", name.lower())
+    match = _STANDARD_ENDING.search(spelled_out)
+    return match[1] if match else None
+
+
+def is_loss(name: str) -> bool:
+    return standard_name(name) in _LOSSES
+
+
+def sign_of_worsening(name: str, evaluation: Evaluation) -> int:
+    """Return 1 if a higher value is worse, −1 if it is better, and 0 if that is unknown."""
+    if name == evaluation.monitored:
+        return 1 if evaluation.minimize else -1
+    standard = standard_name(name)
+    if standard is None:
+        return 0
+    return -1 if standard in _HIGHER_IS_BETTER else 1
+
+
+def full_score(name: str, highest: float) -> float:
+    """The size of a perfect score, given the highest value that the metric has had."""
+    if highest <= _MAX_FRACTION:
+        return 1
+    return 100 if standard_name(name) in _HIGHER_IS_BETTER else highest
+
+
+def as_fraction(share: float) -> float:
+    """Convert a share that may be a percentage."""
+    return share if share <= _MAX_FRACTION else share / 100
+
+
+def importance(name: str, evaluation: Evaluation) -> tuple[bool, bool, bool, int]:
+    """A sort key: the monitored metric, then the task metrics, then the losses."""
+    standard = standard_name(name)
+    rank = 0 if standard is None else _STANDARD_NAMES.index(standard)
+    uses_training_samples = "train" in name.lower() or is_local_metric(name)
+    return name != evaluation.monitored, is_loss(name), uses_training_samples, rank
+
+
+def compared_names(names: Collection[str], evaluation: Evaluation) -> list[str]:
+    """The metrics of the global model whose direction is known, the most important one first."""
+    known = [
+        name
+        for name in sorted(names)
+        if sign_of_worsening(name, evaluation) and not is_local_metric(name)
+    ]
+    # With rare classes, a model that always predicts one class has a high plain accuracy, and one
+    # that guesses can have a higher F1 score than a trained model.
+    if any(standard_name(name) == "balanced_accuracy" for name in known):
+        known = [
+            name
+            for name in known
+            if name == evaluation.monitored or standard_name(name) not in ("accuracy", "f1")
+        ]
+    return sorted(known, key=lambda name: importance(name, evaluation))

@@ -1,0 +1,232 @@
+"""Judge the quality of a model that training has changed. These are pure functions.
+
+The task metrics decide, and the losses only if there are none. The first rule that applies holds:
+
+1. A deciding metric is clearly worse than at the start, or the main one has collapsed: "worse".
+2. No recent metric describes the global model: "unchecked".
+3. The model is at chance level: "not-improved", or "worse" if its loss is clearly worse too.
+4. The main metric is better, or it is flat and the loss is better: "trained".
+5. Otherwise: "not-improved".
+
+The verdict's line also names the flaws that these metrics hide, such as a lost class. Each problem
+gets one warning, and problems with a common cause share one piece of advice.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from comlad.errors import Notice
+from comlad.rounds import Evaluation, is_local_metric
+from comlad.system.printable import printable
+from comlad_server.records import BestModel, Symptom, Verdict
+from comlad_server.session._chance_level import warn_of_chance_level
+from comlad_server.session._flaws import (
+    describe_flaws,
+    warn_of_backdoor,
+    warn_of_imbalance,
+    warn_of_lost_classes,
+    warn_of_unstable_loss,
+)
+from comlad_server.session._metric_changes import MetricChange
+from comlad_server.session._metric_names import is_loss, sign_of_worsening, standard_name
+from comlad_server.session._run_facts import Judgment, RunFacts
+
+# A loss that has grown by this factor is on its way to infinity.
+_DIVERGING_FACTOR = 1000
+
+_HOW_TO_CHECK = "pass evaluate= to comlad.join, or give the server or the devices test samples"
+
+
+class _Decline(NamedTuple):
+    """The metric that makes a model "worse", and its warning without advice."""
+
+    change: MetricChange
+    warning: Notice
+
+
+def judge_quality(
+    run: RunFacts, changes: Sequence[MetricChange], names: Collection[str]
+) -> Judgment:
+    """Judge a model by the changes of its metrics, which are sorted by importance.
+
+    `names` are those of all its metrics, including the ones that cannot be compared.
+    """
+    # Local metrics can reveal a divergence, but not that the global model is good.
+    scores = [change for change in changes if not is_local_metric(change.name)]
+    recent = [change for change in scores if run.is_recent(change.rounds)]
+    guessing = warn_of_chance_level(run, recent)
+    decline = _find_decline(scores or changes, recent, run.evaluation, is_guessing=bool(guessing))
+
+    if decline is not None:
+        verdict = Verdict.of("worse", _describe_changes(decline.change, scores, run.rounds))
+    elif not recent:
+        verdict = Verdict.of("unchecked", _describe_missing_score(run, scores, names))
+    elif guessing is not None:
+        verdict = Verdict.of("not-improved", _describe_changes(recent[0], recent, run.rounds))
+    else:
+        verdict = _judge_gain(run, recent)
+
+    # A guessing model misses most classes, and may predict the backdoor's target for any input.
+    flaws = "the model does not clearly beat chance level" if guessing else describe_flaws(run)
+    if flaws:
+        separator = ", but " if verdict.kind == "trained" else "; "
+        verdict = Verdict.of(verdict.kind, verdict.reason + separator + flaws)
+    return Judgment(verdict, list(_warnings(run, changes, decline, guessing)))
+
+
+def _find_decline(
+    changes: Sequence[MetricChange],
+    recent: Sequence[MetricChange],
+    evaluation: Evaluation,
+    *,
+    is_guessing: bool,
+) -> _Decline | None:
+    losses = [change for change in changes if is_loss(change.name)]
+    tasks = [change for change in changes if not is_loss(change.name)]
+    # A classifier's loss can rise with its confidence, even while its accuracy improves.
+    has_learned_nothing = is_guessing and not _fits_only_training_samples(changes)
+    do_losses_decide = has_learned_nothing or not any(change in recent for change in tasks)
+    # A few samples of a small test set can flip, which changes the accuracy but hardly the loss.
+    is_loss_steady = bool(losses) and not any(change.is_clearly_worse for change in losses)
+
+    for change in changes:
+        if is_loss(change.name):
+            is_deciding = do_losses_decide or change.name == evaluation.monitored
+            is_worse = is_deciding and change.is_clearly_worse
+        else:
+            is_worse = change.is_far_worse if is_loss_steady else change.is_clearly_worse
+        if is_worse:
+            course = _describe_course(change.name, change.first, change.last)
+            text = f"the final model is worse than the initial one: {course}"
+            return _Decline(change, Notice("worse-than-at-start", text))
+
+    watched = tasks[:1] + (losses[:1] if do_losses_decide else [])
+    for change in watched:
+        if change.has_collapsed and not is_local_metric(change.name):
+            course = _describe_course(change.name, change.best, change.last)
+            text = f"the model has collapsed during the run: {course}"
+            return _Decline(change, Notice("model-collapsed", text))
+    return None
+
+
+def _judge_gain(run: RunFacts, changes: Sequence[MetricChange]) -> Verdict:
+    """Judge a model that is neither worse nor guessing."""
+    main, *others = changes
+    reason = _describe_changes(main, changes, run.rounds)
+    if main.is_better:
+        return Verdict.of("trained", reason)
+
+    # A loss measures smaller gains than an accuracy does. A monitored metric is the user's choice,
+    # so only a clear gain can overrule it.
+    is_monitored = main.name == run.evaluation.monitored
+    for other in others:
+        breaks_tie = other.is_better and is_loss(other.name) and not is_monitored
+        if main.is_flat_or_better and (breaks_tie or other.is_clearly_better):
+            shown = changes if _companion(main, changes).is_better else [other]
+            return Verdict.of("trained", _describe_changes(main, shown, run.rounds))
+
+    if run.best is not None and run.best.rounds > 0:
+        return Verdict.of("trained", f"{reason}; {_describe_best(run.best)}")
+    return Verdict.of("not-improved", reason)
+
+
+def _warnings(
+    run: RunFacts,
+    changes: Sequence[MetricChange],
+    decline: _Decline | None,
+    guessing: Notice | None,
+) -> Iterator[Notice]:
+    instability = warn_of_unstable_loss(run, changes)
+    imbalance = warn_of_imbalance(run)
+    # An imbalance explains both findings, and a guessing model misses nearly all classes.
+    lost_classes = None if imbalance or guessing else warn_of_lost_classes(run)
+    if decline is not None:
+        problems = [decline.warning, lost_classes]
+    else:
+        problems = [None if imbalance else guessing, lost_classes, instability]
+
+    if any(_is_diverging(change) for change in changes):
+        symptom = Symptom.DIVERGING
+    elif decline or instability:
+        symptom = Symptom.UNSTABLE
+    elif guessing is None:
+        symptom = Symptom.LOST_CLASSES
+    else:
+        symptom = Symptom.MEMORIZING if _fits_only_training_samples(changes) else Symptom.GUESSING
+
+    if warnings := [problem for problem in problems if problem is not None]:
+        advice = run.advise(symptom)
+        if decline is not None and run.best is not None and run.best.rounds > 0:
+            advice += f"; {_describe_best(run.best)}"
+        yield replace(warnings[0], text=f"{warnings[0]}; {advice}")
+        yield from warnings[1:]
+    if imbalance is not None:
+        yield replace(imbalance, text=f"{imbalance}: {run.advise(Symptom.IMBALANCED)}")
+    if guessing is None and (backdoor := warn_of_backdoor(run)):
+        yield backdoor
+
+
+def _fits_only_training_samples(changes: Sequence[MetricChange]) -> bool:
+    by_name = {change.name: change for change in changes}
+    if "loss" not in by_name or "held_out_loss" not in by_name:
+        return False
+    return by_name["loss"].is_clearly_better and not by_name["held_out_loss"].is_better
+
+
+def _is_diverging(change: MetricChange) -> bool:
+    has_grown = change.last > _DIVERGING_FACTOR * abs(change.first)
+    return is_loss(change.name) and change.is_clearly_worse and has_grown
+
+
+def _companion(main: MetricChange, changes: Sequence[MetricChange]) -> MetricChange:
+    """The metric to show after `main`, or `main` itself if there is no other."""
+    if changes and changes[0] is not main:
+        return changes[0]
+    others = changes[1:]
+    tasks = [change for change in others if not is_loss(change.name)]
+    plain_losses = [change for change in others if standard_name(change.name) == "loss"]
+    preferred = tasks if is_loss(main.name) else plain_losses
+    return (preferred or others or [main])[0]
+
+
+def _describe_changes(main: MetricChange, changes: Sequence[MetricChange], rounds: int) -> str:
+    """Describe the main metric and one other. The summary has all of them."""
+    texts = []
+    for change in dict.fromkeys([main, _companion(main, changes)]):
+        values = [change.first, change.last]
+        if change.has_collapsed and change.best != change.first:
+            values.insert(1, change.best)
+        course = " -> ".join(f"{value:.4g}" for value in values)
+        text = f"{printable(change.name)} {course}"
+        if change.rounds < rounds:
+            text += f" after {change.rounds} rounds"
+        texts.append(text)
+    return ", ".join(texts)
+
+
+def _describe_course(name: str, start: float, end: float) -> str:
+    verb = "rose" if end > start else "fell"
+    return f"the {printable(name)} {verb} from {start:.3g} to {end:.3g}"
+
+
+def _describe_best(best: BestModel) -> str:
+    return f"best/ has {best.metric} {best.value:.4g}, after {best.rounds} rounds"
+
+
+def _describe_missing_score(
+    run: RunFacts, scores: Sequence[MetricChange], names: Collection[str]
+) -> str:
+    global_names = [name for name in names if not is_local_metric(name)]
+    if scores:
+        cause = f"its last evaluation came after {scores[0].rounds} of {run.rounds} rounds"
+    elif not global_names:
+        cause = f"no metric describes the global model; {_HOW_TO_CHECK}"
+    elif any(sign_of_worsening(name, run.evaluation) for name in global_names):
+        cause = "too few devices have evaluated both an early model and a later one"
+    else:
+        cause = (
+            f"comlad does not know whether a higher {printable(global_names[0])} is better; name "
+            "it in evaluation.minimize or evaluation.maximize"
+        )
+    return f"the model's quality was not checked, because {cause}"
