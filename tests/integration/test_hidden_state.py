@@ -14,7 +14,7 @@ from support.samples import tables
 
 import comlad
 from comlad.config import fresh_copy
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, RoundError
 from comlad.experiment import read_experiment
 from comlad_server.setup import PreparedRun, prepare
 
@@ -177,6 +177,11 @@ class Summing(Plain):
         return sum(self.seen), state
 
 @dataclass(frozen=True)
+class Stalling(Summing):
+    def start_model(self, model, state):
+        return np.full_like(model, np.nan) if self.seen else model
+
+@dataclass(frozen=True)
 class Decaying:
     steps: list = field(default_factory=list, init=False)
 
@@ -306,6 +311,14 @@ def test_each_device_has_its_own_history(
     assert summary["model_sha256"] == simulated(**declared)["model_sha256"]
     [warning] = history_warnings(summary)
     assert warning.startswith(f"[{table}]")
+
+
+def test_local_training_starts_from_the_devices_own_estimator() -> None:
+    local = {"steps": 2, "optimizer": {"kind": "sgd", "learning_rate": 0.1}}
+
+    # After its first update, the estimator starts from NaN, so the server rejects all replies.
+    with pytest.raises(RoundError, match="round 1"):
+        comlad.run(experiment(estimator=plugin("Stalling"), local=local), progress=False)
 
 
 def test_previews_for_the_validation_loss_do_not_advance_the_optimizer() -> None:

@@ -20,7 +20,6 @@ from comlad.algorithms.coding import Coding, CodingCapabilities, is_coded
 from comlad.algorithms.compression import Payload
 from comlad.algorithms.estimators import (
     LAST_MODEL,
-    Estimator,
     LocalGradient,
     StateVectors,
     Vector,
@@ -264,11 +263,9 @@ class ModelChanges(PseudoGradients):
     This is the inner loop of DiLoCo (Douillard et al., arXiv 2311.08105, Algorithm 1).
     """
 
-    estimator: Estimator
-
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
-            local_model = self.estimator.start_model(batch.model, states[row])
+            local_model = batch.estimators[row].start_model(batch.model, states[row])
             optimizer_state = self.update_objective.optimize(
                 local_model,
                 subsets=batch.subsets[row],
@@ -386,7 +383,6 @@ class ScriptUpdate(LocalUpdate):
     The script combines its subsets itself, so the gradient code only assigns them.
     """
 
-    estimator: Estimator
     scripts: Scripts  # empty until the program that starts the scripts adds them
 
     @property
@@ -409,7 +405,7 @@ class ScriptUpdate(LocalUpdate):
         for script, task, start_model in zip(scripts, tasks, start_models, strict=True):
             if overlaps:
                 script.score(batch.model, batch.buffers)
-            updates.append(self._update(task.model, start_model, script.result()))
+            updates.append(self._update(task, start_model, script.result()))
         return updates, [script.result().state for script in scripts]
 
     def start_in_background(self, batch: TaskBatch, states: Sequence[StateVectors]) -> bool:
@@ -420,8 +416,9 @@ class ScriptUpdate(LocalUpdate):
     def _start(self, task: TaskBatch, state: StateVectors, *, overlaps: bool) -> LazyVector:
         """Start the script of one device's task, and return the model from which it trains."""
         script = self.scripts[task.devices[0]]
-        start_model = lazy_start_model(self.estimator, task.model, state)
-        is_own_model = keeps_own_model(self.estimator) or any(
+        (estimator,) = task.estimators
+        start_model = lazy_start_model(estimator, task.model, state)
+        is_own_model = keeps_own_model(estimator) or any(
             (values != task.model[block]).any() for block, values in start_model.blocks()
         )
         script.continue_from(state)
@@ -437,9 +434,11 @@ class ScriptUpdate(LocalUpdate):
         return start_model
 
     def _update(
-        self, model: Vector, start_model: LazyVector, result: ScriptResult
+        self, task: TaskBatch, start_model: LazyVector, result: ScriptResult
     ) -> LocalGradient:
         """The update x_t − y. It is a lazy vector if the estimator supports blocks."""
+        model = task.model
+        (estimator,) = task.estimators
 
         def compute(block: slice) -> Vector:
             # With z = `start_model`, the update is (x_t − z) + (z − y).
@@ -449,7 +448,7 @@ class ScriptUpdate(LocalUpdate):
             return values
 
         update = LazyVector(len(model), model.dtype, compute)
-        vector = cast("Vector", update) if supports_blocks(self.estimator) else update.to_array()
+        vector = cast("Vector", update) if supports_blocks(estimator) else update.to_array()
         return LocalGradient(model, vector, buffers=result.buffers)
 
     def lacks_state(self, device: int, state: StateVectors) -> bool:

@@ -216,17 +216,10 @@ def device_method(
     stage: LocalUpdate
     if ObjectiveCapabilities.of(objective).runs_scripts:
         scripts = Scripts()
-        stage = ScriptUpdate(
-            objective, coding, device_count, estimator=estimator, scripts=scripts, evaluator=scripts
-        )
+        stage = ScriptUpdate(objective, coding, device_count, scripts=scripts, evaluator=scripts)
     elif local.optimizer is not None:
         stage = ModelChanges(
-            objective,
-            coding,
-            device_count,
-            minibatches=minibatches,
-            settings=local,
-            estimator=estimator,
+            objective, coding, device_count, minibatches=minibatches, settings=local
         )
     elif local.trains:
         stage = PseudoGradients(

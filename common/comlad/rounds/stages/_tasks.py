@@ -12,7 +12,7 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.algorithms.estimators import Vector
+from comlad.algorithms.estimators import Estimator, Vector
 from comlad.config import PositiveInt32, Validated, invalid_value_error
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
 from comlad.rng import Purpose, device_generator
@@ -79,6 +79,7 @@ class TaskBatch:
     full_round: bool
     devices: Sequence[int]  # the id of each device
     keys: Sequence[bytes]  # the random key of each device
+    estimators: Sequence[Estimator]  # the live estimator of each device
     tasks: NDArray[np.intp]
     subsets: NDArray[np.intp]  # the d subsets of each task, shape (M, d)
     # One minibatch per entry of `subsets`, in row-major order; None for all samples.
@@ -116,6 +117,7 @@ class TaskBatch:
             self,
             devices=[self.devices[row] for row in rows],
             keys=[self.keys[row] for row in rows],
+            estimators=[self.estimators[row] for row in rows],
             tasks=self.tasks[rows],
             subsets=self.subsets[rows],
             samples=samples,
