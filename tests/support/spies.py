@@ -4,6 +4,8 @@ from typing import Any, Self
 
 # The names of the methods that a plug-in file has reported.
 CALLED: set[str] = set()
+# The widths of the matrices that a plug-in file has reported.
+WIDTHS: list[int] = []
 
 
 class _Shared:

@@ -92,11 +92,11 @@ class GlobalModel:
         widest = max(arrays[name].itemsize for name in self._parameters)
         self._dtype = np.dtype(np.float32 if widest <= 4 else np.float64)
 
-    @np.errstate(over="ignore", invalid="ignore")
     def tensors(self) -> NamedTensors:
         """The parameters, with their positions in an update."""
         return NamedTensors.of(self._parameters)
 
+    @np.errstate(over="ignore", invalid="ignore")
     def read(self, arrays: Arrays, *, are_differences: bool = False) -> Trained:
         """Validate the arrays of a client's reply, and compute its update.
 

@@ -17,6 +17,7 @@ from support.samples import fresh_rng
 
 from comlad.errors import ConfigError, ErrorCode
 from comlad.experiment import read_experiment
+from comlad.problems import model_tensors
 from comlad.problems._network_kinds import LanguageModel
 from comlad_server.setup import prepare, with_device_data
 
@@ -116,6 +117,12 @@ def test_checkpointing_recomputes_layers_for_the_same_gradient(
 
     assert checkpointed.gradients(x, subsets) == pytest.approx(expected, abs=1e-6)
     assert len(calls) == 2
+
+
+def test_the_tensors_of_lora_are_its_adapters() -> None:
+    tensors = model_tensors(prepared(lora=LORA).objective)
+
+    assert all("lora_" in name and LORA["rank"] in each.shape for name, each in tensors.items())
 
 
 def test_lora_trains_every_adapter_of_mamba(caplog: pytest.LogCaptureFixture) -> None:

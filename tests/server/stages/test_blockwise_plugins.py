@@ -7,6 +7,7 @@ import pytest
 from support.parity import compare_engines, run_simulated
 from support.samples import small, with_dense_aggregator
 from support.simulated_rounds import simulate
+from support.spies import WIDTHS
 
 from comlad.errors import ConfigError
 from comlad_server.setup import PreparedRun
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from support.spies import WIDTHS
 from comlad.algorithms.aggregation import AggregatorCapabilities, PreAggregatorCapabilities, norms
 
 
@@ -25,13 +27,12 @@ class Midrange:
     """The mean of the extreme values that remain after trimming f at each end."""
 
     capabilities = AggregatorCapabilities(blockwise=True)
-    widths = []
 
     def shortfall(self, n, f):
         return None if n > 2 * f else "needs an honest majority"
 
     def __call__(self, vectors, context):
-        self.widths.append(vectors.shape[1])
+        WIDTHS.append(vectors.shape[1])
         assert context.devices is None or len(context.devices) == len(vectors)
         ordered = np.sort(vectors, axis=0).astype(np.float64)
         return (ordered[context.f] + ordered[-1 - context.f]) / 2
@@ -137,15 +138,14 @@ def test_both_engines_aggregate_in_blocks_and_give_the_dense_model(
     before: str | None, file: Path, tmp_path: Path
 ) -> None:
     prepared = experiment(file, "Midrange", before)
-    rule: Any = prepared.experiment.aggregator.rule
-    rule.widths.clear()  # of the trial before the run
+    WIDTHS.clear()  # of the trial before the run
 
     in_blocks = compare_engines(prepared, tmp_path, per_process=5)
 
-    assert sum(rule.widths) == 4 * DIMENSION  # two rounds in each engine
-    assert max(rule.widths) < DIMENSION
+    assert sum(WIDTHS) == 4 * DIMENSION  # two rounds in each engine
+    assert max(WIDTHS) < DIMENSION
     dense = run_simulated(with_dense_aggregator(prepared), tmp_path / "dense")
-    assert max(rule.widths) == DIMENSION
+    assert max(WIDTHS) == DIMENSION
     assert in_blocks["model_sha256"] == dense["model_sha256"]
 
 

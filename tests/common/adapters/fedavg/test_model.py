@@ -32,6 +32,18 @@ def read(arrays: dict[str, Any]) -> tuple[NDArray[Any], NDArray[np.int64]]:
     return trained.update, trained.buffers["batches"]
 
 
+def test_the_tensors_locate_each_parameter_in_an_update() -> None:
+    model = GlobalModel(MODEL)
+    update = model.read(MODEL | {"bias": MODEL["bias"] - 1}).update
+
+    parts = model.tensors().split(update)
+
+    assert {name: part.tolist() for name, part in parts.items()} == {
+        "weight": [0] * 6,
+        "bias": [-1, -1],
+    }
+
+
 @pytest.mark.parametrize("order", ["C", "F"])
 def test_reads_the_change_of_floats_and_the_integers(order: Any) -> None:
     trained = {name: np.asarray(array + 1, order=order) for name, array in MODEL.items()}
