@@ -138,6 +138,18 @@ class DeclaredEscalating:
         return {"calls": view.state.get("calls", np.zeros(1)) + 1}
 
 @dataclass(frozen=True)
+class Colluding:
+    capabilities = AttackCapabilities(uses_honest_vectors=True)
+
+    def __call__(self, view):
+        return view.honest_vectors.cached(self, lambda: view.rng.normal(size=view.honest.shape))
+
+@dataclass(frozen=True)
+class ColludingWithTable(Colluding):
+    def __call__(self, view):
+        return SCALES["mean"] * super().__call__(view)
+
+@dataclass(frozen=True)
 class Probing:
     def __call__(self, view):
         view.compress(100 * view.honest)
@@ -311,6 +323,13 @@ def test_each_device_has_its_own_history(
     assert summary["model_sha256"] == simulated(**declared)["model_sha256"]
     [warning] = history_warnings(summary)
     assert warning.startswith(f"[{table}]")
+
+
+def test_copies_of_an_attack_share_a_cached_result() -> None:
+    # The table is a mutable global, so each attacker has its own copy of the class.
+    with_table = simulated(attack=plugin("ColludingWithTable"))
+
+    assert with_table["model_sha256"] == simulated(attack=plugin("Colluding"))["model_sha256"]
 
 
 def test_local_training_starts_from_the_devices_own_estimator() -> None:

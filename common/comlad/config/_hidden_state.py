@@ -11,6 +11,7 @@ from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from io import BytesIO
+from logging import Logger
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
@@ -71,6 +72,7 @@ def _code_of(cls: type) -> _Code:
                 continue
 
             value: Any = function.__globals__.get(instruction.argval)
+            value = getattr(value, "__wrapped__", value)  # `functools.cache` is not state
             if not isinstance(value, type | FunctionType):
                 global_names.append((function.__globals__, instruction.argval))
             elif value.__module__ not in modules or value in classes or value in functions:
@@ -139,10 +141,10 @@ def _attributes(plugin: object) -> dict[str, object]:
 
 
 def _is_constant(value: object) -> bool:
-    """Return True for a value that is hashed by its contents, which therefore cannot change."""
+    """Return True for a value that cannot hold a history, such as one with a hash of its value."""
     if isinstance(value, tuple):
         return all(_is_constant(item) for item in value)
-    if value is None or isinstance(value, type):
+    if value is None or isinstance(value, type | slice | Logger):
         return True
     return isinstance(value, Hashable) and type(value).__hash__ is not object.__hash__
 
