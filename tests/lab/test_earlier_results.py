@@ -13,7 +13,7 @@ from comlad.experiment import read_experiment_file
 from comlad_lab.cli import main
 from comlad_lab.commands.report import report
 from comlad_lab.commands.verify import verify
-from comlad_lab.study._run_result import read_run, result_key
+from comlad_lab.study._run_result import load_result, read_run
 from comlad_server.records import RunReader
 
 RECORDED = Path(__file__).parents[1] / "recorded" / "version-0.3.0"
@@ -92,10 +92,11 @@ def test_a_run_with_a_removed_feature_is_not_continued(name: str, key: str) -> N
     assert read_saved_tables(Path(name)) == tables
 
 
-def test_the_cache_of_a_study_stays_valid() -> None:
-    key = result_key(read_experiment_file(Path("plain.toml")), "inprocess")
+def test_a_study_recomputes_its_earlier_cache() -> None:
+    # These results count silent devices as a saving, and do not say whether an attack arrived.
+    files = list(Path("study", "runs").glob("*.json"))
 
-    assert Path("study", "runs", f"{key}.json").exists()
+    assert [load_result(file) for file in files] == [None, None]
 
 
 def test_a_study_with_a_removed_feature_keeps_its_earlier_report() -> None:

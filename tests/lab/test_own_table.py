@@ -252,8 +252,8 @@ def test_a_study_warns_once_until_the_table_is_mended(
     patients().to_csv(tmp_path / "my.csv", index=False)
     comlad.study(file, out=out, jobs=1)
 
-    assert caplog.text.count("4 of 4 runs, such as sparse, seed 0: id: ") == 1
-    assert caplog.text.count("most values are zero") == caplog.text.count("the loss rose") == 2
+    assert caplog.text.count("4 of 4 runs (sparse; unscaled): id: ") == 1
+    assert caplog.text.count("most values are zero") == caplog.text.count("worse than the") == 2
 
 
 class TestRegression:

@@ -68,7 +68,6 @@ from comlad.config._saved import (
     was_asynchronous,
     was_edited,
     with_current_names,
-    with_earlier_names,
 )
 from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
 
@@ -133,7 +132,6 @@ __all__ = [
     "was_edited",
     "with_assignments",
     "with_current_names",
-    "with_earlier_names",
     "without_directories",
     "write_fields",
 ]

@@ -75,15 +75,6 @@ def with_current_names(saved: Mapping[str, Any]) -> dict[str, Any]:
     return tables
 
 
-def with_earlier_names(current: Mapping[str, Any]) -> dict[str, Any]:
-    """The inverse of `with_current_names`, for digests that must stay the same across versions."""
-    tables = deepcopy(dict(current))
-    tables["devices"]["max_staleness"] = 0
-    if tables["problem"]["kind"] == "script":
-        tables["problem"]["kind"] = "external"
-    return tables
-
-
 def was_asynchronous(saved: Mapping[str, Any]) -> bool:
     """Return True if the saved tables are those of a run with asynchronous rounds."""
     return bool(saved.get("devices", {}).get("max_staleness"))

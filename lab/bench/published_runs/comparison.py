@@ -15,6 +15,17 @@ _COUNT_TOLERANCE = 1e-12
 _COUNTS = {"rounds", "bytes", *RunResult().totals} - {"seconds", "setup_bytes"}
 # The setup is measured at the TCP layer, where the number of HTTP/2 frames depends on timing.
 _SETUP_TOLERANCE = 0.1
+# A file without the column attack_arrived has averaged these columns over the attackers too, whose
+# encoded indices have slightly different sizes.
+_AVERAGED_COUNTS = {
+    "uplink_bytes",
+    "payload_bits",
+    "saving",
+    "bytes_up",
+    "bytes_down",
+    "two_way_saving",
+}
+_EARLIER_AVERAGE_TOLERANCE = 0.005
 # A smaller metric is rounding noise, such as the loss at an exact optimum.
 _NEGLIGIBLE = 1e-12
 # A single control run gives only the order of magnitude of the effect of rounding.
@@ -56,6 +67,7 @@ def deviations(before: Row, after: Row) -> list[Deviation]:
     if before.get("clock") != "simulated":
         ignored.add("seconds")
 
+    has_earlier_averages = "attack_arrived" in after.keys() - before.keys()
     found = []
     for column, cell in before.items():
         if column in ignored:
@@ -65,7 +77,10 @@ def deviations(before: Row, after: Row) -> list[Deviation]:
             size = 0.0 if bool(cell) == bool(other_cell) else math.inf
         else:
             size = _cell_difference(cell, other_cell)
-        if size > _tolerance(column):
+        tolerance = _tolerance(column)
+        if has_earlier_averages and column in _AVERAGED_COUNTS:
+            tolerance = _EARLIER_AVERAGE_TOLERANCE
+        if size > tolerance:
             found.append(Deviation(column, cell, other_cell, size))
     return found
 

@@ -21,7 +21,6 @@ from comlad.config import (
     is_reference,
     loaded_function,
     source_digests,
-    with_earlier_names,
     without_directories,
 )
 from comlad.errors import ConfigError, Notice, describe_exception
@@ -395,7 +394,7 @@ def result_key(
     """
     if isinstance(experiment.problem, Pretrained):  # include the digest of the model's files
         experiment = replace(experiment, problem=experiment.problem.pinned())
-    tables = with_earlier_names(write_experiment(experiment))  # so that earlier caches stay valid
+    tables = write_experiment(experiment)
     del tables["name"]
     if experiment.start_from is not None:
         tables["start_from"] = model_sha256(read_start(experiment.start_from))
