@@ -232,6 +232,22 @@ def test_verify_detects_an_edit(name: str) -> None:
         list(verify(Path("out")))
 
 
+@pytest.mark.parametrize(
+    ("aggregator", "attack", "warns"),
+    [
+        ("centered-clipping", "opt-ipm", True),
+        ("centered-clipping", "ipm", False),
+        ("median", "opt-ipm", False),
+    ],
+)
+def test_warns_if_an_attack_simulates_the_aggregator_without_its_state(
+    aggregator: str, attack: str, warns: bool
+) -> None:
+    run = comlad.run(BASE | {"aggregator": {"kind": aggregator}, "attack": {"kind": attack}})
+
+    assert ("attack-lacks-aggregator-state" in codes(run)) is warns
+
+
 class TestFileWithDerivedSettings:
     def test_warns_about_the_attack_on_the_old_aggregator(self) -> None:
         complete = comlad.run(BASE).summary["experiment"]  # as version 0.3.0 saved it

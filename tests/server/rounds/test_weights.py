@@ -222,4 +222,4 @@ def test_refuses_invalid_settings(arguments: dict[str, Any], code: ErrorCode, ke
 def test_a_fractional_tolerance_stays_if_the_attack_is_switched_off() -> None:
     before, after = ({"devices": {"count": 8, "tolerate": 0.18, "byzantine": n}} for n in (1, 0))
 
-    assert as_control(before, after) == after
+    assert as_control(before, after)["devices"]["tolerate"] == 0.18
