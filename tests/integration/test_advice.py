@@ -193,6 +193,27 @@ def test_class_weights_find_a_rare_class_that_the_majority_has_hidden(tmp_path: 
     assert is_good(run(rare, {"problem": {"class_weights": [1, 30]}}))
 
 
+def test_class_weights_recover_a_lost_class_that_is_rare(tmp_path: Path) -> None:
+    # Class 9 overlaps class 8, which is five times as frequent.
+    labels = np.repeat(np.arange(10), [200] * 9 + [40])
+    features = np.random.default_rng(0).normal(5 * np.eye(10)[np.minimum(labels, 8)])
+    features[labels == 9, 9] += 0.5
+    np.savez(tmp_path / "rare.npz", features=features, labels=labels)
+    rare = {"problem": {"data": str(tmp_path / "rare.npz"), "held_out": 0.5}}
+
+    assert advice(run(rare)) == 'recall is 0 for class 9; set [problem] class_weights = "balanced"'
+    assert is_good(run(rare, {"problem": {"class_weights": "balanced"}}))
+
+
+@pytest.mark.torch
+@pytest.mark.long
+def test_more_rounds_recover_the_classes_that_a_short_run_has_not_learned() -> None:
+    bad = run(MLP, rate(0.1), {"rounds": 15})
+
+    assert only_notice(bad, "classes-missed").text.endswith("more rounds or a larger learning rate")
+    assert is_good(run(MLP, rate(0.1), {"rounds": 80}))
+
+
 def test_a_model_that_fits_only_its_training_samples_points_to_the_labels(tmp_path: Path) -> None:
     labels = np.arange(400) % 2
     features = labels[:, None]

@@ -19,20 +19,23 @@ from comlad.experiment import ROBUST_LINE, Experiment, robust_aggregator
 from comlad.problems import Pretrained
 from comlad.problems.datasets import weights_by_samples
 from comlad_server.records import Symptom
+from comlad_server.setup._job_summary import class_sizes
 from comlad_server.setup._loaded import LoadedRun
 
 # Under sign flipping, this load restores the accuracy of the IID split with 5, 10 and 40 devices.
 _FIRST_LOAD = 3
+# A class is rare if a different one has more than this many times as many samples.
+_RARE_FACTOR = 3
 _IN_SCRIPT = ", in the script or in step.learning_rate"
+_WEIGHT_CLASSES = 'set [problem] class_weights = "balanced"'
 _DISCARDS_DATA = "the robust aggregator discards unusual honest updates"
 
 
 def advise(run: LoadedRun, symptom: Symptom) -> str:
     """Suggest a change of the experiment, as the end of a warning or an error."""
     experiment = run.experiment
-    lacks_weights = getattr(experiment.problem, "class_weights", True) is None
-    if symptom is Symptom.IMBALANCED and lacks_weights:
-        return 'set [problem] class_weights = "balanced"'
+    if symptom is Symptom.IMBALANCED and _lacks_class_weights(experiment):
+        return _WEIGHT_CLASSES
 
     on_training = _advise_on_training(run, symptom)
     # A robust aggregator limits every step, so it takes a large learning rate to diverge.
@@ -51,6 +54,9 @@ def _advise_on_training(run: LoadedRun, symptom: Symptom) -> str:
         return _advise_smaller_steps(run)
     if symptom is Symptom.IMBALANCED:
         return "add samples of that class, or raise its weight in [problem] class_weights"
+    can_weight = _lacks_class_weights(run.experiment) and _has_rare_class(run)
+    if symptom is Symptom.LOST_CLASSES and can_weight:
+        return _WEIGHT_CLASSES
     if symptom is Symptom.MEMORIZING:
         return "the model fits only its training samples, so check the labels and the test set"
     where = _IN_SCRIPT if run.experiment.uses_scripts else ""
@@ -75,6 +81,16 @@ def _advise_smaller_steps(run: LoadedRun) -> str:
         if features.dtype != np.uint8 and np.abs(features).max() > 1:
             remedies.append("[problem] standardize = true")
     return ", or ".join(remedies)
+
+
+def _lacks_class_weights(experiment: Experiment) -> bool:
+    """Return True if the problem has the key `class_weights`, but it is not set."""
+    return getattr(experiment.problem, "class_weights", True) is None
+
+
+def _has_rare_class(run: LoadedRun) -> bool:
+    sizes = class_sizes(run).values()
+    return bool(sizes) and min(sizes) < max(sizes) / _RARE_FACTOR
 
 
 # The defense.

@@ -19,7 +19,7 @@ Curves = Mapping[str, Sequence[float]]  # the values of each metric, from round 
 
 MOVED = TrainingEvidence(first_change=1, active=tuple(range(9)))
 COLLAPSING = {"accuracy": [0.1, 0.95, 0.1], "loss": [2.31, 0.2, 2.3026]}
-LEARNING = {"accuracy": [0.1, 0.6, 0.9], "loss": [2.31, 1.0, 0.3]}
+LEARNING: dict[str, list[float]] = {"accuracy": [0.1, 0.6, 0.9], "loss": [2.31, 1.0, 0.3]}
 GUESSING = {"accuracy": [0.1, 0.11, 0.12], "loss": [2.31, 2.3, 2.28]}
 
 
@@ -235,8 +235,13 @@ def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
     expected = codes(on_devices([honest]))
 
     for lie in itertools.product([-1e308, 0.1, 1, 1e308, math.nan], repeat=3):
-        liar = {"accuracy": lie, "loss": lie[::-1], "auc": lie, "attack_success_rate": (1, 1, 1)}
-        judgment = on_devices([*[liar] * f, *[honest] * honest_count], f)
+        liar: Curves = {
+            "accuracy": lie,
+            "loss": lie[::-1],
+            "auc": lie,
+            "attack_success_rate": [1] * 3,
+        }
+        judgment = on_devices([liar] * f + [honest] * honest_count, f)
 
         assert judgment.verdict.kind == kind, lie
         assert [code for code in codes(judgment) if code != "device-loss-not-finite"] == expected
@@ -249,8 +254,11 @@ def test_an_attacker_cannot_team_up_with_one_unusual_device(unusual: Curves) -> 
 
 
 def test_devices_that_left_early_do_not_show_chance_level_or_a_backdoor() -> None:
-    early = {"accuracy": [0.1, 0.11], "attack_success_rate": [1, 1]}
-    late = {"accuracy": [0.1, 0.11, 0.5, 0.8, 0.9], "attack_success_rate": [1, 1, 0.3, 0, 0]}
+    early: Curves = {"accuracy": [0.1, 0.11], "attack_success_rate": [1, 1]}
+    late: Curves = {
+        "accuracy": [0.1, 0.11, 0.5, 0.8, 0.9],
+        "attack_success_rate": [1, 1, 0.3, 0, 0],
+    }
 
     assert codes(on_devices([early, early, late])) == []
 
@@ -258,7 +266,7 @@ def test_devices_that_left_early_do_not_show_chance_level_or_a_backdoor() -> Non
 @pytest.mark.parametrize(("rate", "works"), [(0.9, True), (90, True), (0.1, False), (10, False)])
 def test_scripts_can_report_a_backdoor(rate: float, works: bool) -> None:
     honest = LEARNING | {"attack_success_rate": [0, 0, rate]}
-    liar = LEARNING | {"attack_success_rate": [0, 0, float(not works)]}
+    liar = LEARNING | {"attack_success_rate": [0.0, 0.0, float(not works)]}
 
     reason = on_devices([liar, honest, honest], f=1).verdict.reason
 
