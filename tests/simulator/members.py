@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from comlad.rounds import Devices
 from comlad_server.coordinator import Tally
+from simulator.methods import subset_size
 from simulator.scenario import Scenario, Site
 
 
@@ -20,6 +21,7 @@ class MemberOracle:
 
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._violate = violate
+        self._uses_scripts = scenario.uses_scripts
         self._first_count = scenario.devices["count"]
         self._sites = {device: site for site in scenario.sites for device in site.devices}
         self._retired: set[int] = set()
@@ -52,6 +54,8 @@ class MemberOracle:
         for device, weight in weights.items():
             site = self._sites[device]
             count = site.samples_in(round)
+            if not self._uses_scripts:  # the server has split the samples itself
+                count = subset_size(device, self._first_count)
             is_capped = weight < count and weight == max(weights.values())
             if site.is_honest and weight != count and not is_capped:
                 self._violate(f"device {device} has {count} samples, but the weight {weight}")

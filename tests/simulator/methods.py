@@ -57,6 +57,13 @@ def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]
     return tables, dimension
 
 
+def subset_size(device: int, device_count: int) -> int:
+    """The number of samples that a device gets of the built-in problem with a data file."""
+    training_count = _SAMPLES - _SAMPLES // 5  # the server holds out a fifth
+    subsets = np.arange(training_count) * device_count // training_count
+    return int(np.count_nonzero(subsets == device))
+
+
 def is_accepted(tables: Tables, dimension: int) -> bool:
     """Return True if a server would start with this experiment."""
     with TemporaryDirectory() as directory:
