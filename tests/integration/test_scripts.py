@@ -584,6 +584,13 @@ def test_refuses_a_sample_count_in_ready(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
+def test_a_stream_that_is_cut_off_during_its_welcome_gets_the_reason(tmp_path: Path) -> None:
+    # About 3% of these streams are cut off before the write of the Welcome has ended.
+    for attempt in range(200):
+        test_refuses_a_sample_count_in_ready(tmp_path / str(attempt))
+
+
+@pytest.mark.long
 def test_join_raises_the_reason_why_it_cannot_connect(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("COMLAD_SERVER", raising=False)
 

@@ -297,6 +297,9 @@ class _ServicerContext:
     async def read(self) -> bytes | None:
         return await self.requests.get()
 
+    async def send_initial_metadata(self, metadata: object) -> None:
+        """The simulated network has no headers."""
+
     async def write(self, message: bytes) -> None:
         if not self.is_open:
             raise grpc.aio.InternalError("the call has ended")

@@ -208,6 +208,10 @@ class TrainingService:
 
     async def _serve(self, context: _Context, call: Call) -> None:
         devices, join = await self._read_join(context, call.identity)
+        # Otherwise the Welcome would carry the headers. If the stream were cut off during that
+        # write, gRPC would fail to send the status, and the device would wait for it forever.
+        with _IGNORE_LOST_PEER:
+            await context.send_initial_metadata(())
         # This may wait, so it comes first: nothing may happen between the join and its Welcome.
         digest = await self._datasets.digest(devices)
         stream = Stream(devices, context.write, peer=context.peer(), process_key=join.process_key)
