@@ -26,6 +26,8 @@ _MAX_LUCK = 0.15
 _CLEAR_MULTIPLE = 3
 # Two classes have the highest chance level.
 _HIGHEST_CHANCE = 0.5
+# It takes skill to push the cross-entropy below this share of a uniform guess's.
+_MIN_SHARE_OF_GUESS_LOSS = 0.95
 # Above this accuracy, a small gain together with a better loss is more likely fine-tuning.
 _MIN_FINE_TUNING_ACCURACY = 0.25
 # The highest value of each of these metrics that shows no skill, as a share of a perfect score.
@@ -84,7 +86,7 @@ def _luck(chance: float, sample_count: int) -> float:
 
 def _shows_guessing(run: RunFacts, name: str, changes: Sequence[MetricChange]) -> bool:
     """Return True if a metric fits a guessing model on the server, or on enough devices."""
-    losses = [each.name for each in changes if standard_name(each.name) == "loss"]
+    losses = [each.name for each in changes if standard_name(each.name) in ("loss", "perplexity")]
     if name in run.final:
         on_server = {
             each.name: _Ends(each.first, each.last) for each in changes if each.name in run.final
@@ -125,8 +127,14 @@ def _fits_guessing(name: str, metrics: Mapping[str, _Ends], losses: Collection[s
         class_count = 1 / score.last
         if class_count < 1 / _LUCK and math.isclose(class_count, round(class_count), rel_tol=1e-6):
             return True
-    loss = next((metrics[each] for each in losses if each in metrics), None)
+    loss = next((_cross_entropy(each, metrics[each]) for each in losses if each in metrics), None)
     return _accuracy_fits_guessing(score, loss)
+
+
+def _cross_entropy(name: str, loss: _Ends) -> _Ends:
+    if standard_name(name) != "perplexity":
+        return loss
+    return _Ends(first=math.log(max(loss.first, 1)), last=math.log(max(loss.last, 1)))
 
 
 def _accuracy_fits_guessing(accuracy: _Ends, loss: _Ends | None) -> bool:
@@ -138,10 +146,18 @@ def _accuracy_fits_guessing(accuracy: _Ends, loss: _Ends | None) -> bool:
     if loss is None:
         return gain < _LUCK
 
-    # A uniform guess among K classes has the accuracy 1/K and the cross-entropy ln K.
-    accuracy_of_guess = math.exp(-max(loss.last, 0))
-    if abs(accuracy.last - accuracy_of_guess) < min(_LUCK, accuracy_of_guess):
+    # An unlucky initial model is only slightly below chance level.
+    if gain < _MAX_LUCK and _is_uniform_guess(accuracy.last, loss.last):
         return True
     are_both_better = gain > 0 and loss.last < loss.first
     is_fine_tuning = are_both_better and accuracy.last > _MIN_FINE_TUNING_ACCURACY
     return gain < _LUCK and not is_fine_tuning
+
+
+def _is_uniform_guess(accuracy: float, loss: float) -> bool:
+    """A uniform guess among K classes has the accuracy 1/K and the cross-entropy ln K."""
+    accuracy_of_guess = math.exp(-max(loss, 0))
+    if abs(accuracy - accuracy_of_guess) >= min(_LUCK, accuracy_of_guess):
+        return False
+    class_count = max(round(1 / max(accuracy_of_guess, _LUCK)), 2)
+    return loss >= _MIN_SHARE_OF_GUESS_LOSS * math.log(class_count)

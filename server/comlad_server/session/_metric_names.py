@@ -1,7 +1,8 @@
 """The meaning of a metric's name: its direction, its unit and its importance for the verdict.
 
 comlad does not guess whether a metric should rise or fall. It compares only the metric that
-[evaluation] names, and those with a standard name. A name may have a prefix, as in "val_loss".
+[evaluation] names, and those with a standard name. A name may have a prefix, as in "kl_loss", and it may
+name its samples before or after the metric, as in "val_loss" or "Accuracy/test".
 
 A *loss* is the training objective, or a function of it. Any other compared metric is a *task
 metric*, such as the accuracy.
@@ -10,13 +11,22 @@ metric*, such as the accuracy.
 import re
 from collections.abc import Collection
 
-from comlad.rounds import Evaluation, is_local_metric
+from comlad.rounds import SITE_PREFIX, Evaluation, is_local_metric
 
 # The standard names, in the order of their importance.
 _HIGHER_IS_BETTER = ("balanced_accuracy", "accuracy", "r2", "f1", "auc")
 _LOSSES = ("held_out_loss", "loss", "perplexity")
 _STANDARD_NAMES = (*_HIGHER_IS_BETTER, "rmse", *_LOSSES)
-_STANDARD_ENDING = re.compile(f"(?:^|[_/])({'|'.join(_STANDARD_NAMES)})$")
+_STANDARD_ENDING = re.compile(f"(?:^|_)({'|'.join(_STANDARD_NAMES)})$")
+_SPELLINGS = {
+    **dict.fromkeys(("acc", "acc1", "top1"), "accuracy"),
+    **dict.fromkeys(("auroc", "rocauc"), "auc"),
+    "ppl": "perplexity",
+}
+# A name with one of these words still describes the whole model on its usual task.
+_NEUTRAL_WORDS = frozenset(
+    ("test", "val", "valid", "validation", "eval", "dev", "clean", "main", "global", "total")
+) | {"train", "training", "mean", "avg", "macro", "roc", "score"}
 
 # A share above this value is a percentage. A sum of rounded fractions can exceed 1 slightly.
 _MAX_FRACTION = 1.001
@@ -24,9 +34,26 @@ _MAX_FRACTION = 1.001
 
 def standard_name(name: str) -> str | None:
     """The standard name with which a name ends, such as "accuracy" for "test/acc"."""
-    spelled_out = re.sub("acc$", "accuracy", name.lower())
-    match = _STANDARD_ENDING.search(spelled_out)
+    match = _STANDARD_ENDING.search(_essential_words(name))
     return match[1] if match else None
+
+
+def _essential_words(name: str) -> str:
+    """The words of a name that are not neutral, in their standard spelling and joined by "_"."""
+    text = name.removeprefix(SITE_PREFIX).lower()
+    text = re.sub("(acc|top)[@_-]1", r"\g<1>1", text)
+    words = [_SPELLINGS.get(word, word) for word in re.findall("[a-z0-9]+", text)]
+    # "top1_acc" names the accuracy twice.
+    return "_".join(dict.fromkeys(word for word in words if word not in _NEUTRAL_WORDS))
+
+
+def _is_plain(name: str) -> bool:
+    """Return True for a name such as "val_loss", but not for "kl_loss" or "backdoor_accuracy"."""
+    return _essential_words(name) in _STANDARD_NAMES
+
+
+def uses_training_samples(name: str) -> bool:
+    return "train" in name.lower() or is_local_metric(name)
 
 
 def is_loss(name: str) -> bool:
@@ -59,8 +86,7 @@ def importance(name: str, evaluation: Evaluation) -> tuple[bool, bool, bool, int
     """A sort key: the monitored metric, then the task metrics, then the losses."""
     standard = standard_name(name)
     rank = 0 if standard is None else _STANDARD_NAMES.index(standard)
-    uses_training_samples = "train" in name.lower() or is_local_metric(name)
-    return name != evaluation.monitored, is_loss(name), uses_training_samples, rank
+    return name != evaluation.monitored, is_loss(name), uses_training_samples(name), rank
 
 
 def compared_names(names: Collection[str], evaluation: Evaluation) -> list[str]:
@@ -70,6 +96,15 @@ def compared_names(names: Collection[str], evaluation: Evaluation) -> list[str]:
         for name in sorted(names)
         if sign_of_worsening(name, evaluation) and not is_local_metric(name)
     ]
+    # A term of the loss, or the accuracy on one class or on a backdoor, can move in any direction.
+    held_out = [name for name in known if not uses_training_samples(name)]
+    plain = {standard_name(name) for name in held_out if _is_plain(name)}
+    known = [
+        name
+        for name in known
+        if name == evaluation.monitored or _is_plain(name) or standard_name(name) not in plain
+    ]
+
     # With rare classes, a model that always predicts one class has a high plain accuracy, and one
     # that guesses can have a higher F1 score than a trained model.
     if any(standard_name(name) == "balanced_accuracy" for name in known):

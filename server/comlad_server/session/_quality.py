@@ -1,6 +1,7 @@
 """Judge the quality of a model that training has changed. These are pure functions.
 
-The task metrics decide, and the losses only if there are none. The first rule that applies holds:
+The held-out task metrics decide, and the losses only if there are none. The first rule that applies
+holds:
 
 1. A deciding metric is clearly worse than at the start, or the main one has collapsed: "worse".
 2. No recent metric describes the global model: "unchecked".
@@ -29,7 +30,12 @@ from comlad_server.session._flaws import (
     warn_of_unstable_loss,
 )
 from comlad_server.session._metric_changes import MetricChange
-from comlad_server.session._metric_names import is_loss, sign_of_worsening, standard_name
+from comlad_server.session._metric_names import (
+    is_loss,
+    sign_of_worsening,
+    standard_name,
+    uses_training_samples,
+)
 from comlad_server.session._run_facts import Judgment, RunFacts
 
 # A loss that has grown by this factor is on its way to infinity.
@@ -86,7 +92,8 @@ def _find_decline(
     tasks = [change for change in changes if not is_loss(change.name)]
     # A classifier's loss can rise with its confidence, even while its accuracy improves.
     has_learned_nothing = is_guessing and not _fits_only_training_samples(changes)
-    do_losses_decide = has_learned_nothing or not any(change in recent for change in tasks)
+    held_out_tasks = [change for change in tasks if not uses_training_samples(change.name)]
+    do_losses_decide = has_learned_nothing or not any(each in recent for each in held_out_tasks)
     # A few samples of a small test set can flip, which changes the accuracy but hardly the loss.
     is_loss_steady = bool(losses) and not any(change.is_clearly_worse for change in losses)
 

@@ -175,6 +175,22 @@ def test_scripts_with_the_recorded_curves_are_trained_in_the_same_cases(name: st
         # The held-out metric decides.
         ({"train_accuracy": [0.9, 1], "val_accuracy": [0.9, 0.86]}, "not-improved", None),
         ({"loss": [2.31, 1.9, 2.3]}, "not-improved", None),
+        ({"train_acc": [0.1, 0.99], "val_loss": [2.3, 9]}, "worse", "worse"),
+        # The accuracy equals exp(−loss) by coincidence, as if the loss were that of the tokens.
+        ({"accuracy": [0.25, 0.5], "loss": [1.1, 0.68]}, "trained", None),
+        ({"accuracy": [0.34, 0.38], "loss": [1.1, 0.95]}, "trained", None),
+        ({"accuracy": [0.38, 0.41], "perplexity": [25, 20]}, "trained", None),
+        # The names of timm, torchvision, TensorBoard and scikit-learn.
+        ({"top1": [10, 12], "top5": [50, 55], "loss": [2.31, 2.28]}, "not-improved", "chance"),
+        ({"val/acc@1": [10, 12], "loss": [2.31, 2.28]}, "not-improved", "chance"),
+        ({"Accuracy/test": [0.1, 0.9, 0.1]}, "worse", "collapsed"),
+        ({"f1_score": [0.1, 0.9, 0.1], "loss": [0.7, 0.6, 0.69]}, "worse", "collapsed"),
+        ({"top1_error": [90, 5], "acc@10": [90, 9], "loss_scale": [1, 1024]}, "unchecked", None),
+        # A special metric comes first in the alphabet, but the plain one decides.
+        ({"backdoor_acc": [0.1, 0.9, 0], "test_acc": [0.1, 0.8, 0.9]}, "trained", None),
+        ({"best_acc": [0.1, 0.9, 0.9], "test_acc": [0.1, 0.9, 0.1]}, "worse", "collapsed"),
+        ({"kl_loss": [0.1, 10], "val_loss": [100, 30]}, "trained", None),
+        ({"cifar_acc": [0.1, 0.9, 0.1], "train_acc": [0.1, 0.9, 1]}, "worse", "collapsed"),
     ],
 )
 def test_judges_curves_without_knowing_the_classes(
