@@ -114,6 +114,8 @@ def test_a_risen_loss_does_not_hide_the_lost_classes_and_the_advice_appears_once
         ({"rounds": 20}, "not-improved"),
         ({"attack": {"factor": -1000.0, "schedule": {"first": 59}}}, "worse"),
         (RIDGE | {"attack": {"factor": -1e6}} | rate(0.1), "diverged"),
+        # The honest updates overflow before an evaluation notices it.
+        (RIDGE | {"attack": {"factor": -1e30}} | rate(0.1), "diverged"),
     ],
 )
 def test_the_default_defense_stops_an_attack_on_the_mean(changes: Tables, kind: str) -> None:
