@@ -440,6 +440,17 @@ def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) ->
     assert browser.texts("#state") == ["✕ Failed"]
 
 
+@pytest.mark.parametrize("warnings", [[], ["recall is 0 for class 3"]])
+def test_a_trained_model_is_green_only_without_warnings(
+    run: RunFiles, browser: Browser, warnings: list[str]
+) -> None:
+    run.finish(verdict={"kind": "trained", "reason": "", "exit_status": 0}, warnings=warnings)
+
+    browser.open(write_dashboard(run.directory).as_uri())
+
+    assert bool(browser.texts("#verdict.good")) == (not warnings)
+
+
 def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Browser) -> None:
     facts = {"parameters": 1375, "warnings": [HOSTILE]}
     (run.directory / "run.json").write_text(json.dumps(facts))

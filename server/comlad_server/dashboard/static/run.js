@@ -42,14 +42,15 @@ function renderWarnings(warnings) {
   warnings.forEach((text, i) => write(list.children[i], `${text[0].toUpperCase()}${text.slice(1)}.`));
 }
 
-function renderVerdict(verdict) {
+/** A trained model can have a flaw such as a lost class, so only a run without warnings is green. */
+function renderVerdict(verdict, warnings) {
   const box = find('verdict');
   box.hidden = !verdict;
   if (!verdict) return;
   const { kind, reason, exit_status: exitStatus } = verdict;
   write(box.firstChild, `${kind[0].toUpperCase()}${kind.slice(1).replace('-', ' ')}:`);
   write(box.lastChild, reason);
-  box.classList.toggle('good', kind === 'trained');
+  box.classList.toggle('good', kind === 'trained' && !warnings.length);
   box.classList.toggle('bad', exitStatus !== 0 || kind === 'worse');
 }
 
@@ -59,7 +60,7 @@ function renderRun({ experiment, status, selection, warnings }) {
   const progress = isOver(state) ? STATES[state] : percent(fraction, 0);
   document.title = `${progress} ${experiment.name}`;
   write(find('name'), experiment.name);
-  renderVerdict(status.verdict);
+  renderVerdict(status.verdict, warnings);
   write(find('parts'), describe(experiment));
   write(find('state'), state === 'training' && !rounds ? '● Evaluating' : STATES[state] ?? state);
   find('state').className = state;
