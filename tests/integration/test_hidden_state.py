@@ -13,7 +13,7 @@ from support.parity import run_simulated
 from support.samples import tables
 
 import comlad
-from comlad.config import fresh_copy
+from comlad.config import fresh_copy, load_references
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import read_experiment
 from comlad_server.setup import PreparedRun, prepare
@@ -445,3 +445,35 @@ def test_refuses_an_object_that_cannot_be_copied() -> None:
 
     with pytest.raises(ConfigError, match="NeedsArgument cannot be copied"):
         fresh_copy(NeedsArgument(1))
+
+
+WITH_TABLE = """
+from dataclasses import dataclass
+
+import numpy as np
+from numpy import sqrt
+
+TABLE = np.ones(3)
+TABLE.flags.writeable = {is_writeable}
+
+@dataclass(frozen=True)
+class Scaled:
+    def shortfall(self, n, f):
+        return None
+
+    def table(self):
+        return TABLE
+
+    def __call__(self, vectors, context):
+        return sqrt(TABLE[0]) * np.median(vectors, axis=0)
+"""
+
+
+@pytest.mark.parametrize("is_writeable", [False, True])
+def test_copies_share_only_a_read_only_array(tmp_path: Path, is_writeable: bool) -> None:
+    file = tmp_path / "with_table.py"
+    file.write_text(WITH_TABLE.format(is_writeable=is_writeable))
+    settings = load_references(experiment(aggregator={"kind": f"{file}:Scaled"}))
+    template: Any = read_experiment(settings).aggregator.rule
+
+    assert (fresh_copy(template).table() is template.table()) == (not is_writeable)

@@ -15,6 +15,8 @@ from logging import Logger
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
+import numpy as np
+
 _OWN_PACKAGES = ("comlad", "comlad_server")
 _PICKLE_PROTOCOL = 5  # passes arrays without a copy
 
@@ -34,6 +36,9 @@ def is_plugin(component: object) -> bool:
 def state_checksums(plugin: object) -> dict[Variable, int]:
     """A checksum of the current value of each of a plug-in's variables."""
     values = _shared_values(type(plugin))
+    for variable, value in values.items():
+        if _is_read_only_array(value):  # it may be large, and can only be replaced
+            values[variable] = id(value)
     for name, value in _attributes(plugin).items():
         values[Variable(f"self.{name}")] = value
     return {variable: _checksum(value) for variable, value in values.items()}
@@ -144,9 +149,15 @@ def _is_constant(value: object) -> bool:
     """Return True for a value that cannot hold a history, such as one with a hash of its value."""
     if isinstance(value, tuple):
         return all(_is_constant(item) for item in value)
-    if value is None or isinstance(value, type | slice | Logger):
+    if value is None or isinstance(value, type | slice | Logger | np.ufunc):
+        return True
+    if _is_read_only_array(value):
         return True
     return isinstance(value, Hashable) and type(value).__hash__ is not object.__hash__
+
+
+def _is_read_only_array(value: object) -> bool:
+    return isinstance(value, np.ndarray) and not value.flags.writeable
 
 
 def _is_foreign(cls: type) -> bool:
