@@ -218,6 +218,8 @@ def read_libsvm(source: str) -> Samples:
                 index, value = feature
                 if index <= previous_index:
                     expected = f"an index above {previous_index} and below 10^{_MAX_INDEX_DIGITS}"
+                    if index == 0:
+                        expected += " (scikit-learn: zero_based=False)"
                     raise _token_error(source, number, line, token, expected=expected)
                 previous_index = index
                 columns.append(index - 1)

@@ -89,7 +89,12 @@ class Samples:
             if columns is not None and test_columns is not None:
                 problem = "test_features must have the same columns as features, in the same order"
                 check_data(test_columns == columns, source, problem, "mismatch")
-            test = _checked_pair(source, test_features, test_labels, prefix="test_")
+            test_features, test_labels = _checked_pair(
+                source, test_features, test_labels, prefix="test_"
+            )
+            if labels.size == len(labels) and test_labels.size == len(test_labels):
+                test_labels = test_labels.reshape(-1, *labels.shape[1:])  # only one may be a column
+            test = (test_features, test_labels)
             _check_test_set(source, train=(features, labels), test=test)
         return cls(features, labels, owners=owners, test=test, columns=columns)
 

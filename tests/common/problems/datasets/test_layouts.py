@@ -129,6 +129,10 @@ class TestLabels:
         assert data.encoding is not None
         assert data.encoding.classes == tuple(classes)
 
+    @pytest.mark.parametrize("column", [{"labels": Y[:, None]}, {"test_labels": Y_TEST[:, None]}])
+    def test_only_one_part_may_have_a_column(self, column: dict[str, Any]) -> None:
+        assert_same(load(saved(**OWN | column)), load(saved(**OWN)))
+
     def test_a_column_of_targets_loads(self) -> None:
         column = RidgeRegression(data=saved(X=X[:, 0, 0], y=Y[:, None] / 7)).load(3, 0)
 
@@ -205,6 +209,14 @@ class TestUnusedParts:
 
         assert_same(data, load(saved(**OWN)))
         assert "arrays x, y, names," in only_notice(data.warnings, UNUSED).text
+
+    def test_samples_beyond_the_sizes(self) -> None:
+        source = saved(features=X, labels=Y)  # 6 of the 30 samples are held out
+
+        assert (
+            "ignoring 9 of 24" in only_notice(load(source, sizes=(5, 5, 5)).warnings, UNUSED).text
+        )
+        assert load(source, sizes=(8, 8, 8)).warnings == ()
 
     def test_owners_without_a_split(self) -> None:
         source = saved(X=X, y=Y, owners=Y[:, None])
