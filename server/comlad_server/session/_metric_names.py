@@ -1,8 +1,8 @@
 """The meaning of a metric's name: its direction, its unit and its importance for the verdict.
 
 comlad does not guess whether a metric should rise or fall. It compares only the metric that
-[evaluation] names, and those with a standard name. A name may have a prefix, as in "kl_loss", and it may
-name its samples before or after the metric, as in "val_loss" or "Accuracy/test".
+[evaluation] names, and those with a standard name. A name may have a prefix, as in "kl_loss",
+and it may name its samples before or after the metric, as in "val_loss" or "Accuracy/test".
 
 A *loss* is the training objective, or a function of it. Any other compared metric is a *task
 metric*, such as the accuracy.
