@@ -100,6 +100,22 @@ def test_gradient_coding_recovers_the_classes_of_non_iid_subsets(
     assert score(fixed) > max(0.85, score(bad) + 0.05)
 
 
+def test_krum_discards_honest_updates_even_if_it_expects_no_attacker() -> None:
+    krum = {"aggregator": {"kind": "krum"}}
+    bad = run(NON_IID, krum)
+
+    better = run(NON_IID, krum, settings_in(bad))
+    fixed = run(NON_IID, krum, settings_in(better))
+
+    assert score(bad) < score(better) < score(fixed)
+    assert is_good(fixed)
+
+
+def test_a_trimmed_mean_that_trims_nothing_is_not_blamed() -> None:
+    bad = run(RIDGE, NON_IID, {"aggregator": {"kind": "trimmed-mean"}}, rate(0.6), {"rounds": 20})
+    assert advice(bad).endswith("try a smaller learning rate")
+
+
 def test_a_risen_loss_does_not_hide_the_lost_classes_and_the_advice_appears_once() -> None:
     summary = run(ATTACKED, NON_IID)
 
@@ -115,7 +131,7 @@ def test_a_risen_loss_does_not_hide_the_lost_classes_and_the_advice_appears_once
         ({"attack": {"factor": -1000.0, "schedule": {"first": 59}}}, "worse"),
         (RIDGE | {"attack": {"factor": -1e6}} | rate(0.1), "diverged"),
         # The honest updates overflow before an evaluation notices it.
-        (RIDGE | {"attack": {"factor": -1e30}} | rate(0.1), "diverged"),
+        pytest.param(MLP | {"attack": {"factor": -1e30}}, "diverged", marks=LONG_TORCH),
     ],
 )
 def test_the_default_defense_stops_an_attack_on_the_mean(changes: Tables, kind: str) -> None:

@@ -11,13 +11,15 @@ from typing import Any, cast
 
 import numpy as np
 
-from comlad.algorithms.aggregation import Aggregation
+from comlad.algorithms.aggregation import Aggregation, Context
 from comlad.algorithms.coding import Cyclic, DecodableCoding, cyclic_load
 from comlad.algorithms.estimators import ESTIMATORS, ByzDm21
+from comlad.config import fresh_copy
 from comlad.errors import ConfigError
 from comlad.experiment import ROBUST_LINE, Experiment, robust_aggregator
 from comlad.problems import Pretrained
 from comlad.problems.datasets import weights_by_samples
+from comlad.rng import RandomStream, server_generator
 from comlad_server.records import Symptom
 from comlad_server.setup._job_summary import class_sizes
 from comlad_server.setup._loaded import LoadedRun
@@ -26,6 +28,7 @@ from comlad_server.setup._loaded import LoadedRun
 _FIRST_LOAD = 3
 # A class is rare if a different one has more than this many times as many samples.
 _RARE_FACTOR = 3
+_TRIAL_COLUMNS = 4
 _IN_SCRIPT = ", in the script or in step.learning_rate"
 _WEIGHT_CLASSES = 'set [problem] class_weights = "balanced"'
 _DISCARDS_DATA = "the robust aggregator discards unusual honest updates"
@@ -116,8 +119,21 @@ def _advise_on_attack(run: LoadedRun, otherwise: str) -> str:
 def _filters_updates(experiment: Experiment) -> bool:
     """Return True if the aggregator discards or shrinks the updates that differ from the others."""
     aggregator = experiment.aggregator
-    is_idle = aggregator.uses_f and experiment.devices.tolerated == 0
-    return not aggregator.only_averages and not is_idle
+    if aggregator.only_averages:
+        return False
+    has_no_outliers_to_remove = aggregator.uses_f and experiment.devices.tolerated == 0
+    return not (has_no_outliers_to_remove and _is_mean_without_attackers(experiment))
+
+
+def _is_mean_without_attackers(experiment: Experiment) -> bool:
+    """Try the aggregator with f = 0. The trimmed mean then keeps all updates, but Krum only one."""
+    rng = server_generator(0, RandomStream.DATA)
+    vectors = rng.standard_normal((experiment.devices.participants, _TRIAL_COLUMNS))
+    try:
+        aggregate = fresh_copy(experiment.aggregator)(vectors, Context(f=0, generator=rng))
+    except Exception:  # a custom aggregator may need real updates, so nothing shows that it filters
+        return True
+    return np.allclose(aggregate, vectors.mean(axis=0))
 
 
 def _advise_on_unusual_data(run: LoadedRun, otherwise: str) -> str:
