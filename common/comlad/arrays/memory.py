@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
@@ -22,6 +22,8 @@ from comlad.errors import Notice, log_notice
 from comlad.system.allocator import MAX_KEPT_BYTES
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 # A block has this much extra room, so that the same block can hold either a model or a message that
 # contains a dense vector and a header.
@@ -236,3 +238,12 @@ def _mapped_file(directory: Path, size: int) -> mmap.mmap:
         # Otherwise a write to the mapping on a full disk would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)
         return mmap.mmap(file.fileno(), size)
+
+
+def read_only(array: T) -> T:
+    """Return a read-only view of an array. Any other object is returned as it is."""
+    if not isinstance(array, np.ndarray):
+        return array
+    view = array.view()
+    view.flags.writeable = False
+    return cast("T", view)

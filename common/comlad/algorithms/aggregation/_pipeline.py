@@ -47,6 +47,7 @@ from comlad.algorithms.aggregation._interface import (
 )
 from comlad.algorithms.aggregation._preaggregators import Mixing
 from comlad.algorithms.aggregation._reference import MERGED_VECTORS_MESSAGE
+from comlad.arrays.memory import read_only
 from comlad.config import (
     error_context,
     invalid_value_error,
@@ -364,7 +365,7 @@ class Aggregation:
 
     def _apply_rule(self, vectors: Vectors, context: Context) -> tuple[Floats, States]:
         """Call the aggregator, which may be a plug-in, and check the shape of its result."""
-        aggregate: Any = self.rule(vectors, context)
+        aggregate: Any = self.rule(_input_of(self.rule, vectors), context)
         states = context.states
         if self.uses_state:
             if not isinstance(aggregate, tuple) or len(aggregate) != 2:
@@ -376,7 +377,8 @@ class Aggregation:
         expected = vectors.shape[1:]
         if shape != expected:
             raise ValueError(f"{self.rule} returned shape {shape}, expected {expected}")
-        return np.asarray(aggregate, np.float64), states
+        # A plug-in may return one of its read-only rows.
+        return np.require(aggregate, np.float64, ["WRITEABLE", "ENSUREARRAY"]), states
 
     @property
     def accepts_lazy_rows(self) -> bool:
@@ -517,12 +519,17 @@ def _preaggregate(
     """Run a pre-aggregator, and return its output and the context for the next component."""
     n, f = component.output_counts(len(vectors), context.f)
     devices = context.devices if n == len(vectors) else None
-    output = component(vectors, context)
+    output = component(_input_of(component, vectors), context)
     assert len(output) == n
     # With weights, f counts samples and every row keeps its weight, so the context stays valid.
     if context.weights is None:
         context = replace(context, f=f, devices=devices)
     return output, context
+
+
+def _input_of(component: object, vectors: Vectors) -> Vectors:
+    """Protect the vectors from a plug-in: attack simulations and the device table reuse them."""
+    return read_only(vectors) if is_plugin(component) else vectors
 
 
 def _drop_non_finite(vectors: Vectors, context: Context) -> tuple[Vectors, Context]:
