@@ -7,7 +7,7 @@ import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import is_dataclass
+from dataclasses import is_dataclass, replace
 from functools import cached_property
 from html import escape
 from importlib.util import find_spec
@@ -31,6 +31,7 @@ from comlad.experiment import (
     changed_tables,
     describe_default_defense,
     describe_filled_in,
+    override_warnings,
     read_experiment,
     read_experiment_file,
     replaces_table,
@@ -174,8 +175,9 @@ def _prepare(
     if isinstance(experiment, Mapping):
         tables = _to_toml_value(experiment, is_inprocess)
         new_tables = _new_empty_tables(changes, lambda: experiment)
-        tables = changed_tables(tables, new_tables + assignments, Path.cwd())
-        return prepare(read_experiment(tables, Path.cwd()))
+        changed = changed_tables(tables, new_tables + assignments, Path.cwd())
+        warnings = override_warnings(tables, assignments)
+        return prepare(replace(read_experiment(changed, Path.cwd()), override_warnings=warnings))
 
     path = Path(experiment)
     new_tables = _new_empty_tables(changes, lambda: read_toml(path))

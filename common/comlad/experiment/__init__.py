@@ -13,6 +13,7 @@ from comlad.experiment._files import (
     derived_settings_warnings,
     encode_chosen,
     encode_resolved,
+    override_warnings,
     read_experiment_file,
     rerun_warnings,
 )
@@ -54,6 +55,7 @@ __all__ = [
     "fixed_settings",
     "is_experiment_key",
     "naming_default_defense",
+    "override_warnings",
     "python_files",
     "read_attack_options",
     "read_experiment",

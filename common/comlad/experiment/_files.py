@@ -22,6 +22,7 @@ from comlad.config import (
     error_context,
     is_record,
     is_saved_by_run,
+    parse_assignment,
     read_saved_tables,
     read_toml,
     was_edited,
@@ -59,7 +60,29 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):
         return replace(experiment, recorded=read_saved_tables(directory))
-    return experiment
+    return replace(experiment, override_warnings=override_warnings(tables, assignments))
+
+
+def override_warnings(tables: Mapping[str, Any], assignments: Iterable[str]) -> list[Notice]:
+    """Warn if an aggregator that the assignments select inherits the old one's pre-aggregators.
+
+    A strong pre-aggregator such as NNM makes almost any aggregator look robust.
+    """
+    values = dict(parse_assignment(assignment) for assignment in assignments)
+    old = tables.get("aggregator")
+    if not isinstance(old, Mapping) or not old.get("before"):
+        return []
+    if ("aggregator",) in values or ("aggregator", "before") in values:
+        return []
+    kind = values.get(("aggregator", "kind"))
+    if kind is None or kind == old.get("kind"):
+        return []
+    notice = Notice(
+        "preaggregator-kept",
+        "setting aggregator.kind keeps the experiment's aggregator.before, so the result is not "
+        f"that of {kind} alone; also set aggregator.before, to [] or to the intended list",
+    )
+    return [notice]
 
 
 def encode_chosen(experiment: Experiment) -> bytes:

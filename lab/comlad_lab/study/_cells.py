@@ -368,8 +368,11 @@ class Cells:
                 return math.inf, cell.failed_runs
             return -cell.mean if self.largest_is_best(column) else cell.mean, 0
 
+        is_read_at_limit = self._is_metric(value) and self.target is None and not self.options.last
+        limit = self.limit if is_read_at_limit else math.inf
         # An attack that did not arrive might have been the worst one, so all candidates count.
-        return replace(max(candidates, key=badness), marks=marks_of(compared_runs))
+        marks = marks_of(compared_runs, self.at, limit)
+        return replace(max(candidates, key=badness), marks=marks)
 
     def _describe_shortfall(
         self,

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from comlad.config import require
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
+from comlad.experiment import override_warnings
 from comlad_lab.engines.run import Engine
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._file import Study, Tables, find_study, read_study
@@ -21,6 +22,7 @@ from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._search import with_strongest_attacks
 from comlad_lab.study._tuning import Choices
+from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
     from comlad_lab.study._report import Report
@@ -64,8 +66,12 @@ class Changes:
         return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
 
     def read_checked(self, path: Path | Tables) -> Study:
-        """Like `read`, but raise ConfigError if an axis makes an assignment ineffective."""
+        """Like `read`, but check the assignments; raises ConfigError if an axis overrides one."""
         study = self.read(path)
+        if self.assignments:
+            unchanged = replace(self, assignments=()).read(path)
+            for warning in override_warnings(unchanged.experiment, self.assignments):
+                log_notice(logger, warning)
         for assignment in self.assignments:
             other_assignments = [other for other in self.assignments if other != assignment]
             study_without_assignment = replace(self, assignments=other_assignments).read(path)
@@ -242,6 +248,8 @@ def complete_study(
     """
     tuning = None
     if study.tune is not None:
+        if warn:
+            _warn_of_shared_seeds(study)
         tuning = Runner(study.tuning(), out, options).run(warn=warn)
         study = study.with_choice(Choices(tuning).labels())
 
@@ -254,13 +262,23 @@ def complete_study(
     return replace(results, tuning=tuning, trials=trials)
 
 
+def _warn_of_shared_seeds(study: Study) -> None:
+    if set(study.seeds).intersection(study.tuning().seeds):
+        notice = Notice(
+            "tuned-on-final-seeds",
+            "[tune] seeds includes seeds of the final runs, so the results are biased toward lucky "
+            "choices; set tune.seeds to a count, which selects separate seeds",
+        )
+        log_notice(logger, notice)
+
+
 @dataclass(frozen=True, slots=True)
 class _SeedGroup:
     """Finished runs that differ only in their seed."""
 
-    directory: Path  # the output directory of the group's first run
     experiment: Tables  # without the seed
     runs: dict[int, RunResult]  # maps each seed to its result
+    directories: list[Path]  # the output directories of the runs
 
 
 def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bool = False) -> None:
@@ -274,9 +292,11 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     """
     from comlad_lab.study._report import Report
 
-    runs_by_directory = {directory: read_run(directory) for directory in runs}
+    runs_by_directory = {directory: _read_with_all_warnings(directory) for directory in runs}
     groups = _with_labels(_group_by_experiment(runs_by_directory))
     seeds = _common_seeds(groups)
+    for group in groups.values():
+        _warn_of_edited_code(group.directories)
 
     overrides_by_label = {}
     results: dict[tuple[str, ...], list[RunResult]] = {}
@@ -296,7 +316,32 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
         seeds=seeds,
         pdf=pdf,
     )
-    _write_and_print(Report(StudyResults(study, results)), out, as_json)
+    report = Report(StudyResults(study, results))
+    report.results.log_warnings()
+    _write_and_print(report, out, as_json)
+
+
+def _read_with_all_warnings(directory: Path) -> tuple[Tables, RunResult]:
+    """Like `read_run`, but include the warnings that the run has printed at its start."""
+    experiment, result = read_run(directory)
+    notices = [*read_start_facts(directory).notices, *result.notices]
+    return experiment, replace(result, notices=list(dict.fromkeys(notices)))
+
+
+def _warn_of_edited_code(directories: Sequence[Path]) -> None:
+    """Warn if the runs of one row have used different versions of a Python file."""
+    first_users: dict[str, tuple[Path, str]] = {}  # maps a file to a run and its digest there
+    for directory in directories:
+        for file, digest in read_start_facts(directory).python_files.items():
+            first_directory, first_digest = first_users.setdefault(file, (directory, digest))
+            if digest != first_digest:
+                notice = Notice(
+                    "seeds-mix-versions",
+                    f"{first_directory} and {directory} are averaged as seeds of one experiment, "
+                    f"but {file} was edited between them; repeat the older runs",
+                )
+                log_notice(logger, notice)
+                return
 
 
 def _group_by_experiment(
@@ -325,8 +370,9 @@ def _group_by_experiment(
         # A second run with the same experiment and seed starts a new group.
         while key in groups and seed in groups[key].runs:
             key += " again"
-        group = groups.setdefault(key, _SeedGroup(directory, experiment, runs={}))
+        group = groups.setdefault(key, _SeedGroup(experiment, runs={}, directories=[]))
         group.runs[seed] = result
+        group.directories.append(directory)
     return list(groups.values())
 
 
@@ -336,7 +382,7 @@ def _with_labels(groups: Sequence[_SeedGroup]) -> dict[str, _SeedGroup]:
     labeled = {}
     for group in groups:
         name = group.experiment["name"]
-        label = name if name_counts[name] == 1 else str(group.directory)
+        label = name if name_counts[name] == 1 else str(group.directories[0])
         labeled[label] = group
     return labeled
 

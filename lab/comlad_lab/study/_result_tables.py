@@ -333,7 +333,7 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
         text = text[:1].upper() + text[1:]
 
     if cells.options.last:
-        return f"{text}, mean over the last {cells.options.last:.0%} of the rounds"
+        return f"{text}, mean over the last {cells.options.last:.0%} of {_lengths(cells)}"
     if all(is_reference(value) for value in values):  # a function is not tied to one point in a run
         return text
 
@@ -344,6 +344,14 @@ def _describe_quantity(cells: Cells, values: Sequence[str]) -> str:
         "seconds": f"{cells.limit:.3g} {cells.results.seconds_name}",
     }
     return f"{text} after {amounts[cells.at]}"
+
+
+def _lengths(cells: Cells) -> str:
+    """The phrase "the rounds", or the range of the runs' lengths if they differ."""
+    lengths = {run.rounds[-1] - run.added_rounds for run in cells.results.finished}
+    if len(lengths) <= 1:
+        return "the rounds"
+    return f"each run's own {min(lengths)} to {max(lengths)} rounds"
 
 
 def _cost_of_target(cells: Cells, target: float) -> str:

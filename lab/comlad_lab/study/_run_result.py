@@ -106,6 +106,7 @@ class RunResult:
         notices: The warnings that the run produced.
         attack_arrived: The share of the attack's updates that reached the aggregator; None if no
             attack was active.
+        attack_start: The first round of the attack's schedule; 0 if there are no attackers.
         caught: A pair [device, round] for each device that an audit excluded.
         added_rounds: The number of rounds that rollbacks and failed audits added to the run.
         subset_gradients: The number of subset gradients that the devices and the server computed.
@@ -141,6 +142,7 @@ class RunResult:
     failure: str | None = None
     notices: Sequence[Notice] = field(default_factory=list)
     attack_arrived: float | None = None
+    attack_start: int = 0
     caught: Sequence[Sequence[int]] = field(default_factory=list)
     added_rounds: int = 0
     subset_gradients: int = 0
@@ -539,6 +541,7 @@ class Evaluations:
             partial_coverage=_partial_coverage(sites) if sites else "",
             notices=_notices_of(summary),
             attack_arrived=attack.accepted / attack.expected if attack else None,
+            attack_start=_attack_start(summary.experiment),
             caught=[[finding.device, finding.round] for finding in exclusions],
             added_rounds=max(summary.rounds - summary.experiment["rounds"], 0),
             subset_gradients=audit.subset_gradients.total if audit else 0,
@@ -595,6 +598,15 @@ class Evaluations:
                 metrics.update(self._site_metric_points[point.rounds].metrics)
             curve.append(point._replace(metrics=metrics))
         return curve
+
+
+def _attack_start(experiment: Mapping[str, Any]) -> int:
+    schedule = experiment.get("attack", {}).get("schedule")
+    if not schedule or not experiment["devices"].get("byzantine"):
+        return 0
+    first: int = schedule.get("first", 0)
+    listed = [round for round in schedule.get("rounds") or () if round >= first]
+    return min(listed, default=first)
 
 
 def _divergence_of(summary: Summary) -> str | None:

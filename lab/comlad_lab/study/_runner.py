@@ -46,6 +46,10 @@ _DEFAULT_TASKS_WARNING = Notice(
     '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may come from '
     "reshuffled data rather than redundancy; set tasks explicitly",
 )
+_UNUSED_ATTACK_WARNING = Notice(
+    "attack-without-attackers",
+    "[attack] has no effect because [devices] byzantine = 0; set devices.byzantine in [experiment]",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +149,7 @@ class Runner:
             labels: jobs[0].experiment() for labels, jobs in self._jobs_by_variant.items()
         }
         self._warn_of_unequal_defaults(experiments)
+        self._warn_of_unused_attacks(experiments)
         for warning, labels in split_warnings(study, experiments):
             self._warnings[warning] = self._variants[labels]
 
@@ -169,6 +174,24 @@ class Runner:
             )
             self._warnings[warning] = undefended[0]
 
+    def _warn_of_unused_attacks(self, experiments: Mapping[tuple[str, ...], Experiment]) -> None:
+        """Warn about a variant that has an attack but no attackers, unless it is a control.
+
+        A control has a label that sets `devices.byzantine`, or an attack that other variants use.
+        """
+        used_attacks = [
+            self._variants[labels].tables.get("attack")
+            for labels, experiment in experiments.items()
+            if experiment.devices.byzantine_count
+        ]
+        for labels, experiment in experiments.items():
+            variant = self._variants[labels]
+            if experiment.attack is None or variant.tables.get("attack") in used_attacks:
+                continue
+            overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
+            if not any("byzantine" in tables.get("devices", {}) for tables in overrides):
+                self._experiment_warnings.append(Occurrence(_UNUSED_ATTACK_WARNING, str(variant)))
+
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
         """Check the experiment of one run, note its warnings, and return its job."""
         study = self._study
@@ -189,8 +212,7 @@ class Runner:
             hosts=study.hosts,
         )
 
-        # A variant without Byzantine devices is the usual baseline, so its unused attack does not
-        # deserve a warning.
+        # Only the whole study shows whether an unused attack is a mistake or belongs to a control.
         if not experiment.devices.byzantine_count:
             experiment = replace(experiment, attack=None)
         warnings = list(experiment_warnings(experiment))

@@ -150,7 +150,7 @@ class Checkpoints:
         self._directory = directory / "checkpoints"
         self._run_identity = {
             "experiment": fixed_settings(prepared.experiment),
-            "files": _file_digests(prepared.experiment),
+            "files": file_digests(prepared.experiment),
             "data_crc32": None if every == 0 else _training_data_crc32(prepared),
         }
         self._schedule = None if every == 0 else CheckpointSchedule(every, start, time.monotonic())
@@ -304,7 +304,8 @@ def remove_newer_checkpoints(directory: Path, rounds: int) -> None:
             path.unlink()
 
 
-def _file_digests(experiment: Experiment) -> dict[str, str]:
+def file_digests(experiment: Experiment) -> dict[str, str]:
+    """Map the path of each Python file of an experiment to its hexadecimal SHA-256."""
     return {str(path): digest.hex() for path, digest in python_files(experiment).items()}
 
 
@@ -328,7 +329,7 @@ def _read_matching_checkpoint(path: Path, experiment: Experiment) -> tuple[Check
     snapshot = Snapshot(header["round"], arrays, header["values"])
     devices = check_membership_change(experiment, earlier["devices"], snapshot.samples())
     _check_settings({**earlier, "devices": devices}, settings, experiment)
-    for file, digest in _file_digests(experiment).items():
+    for file, digest in file_digests(experiment).items():
         if header.get("files", {}).get(file) != digest:
             raise ConfigError(f"was written with a different version of {file}", code="mismatch")
 

@@ -1,0 +1,206 @@
+"""Honest mistakes that flatter a defense get a warning or a mark, and correct studies do not."""
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import tomli_w
+from support.notices import codes, only_notice
+from support.study_samples import made_up, result, study_of, thread
+
+import comlad
+from comlad.errors import Notice
+from comlad_lab.study import Cells, Changes, Report, RunOptions, complete_study, read_study
+from comlad_lab.study._command import compare_runs
+from comlad_lab.study._result_tables import caption
+from comlad_lab.study._runner import Runner
+
+EXPERIMENT: dict[str, Any] = {
+    "rounds": 4,
+    "devices": {"count": 7, "byzantine": 2},
+    "problem": {"kind": "least-squares", "dimension": 20, "samples": 10},
+    "aggregator": {"kind": "median"},
+    "attack": {"kind": "sign-flip"},
+    "step": {"learning_rate": 0.01},
+}
+WITH_NNM = EXPERIMENT | {"aggregator": {"kind": "median", "before": [{"kind": "nnm"}]}}
+IPM = {"attack": {"kind": "ipm"}}
+ATTACKERS = {"devices": {"byzantine": 2}}
+SCALED_MEAN = """
+from dataclasses import dataclass
+
+@dataclass(frozen=True)
+class Scaled:
+    def shortfall(self, n, f):
+        pass
+
+    def __call__(self, vectors, context):
+        return {factor} * vectors.mean(axis=0)
+"""
+
+
+@pytest.fixture(autouse=True)
+def _compute_in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
+
+
+@dataclass(frozen=True)
+class FlipsLayer:
+    name: str
+    since: int = 0
+
+    def __call__(self, view: Any) -> Any:
+        if self.name in view.tensors and view.round >= self.since:
+            view.honest[view.tensors[self.name].slice] *= -1
+        return view.honest
+
+
+@pytest.mark.parametrize(
+    ("attack", "is_idle"),
+    [
+        (FlipsLayer("fc.weight"), True),
+        (FlipsLayer("weight", since=4), True),
+        (FlipsLayer("weight", since=3), False),  # in place, and only in the last round
+    ],
+)
+def test_an_attack_that_sends_honest_updates_gets_a_warning(attack: object, is_idle: bool) -> None:
+    finished = comlad.run(EXPERIMENT, {"attack": attack}, progress=False)
+
+    assert ("attack-changed-nothing" in codes(finished.summary)) == is_idle
+
+
+def test_an_attack_that_sends_honest_updates_marks_its_cell(tmp_path: Path) -> None:
+    idle = replace(result(accuracy=[0.1, 0.9]), notices=[Notice("attack-changed-nothing", "")])
+
+    latex = Report(made_up(study_of(tmp_path), lambda seed: idle)).latex()
+
+    assert latex.count(r"$\|$") == 2  # in the cell and in the note
+
+
+@pytest.mark.parametrize(
+    ("labels", "expected"),
+    [
+        ({"flip": {}, "IPM": IPM}, "flip; IPM: "),
+        ({"flip": ATTACKERS, "IPM": IPM}, "IPM: "),
+        ({"control": {}, "flip": ATTACKERS}, None),
+        ({"control": {"devices": {"byzantine": 0}}, "IPM": IPM | ATTACKERS}, None),
+    ],
+)
+def test_an_attack_without_attackers_must_be_a_control(
+    labels: dict[str, Any], expected: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    experiment = EXPERIMENT | {"devices": {"count": 7, "tolerate": 2}}
+    study = read_study({"experiment": experiment, "axis": {"attack": labels}})
+
+    Runner(study, tmp_path, RunOptions()).describe()
+
+    if expected is None:
+        assert "attack-without-attackers" not in codes(caplog)
+    else:
+        assert only_notice(caplog, "attack-without-attackers").text.startswith(expected)
+
+
+@pytest.mark.parametrize(
+    ("schedule", "table", "marks"),
+    [
+        ({"first": 2}, {}, "‖"),  # the table shows the model after the rounds 0 and 1
+        ({"rounds": [2, 3]}, {"at": "bytes"}, "‖"),
+        ({"first": 1}, {}, ""),
+        ({"first": 2}, {"last": 0.2}, ""),
+    ],
+)
+def test_a_cell_from_before_the_attack_is_marked(
+    schedule: dict[str, Any], table: dict[str, Any], marks: str, tmp_path: Path
+) -> None:
+    labels = {"short": {"rounds": 2}, "sleeper": {"attack": {"schedule": schedule}}}
+    study = read_study(
+        {"seeds": 1, "experiment": EXPERIMENT, "axis": {"x": labels}, "table": table}
+    )
+
+    results = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
+
+    cells = Cells(results, study.tables[0])
+    assert [row["loss"].marks for row in cells.table.values()] == ["", marks]
+
+
+def test_a_mean_over_the_last_rounds_names_unequal_lengths(tmp_path: Path) -> None:
+    study = study_of(tmp_path, "[axis.x]\nshort = {}\nlong = {}\n[table]\nlast = 0.5")
+    runs = {"short": result(loss=[3, 2, 1]), "long": result(loss=[5, 4, 3, 2, 1])}
+
+    cells = Cells(made_up(study, lambda label, seed: runs[label]), study.tables[0])
+
+    assert "each run's own 2 to 4 rounds" in caption(cells, "*")
+
+
+@pytest.mark.parametrize(("seeds", "is_biased"), [([0, 5], True), ([5], False), (1, False)])
+def test_tuning_on_the_final_seeds_gets_a_warning(
+    seeds: object, is_biased: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    axis = {"rate": {"low": {}, "high": {"step": {"learning_rate": 0.02}}}}
+    tune = {"axis": "rate", "seeds": seeds}
+    study = read_study({"seeds": 1, "experiment": EXPERIMENT, "axis": axis, "tune": tune})
+
+    complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
+
+    assert ("tuned-on-final-seeds" in codes(caplog)) == is_biased
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+@pytest.mark.parametrize(
+    ("changes", "is_inherited"),
+    [
+        ({"aggregator.kind": "mean"}, True),
+        ({"aggregator.kind": "mean", "aggregator.before": []}, False),
+        ({"aggregator.kind": "mean", "aggregator.before": [{"kind": "nnm"}]}, False),
+        ({"aggregator": {"kind": "mean"}}, False),
+        ({"aggregator.kind": "median"}, False),
+    ],
+)
+def test_an_inherited_preaggregator_gets_a_warning(
+    changes: dict[str, Any],
+    is_inherited: bool,
+    is_file: bool,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    file = tmp_path / "nnm.toml"
+    file.write_text(tomli_w.dumps(WITH_NNM))
+
+    comlad.run(file if is_file else WITH_NNM, changes, progress=False)
+
+    assert ("preaggregator-kept" in codes(caplog)) == is_inherited
+
+
+def test_a_study_warns_of_an_inherited_preaggregator(caplog: pytest.LogCaptureFixture) -> None:
+    Changes(["aggregator.kind=krum"]).read_checked({"experiment": WITH_NNM})
+
+    assert codes(caplog) == ["preaggregator-kept"]
+
+
+def test_compared_directories_keep_their_warnings(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    comlad.run(EXPERIMENT, {"attack.schedule.first": 80}, out=tmp_path / "a", progress=False)
+    caplog.clear()
+
+    compare_runs([tmp_path / "a"], tmp_path / "out")
+
+    assert "attack-schedule-empty" in codes(caplog)
+    assert "‖" in (tmp_path / "out" / "table.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize("second_factor", [1, 0.5])
+def test_seeds_of_an_edited_plugin_get_a_warning(
+    second_factor: float, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "scaled_mean.py"
+    directories = [tmp_path / "0", tmp_path / "1"]
+    for seed, factor in enumerate([1, second_factor]):
+        file.write_text(SCALED_MEAN.format(factor=factor))
+        changes = {"seed": seed, "aggregator.kind": f"{file}:Scaled"}
+        comlad.run(EXPERIMENT, changes, out=directories[seed], progress=False)
+
+    compare_runs(directories, tmp_path / "out")
+
+    assert ("seeds-mix-versions" in codes(caplog)) == (second_factor != 1)
