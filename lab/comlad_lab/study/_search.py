@@ -378,7 +378,7 @@ def _scored(trial: Trial, runs: Sequence[RunResult], scoring: TableOptions) -> T
     mean = sum(values) / len(values)
     harm = -mean if cells.largest_is_best(metric) else mean
     if not math.isfinite(harm):
-        all_runs_began = all(run.has_begun for run in runs)
+        all_runs_began = all(run.has_begun or run.has_crashed for run in runs)
         harm = _HARM_IF_RUN_ENDED if all_runs_began else _HARM_IF_NOT_STARTED
 
     failure = next((run.failure for run in runs if run.failure), None)

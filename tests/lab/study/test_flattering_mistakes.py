@@ -38,6 +38,21 @@ class Scaled:
     def __call__(self, vectors, context):
         return {factor} * vectors.mean(axis=0)
 """
+FRAGILE_MEDIAN = """
+from dataclasses import dataclass
+
+import numpy as np
+
+@dataclass(frozen=True)
+class Fragile:
+    def shortfall(self, n, f):
+        pass
+
+    def __call__(self, vectors, context):
+        if np.abs(vectors).max() > 1e20:
+            raise np.linalg.LinAlgError("SVD did not converge")
+        return np.median(vectors, axis=0)
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -204,3 +219,19 @@ def test_seeds_of_an_edited_plugin_get_a_warning(
     compare_runs(directories, tmp_path / "out")
 
     assert ("seeds-mix-versions" in codes(caplog)) == (second_factor != 1)
+
+
+def test_an_attack_that_crashes_the_defense_is_the_strongest(tmp_path: Path) -> None:
+    file = tmp_path / "fragile_median.py"
+    file.write_text(FRAGILE_MEDIAN)
+    changes = {
+        "aggregator": {"kind": f"{file}:Fragile"},
+        "attack": {"kind": "sign-flip", "factor": -1e30},
+    }
+    search = {"budget": 0, "seeds": 1}
+    study = read_study({"seeds": 1, "experiment": EXPERIMENT | changes, "search": search})
+
+    results = complete_study(study, tmp_path, RunOptions(jobs=1, hidden=True))
+
+    (run,) = results.runs[("searched",)]
+    assert "SVD did not converge" in str(run.failure)
