@@ -50,12 +50,17 @@ class WaitLog:
         self._shown: dict[str, _Shown] = {}  # by code
         self._stuck_round: int | None = None  # the latest round that had too few replies
         self._notable_round_s = 0.0
+        self._is_delivering = False
 
     def observe(self, event: Mapping[str, Any], now: float) -> None:
         """Handle an event that has arrived at the monotonic time `now`."""
         match event:
             case {"event": "started" | "round"}:
                 self._wait += 1
+                self._is_delivering = False
+            case {"event": "delivering"} if not self._is_delivering:
+                self._is_delivering = True
+                return  # this event begins every delivery, and only its repetitions show a wait
             case {"event": "repeated" | "paused", "round": round}:
                 self._stuck_round = round
 

@@ -37,7 +37,6 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
         (long_round(2, 30), "long-round", "30 s"),
         ({"event": "late", "round": 2, "waited_s": 61}, "deadline-missed", "always_await"),
         ({"event": "searching"}, "auditing-earlier-updates", "recomputing"),
-        ({"event": "delivering"}, "final-model-unconfirmed", "final model"),
         (
             {"event": "warning", "code": "devices-delay-run", "reason": "x"},
             "devices-delay-run",
@@ -112,3 +111,14 @@ def test_escapes_control_characters(caplog: pytest.LogCaptureFixture) -> None:
     WaitLog(participants=4).observe({**extended(), "reason": "a\x1b[2J\nb"}, now=0)
 
     assert notices_in(caplog)[0].text.isprintable()
+
+
+def test_the_final_model_is_mentioned_only_if_its_delivery_lasts(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    delivering = {"event": "delivering", "devices": [3]}
+
+    times = times_of_warnings([(0, delivering), (30, delivering)], caplog)
+
+    assert times == [30]
+    assert codes(notices_in(caplog)) == ["final-model-unconfirmed"]
