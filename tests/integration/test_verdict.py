@@ -226,7 +226,7 @@ def test_the_programs_print_a_bad_verdict_and_exit_with_1(tmp_path: Path) -> Non
 
     assert (done.returncode, status) == (1, 1)
     assert "\nverdict: diverged: " in f"\n{done.stdout}"
-    verdict, ending = server.events()[-2:]
+    *_, verdict, ending = (event for event in server.events() if event["event"] != "warning")
     assert (verdict["kind"], verdict["exit_status"]) == ("untrained", 1)
     assert ending["event"] == "finished"
 
