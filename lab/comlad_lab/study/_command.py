@@ -5,7 +5,7 @@ import logging
 import re
 import shlex
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -22,6 +22,7 @@ from comlad_lab.study._run_result import RunResult, read_run
 from comlad_lab.study._runner import Runner, RunOptions, UnfinishedShardsError
 from comlad_lab.study._search import with_strongest_attacks
 from comlad_lab.study._tuning import Choices
+from comlad_lab.study._warnings import log_warnings
 from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
@@ -247,9 +248,11 @@ def complete_study(
         UnfinishedShardsError: Runs of other shards are still missing.
     """
     tuning = None
+    seed_warnings = []
     if study.tune is not None:
+        seed_warnings = list(_shared_seed_warnings(study))
         if warn:
-            _warn_of_shared_seeds(study)
+            log_warnings(seed_warnings)
         tuning = Runner(study.tuning(), out, options).run(warn=warn)
         study = study.with_choice(Choices(tuning).labels())
 
@@ -259,17 +262,17 @@ def complete_study(
 
     has_warned = tuning is not None
     results = Runner(study, out, options).run(warn=warn and not has_warned)
-    return replace(results, tuning=tuning, trials=trials)
+    warnings = [*seed_warnings, *results.setting_warnings]
+    return replace(results, tuning=tuning, trials=trials, setting_warnings=warnings)
 
 
-def _warn_of_shared_seeds(study: Study) -> None:
+def _shared_seed_warnings(study: Study) -> Iterator[Notice]:
     if set(study.seeds).intersection(study.tuning().seeds):
-        notice = Notice(
+        yield Notice(
             "tuned-on-final-seeds",
             "[tune] seeds includes seeds of the final runs, so the results are biased toward lucky "
             "choices; set tune.seeds to a count, which selects separate seeds",
         )
-        log_notice(logger, notice)
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from comlad.errors import ConfigError, Notice
 from comlad.rounds import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
-from comlad_lab.study._warnings import Occurrence, log_once_per_code
+from comlad_lab.study._warnings import Occurrence, log_warnings, once_per_code
 
 
 class Values(dict[Any, NDArray[np.float64]]):
@@ -73,6 +73,7 @@ class StudyResults:
         runs: Maps the labels of each variant, in the order of the axes, to one run per seed.
         tuning: The results of the grid that `[tune]` chose from, if any.
         trials: The attacks that `[search]` tried.
+        setting_warnings: The warnings about the study's settings, which precede its runs.
         finished: All runs that did not fail.
         metrics: The names of the metrics of the finished runs.
     """
@@ -81,6 +82,7 @@ class StudyResults:
     runs: Mapping[tuple[str, ...], Sequence[RunResult]]
     tuning: "StudyResults | None" = None
     trials: Sequence[Trial] = ()
+    setting_warnings: Sequence[Notice] = ()
 
     def __post_init__(self) -> None:
         self.finished: list[RunResult] = []
@@ -135,7 +137,11 @@ class StudyResults:
                 yield dict(zip(self.study.axes, labels, strict=True)), seed, run
 
     def log_warnings(self, *, with_failures: bool = False) -> None:
-        """Log each kind of warning of the runs once, and say which variants have it.
+        """Log the `run_warnings`. Those about the settings were logged before the runs."""
+        log_warnings(self.run_warnings(with_failures=with_failures))
+
+    def run_warnings(self, *, with_failures: bool = False) -> list[Notice]:
+        """One warning for each kind that the runs have, which names the affected variants.
 
         Pass `with_failures` unless a printed report lists the failed runs.
         """
@@ -146,7 +152,7 @@ class StudyResults:
             if with_failures and run.failure is not None:
                 notice = Notice("run-failed", f"failed: {run.failure}")
                 occurrences.append(Occurrence(notice, variant, seed))
-        log_once_per_code(occurrences, run_count=len(self.runs) * len(self.study.seeds))
+        return once_per_code(occurrences, run_count=len(self.runs) * len(self.study.seeds))
 
     def check_value(self, key: str, name: str) -> None:
         """Raise ConfigError for the setting `key` unless `name` is a metric, total or function."""

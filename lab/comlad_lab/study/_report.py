@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from rich.console import Console
 
 from comlad.config import unknown_name_error
+from comlad.errors import Notice
 from comlad.system.files import to_csv, write_file
 from comlad_lab.output.figures import StyledFigure
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
@@ -185,6 +186,7 @@ class Report:
             "experiment": dict(study.experiment),
             "chosen": chosen,
             "chosen_at_end": methods_at_grid_end,
+            "notices": [asdict(warning) for warning in self._warnings()],
             "claims": [claim.to_json() for claim in self.claims],
             "runs": [
                 {"labels": labels, "seed": seed, **to_json(run, curves)}
@@ -208,9 +210,11 @@ class Report:
 
         for heading, lines in self._caveats():
             blocks += [heading, "\n".join(lines)]
-        # In a terminal, a warning has this information.
+        # In a terminal, the warnings precede the tables.
         if lost_attacks := list(self._lines_by_message(lost_attack_warning)):
             blocks += ["Runs whose attack did not arrive:", "\n".join(lost_attacks)]
+        if warnings := self._warnings():
+            blocks += ["Warnings:", "\n".join(f"- {warning}" for warning in warnings)]
         blocks.append(self._footer())
         return "\n\n".join(block for block in blocks if block)
 
@@ -253,6 +257,11 @@ class Report:
     def failures(self) -> Iterator[str]:
         """One line per failure message, with the affected variants and seeds."""
         return self._lines_by_message(lambda run: run.failure)
+
+    def _warnings(self) -> list[Notice]:
+        """Each kind of warning once, so that a reader of the files sees them too."""
+        warnings = [*self.results.setting_warnings, *self.results.run_warnings()]
+        return [warning for warning in warnings if warning.code != "default-defense"]  # a remark
 
     def _caveats(self) -> Iterator[tuple[str, list[str]]]:
         """Yield a heading and a list for each kind of run whose numbers are not comparable."""

@@ -35,7 +35,7 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._splits import split_warnings
-from comlad_lab.study._warnings import Occurrence, log_once_per_code
+from comlad_lab.study._warnings import Occurrence, log_warnings, once_per_code
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
 
@@ -297,7 +297,7 @@ class Runner:
 
         for labels, error in self._errors_by_variant.items():
             print(f"invalid   {self._variants[labels]}: {error}")
-        self._log_warnings()
+        log_warnings(self._setting_warnings())
 
         summary = f"{len(self.jobs)} runs, {finished_count} finished"
         if invalid_count:
@@ -314,11 +314,11 @@ class Runner:
             UnfinishedShardsError: The results of other shards are still missing.
         """
         if warn:
-            log_once_per_code(
+            invalid_variants = once_per_code(
                 Occurrence(Notice("invalid-variant", str(error)), str(self._variants[labels]))
                 for labels, error in self._errors_by_variant.items()
             )
-            self._log_warnings()
+            log_warnings([*invalid_variants, *self._setting_warnings()])
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
         results = self.load_cached()
@@ -344,13 +344,13 @@ class Runner:
                 runs[labels] = [RunResult(failure=failure) for _ in self._study.seeds]
             else:
                 runs[labels] = [results[job.key] for job in self._jobs_by_variant[labels]]
-        return StudyResults(self._study, runs)
+        return StudyResults(self._study, runs, setting_warnings=self._setting_warnings())
 
-    def _log_warnings(self) -> None:
+    def _setting_warnings(self) -> list[Notice]:
         comparisons = [
             Occurrence(warning, str(variant)) for warning, variant in self._warnings.items()
         ]
-        log_once_per_code([*comparisons, *self._experiment_warnings])
+        return once_per_code([*comparisons, *self._experiment_warnings])
 
     def _is_in_shard(self, key: str) -> bool:
         index, shards = self._options.shard_numbers()

@@ -1,4 +1,4 @@
-"""Log each kind of warning of a study once, however many runs or variants have it."""
+"""Report each kind of warning of a study once, however many runs or variants have it."""
 
 import logging
 from collections.abc import Iterable
@@ -19,19 +19,26 @@ class Occurrence(NamedTuple):
     seed: int | None = None
 
 
-def log_once_per_code(occurrences: Iterable[Occurrence], run_count: int = 0) -> None:
-    """Log the first warning with each code, and name the variants that have this code.
+def log_warnings(warnings: Iterable[Notice]) -> None:
+    for warning in warnings:
+        log_notice(logger, warning)
+
+
+def once_per_code(occurrences: Iterable[Occurrence], run_count: int = 0) -> list[Notice]:
+    """Return the first warning with each code, and name the variants that have this code.
 
     Args:
-        occurrences: The warnings, in the order in which to log them.
+        occurrences: The warnings, in the order in which to report them.
         run_count: The number of runs in the study, if the warnings are about single runs.
     """
     by_code: dict[str, list[Occurrence]] = {}
     for occurrence in occurrences:
         by_code.setdefault(occurrence.notice.code, []).append(occurrence)
 
-    for group in by_code.values():
-        log_notice(logger, group[0].notice.with_prefix(_describe_extent(group, run_count)))
+    return [
+        group[0].notice.with_prefix(_describe_extent(group, run_count))
+        for group in by_code.values()
+    ]
 
 
 def _describe_extent(group: list[Occurrence], run_count: int) -> str:

@@ -1,5 +1,6 @@
 """A run without attackers is a control: it differs from an attacked run only in the attack."""
 
+import json
 import re
 import tomllib
 from dataclasses import replace
@@ -132,6 +133,16 @@ def test_warns_if_the_split_differs_for_only_some_seeds(
 
     assert split_warnings(replace(study, seeds=(0,)), tmp_path, caplog) == []
     assert len(split_warnings(replace(study, seeds=tuple(range(10))), tmp_path, caplog)) == 1
+
+
+def test_the_saved_report_keeps_the_warning(tmp_path: Path) -> None:
+    tables = {"seeds": 1, "experiment": EXPERIMENT, "axis": {"x": {"1": attackers(1), "3": {}}}}
+
+    comlad.study(tables, out=tmp_path, jobs=1, progress=False)
+
+    saved = json.loads((tmp_path / "results.json").read_text("utf-8"))
+    assert [notice["code"] for notice in saved["notices"]].count(CHANGES_SPLIT) == 1
+    assert "also changes the data split" in (tmp_path / "study.md").read_text("utf-8")
 
 
 def test_warns_if_the_labels_add_the_attackers(
