@@ -81,7 +81,9 @@ def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) 
     assert printed["bytes"] == summary["bytes"]
     assert summary["model_sha256"] in text
     assert f"{summary['bytes']['up']['payload']:,}" in text
-    assert max(map(len, text.splitlines())) <= 100
+    # These lines stay whole, so that a suggested setting can be copied.
+    unwrapped = ("verdict: ", "  warning ")
+    assert max(len(line) for line in text.splitlines() if not line.startswith(unwrapped)) <= 100
 
 
 def test_shows_what_devices_claim(run: Path, report: Report) -> None:
