@@ -15,8 +15,6 @@ from logging import Logger
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
-import numpy as np
-
 _OWN_PACKAGES = ("comlad", "comlad_server")
 _PICKLE_PROTOCOL = 5  # passes arrays without a copy
 
@@ -147,6 +145,8 @@ def _attributes(plugin: object) -> dict[str, object]:
 
 def _is_constant(value: object) -> bool:
     """Return True for a value that cannot hold a history, such as one with a hash of its value."""
+    import numpy as np  # `comlad --help` imports this module, and must stay quick
+
     if isinstance(value, tuple):
         return all(_is_constant(item) for item in value)
     if value is None or isinstance(value, type | slice | Logger | np.ufunc):
@@ -157,6 +157,8 @@ def _is_constant(value: object) -> bool:
 
 
 def _is_read_only_array(value: object) -> bool:
+    import numpy as np
+
     return isinstance(value, np.ndarray) and not value.flags.writeable
 
 

@@ -1,4 +1,4 @@
-"""A hook that warns about a custom attack that has only sent honest updates."""
+"""A hook that warns about an attack that has only sent honest updates."""
 
 from collections.abc import Iterator
 
@@ -18,6 +18,6 @@ class IdleAttackWatch(RoundHook):
             yield Notice(
                 "attack-changed-nothing",
                 f"all {count} updates of the attack were equal to the honest ones, so the result "
-                "says nothing about the defense; check the attack's parameters and conditions, "
-                "such as the names that it expects in view.tensors",
+                "says nothing about the defense; check the attack's parameters, and any "
+                "condition under which it stays honest",
             )
