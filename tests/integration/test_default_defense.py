@@ -103,7 +103,7 @@ def test_a_study_says_each_once(caplog: pytest.LogCaptureFixture) -> None:
 
     run_study(Path("study.toml"), Path("out"), dry_run=True)
 
-    default, warning, unequal = caplog.messages
+    unequal, default, warning = caplog.messages
     assert "has f = 0" in unequal
     assert DEFAULT in default
     assert WARNING in warning

@@ -23,7 +23,7 @@ def main(words: list[str]) -> None:
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
     scaler = torch.amp.GradScaler("cpu", init_scale=1 if "unwilling" in words else 2**7)
     state = {"optimizer": optimizer, "scheduler": scheduler}
-    never_undo = {}
+    never_undo: dict[str, object] = {}
     (never_undo if "never-undo" in words else state)["scaler"] = scaler
 
     with comlad.join(model, state=state, never_undo=never_undo) as run:

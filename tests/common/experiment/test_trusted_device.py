@@ -101,7 +101,8 @@ def test_warns_if_the_trusted_device_lacks_classes(changes: dict[str, Any], warn
 
 
 def test_following_the_warning_about_classes_raises_the_accuracy() -> None:
-    experiment = tables(FLTRUST, count=10, byzantine=3) | {"rounds": 40}
+    experiment = tables(FLTRUST, count=10, byzantine=3)
+    experiment["rounds"] = 40
     experiment["problem"]["split"] = "label"
     (warning,) = prepare(read_experiment(experiment)).warnings
     fixed = with_assignments(experiment, re.findall(r"devices\.\w+ = \[.*?\]", warning.text))

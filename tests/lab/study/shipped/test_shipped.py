@@ -45,7 +45,9 @@ def random_result(rng: np.random.Generator, rounds: int, initial_loss: float) ->
         seconds=np.linspace(0, rounds, count).tolist(),
         traffic=np.linspace(0, 2000 * rounds, count).astype(int).tolist(),
         bytes={"up": layers, "down": layers},
-        devices=10,
+        payload={"up": 100.0, "down": 100.0},
+        update_share=dict.fromkeys(("up", "down"), 1 / (10 * rounds)),
+        members=10,
         bits=(64.0, 64.0),
     )
 
