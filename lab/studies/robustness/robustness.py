@@ -23,11 +23,19 @@ def claims(results: StudyResults) -> Iterator[Claim]:
         attacks = [attack] if attack else list(axes["attack"])
         return Comparison(f"{rule} / {other}", worst(rule, attacks) / worst(other, attacks))
 
-    krum = accuracy[_UNEVEN, "krum", "no attack"]
-    mean = accuracy[_UNEVEN, "mean", "no attack"]
+    def krum_without_attack(prefix: str) -> Comparison:
+        krum = accuracy[_UNEVEN, f"{prefix}krum", "no attack"]
+        mean = accuracy[_UNEVEN, f"{prefix}mean", "no attack"]
+        return Comparison(f"{prefix}krum / {prefix}mean", krum / mean, 0.75)
+
     yield Claim(
-        f"With {_UNEVEN} Krum fails even without an attack (Karimireddy et al., ICLR 2022)",
-        Comparison("krum / mean", krum / mean, 0.75),
+        f"With {_UNEVEN} on all devices, Krum fails even without an attack (Karimireddy et al., "
+        "ICLR 2022)",
+        krum_without_attack("d = 1, fixed: "),
+    )
+    yield Claim(
+        "Krum also fails if two honest devices have random samples of all classes",
+        krum_without_attack(""),
     )
     yield Claim(
         "At α = 0.1, NNM helps under the best default attack (Allouah et al., AISTATS 2023)",
@@ -40,6 +48,7 @@ def claims(results: StudyResults) -> Iterator[Claim]:
     yield Claim(
         "At α = 0.1, redundancy alone helps under the strongest attack",
         weaker("nnm + trimmed-mean", "d = 3, fixed: nnm + trimmed-mean"),
+        weaker("d = 1, fixed: nnm + trimmed-mean", "d = 3, fixed: nnm + trimmed-mean"),
     )
     yield Claim(
         "At α = 0.1, LAD (redundancy with redrawn subsets) helps under the strongest attack",

@@ -1,5 +1,5 @@
 # Run with `make results-robustness`.
-# Duration: ten minutes
+# Duration: 15 minutes
 # Environment: lab
 set -eu
 here=$(dirname "$0")
