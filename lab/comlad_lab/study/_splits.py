@@ -14,17 +14,14 @@ from typing import NamedTuple
 
 from comlad.errors import Notice
 from comlad.experiment import Experiment
-from comlad.problems.datasets import SampleData
+from comlad.problems.datasets import SPLIT_KEYS, SampleData
 from comlad.rounds import devices_with_copies
 from comlad_lab.study._file import Study, leaves
 
 _Labels = tuple[str, ...]
 
 # The keys of [problem] that determine the samples of each device, and the test samples.
-_PROBLEM_KEYS = (
-    "data", "test", "owner", "split", "split_among", "alpha", "similarity", "sizes", "held_out",
-    "data_seed",
-)  # fmt: skip
+_PROBLEM_KEYS = ("data", "test", "owner", *SPLIT_KEYS)
 
 
 class _Entry(NamedTuple):
@@ -137,7 +134,7 @@ def _describe_lost_key(first: _Entry, second: _Entry, key: str) -> str:
 def _setting_for_same_split(entries: Sequence[_Entry]) -> str:
     """A setting that gives all entries the same split, and keeps all samples with honest devices.
 
-    If there is no such setting, the attackers get a share of the samples.
+    If that is impossible, the setting also gives the attackers a share of the samples.
     """
     experiments = [entry.experiment for entry in entries]
     most_attacked = max(experiments, key=lambda experiment: experiment.devices.byzantine_count)

@@ -22,7 +22,7 @@ from comlad_server.session._run_facts import RunFacts
 _LUCK = 0.05
 # Luck goes further on a small test set, but at most this far.
 _MAX_LUCK = 0.15
-# With many classes, even a low accuracy is no luck if it is this multiple of chance level.
+# With many classes, even a low accuracy shows skill if it is this multiple of chance level.
 _CLEAR_MULTIPLE = 3
 # Two classes have the highest chance level.
 _HIGHEST_CHANCE = 0.5

@@ -251,13 +251,13 @@ def test_attackers_can_neither_invent_nor_hide_a_peak_or_chance_level(
     expected = codes(on_devices([honest]))
 
     for lie in itertools.product([-1e308, 0.1, 1, 1e308, math.nan], repeat=3):
-        liar: Curves = {
+        attacker: Curves = {
             "accuracy": lie,
             "loss": lie[::-1],
             "auc": lie,
             "attack_success_rate": [1] * 3,
         }
-        judgment = on_devices([liar] * f + [honest] * honest_count, f)
+        judgment = on_devices([attacker] * f + [honest] * honest_count, f)
 
         assert judgment.verdict.kind == kind, lie
         assert [code for code in codes(judgment) if code != "device-loss-not-finite"] == expected
@@ -282,9 +282,9 @@ def test_devices_that_left_early_do_not_show_chance_level_or_a_backdoor() -> Non
 @pytest.mark.parametrize(("rate", "works"), [(0.9, True), (90, True), (0.1, False), (10, False)])
 def test_scripts_can_report_a_backdoor(rate: float, works: bool) -> None:
     honest = LEARNING | {"attack_success_rate": [0, 0, rate]}
-    liar = LEARNING | {"attack_success_rate": [0.0, 0.0, float(not works)]}
+    attacker = LEARNING | {"attack_success_rate": [0.0, 0.0, float(not works)]}
 
-    reason = on_devices([liar, honest, honest], f=1).verdict.reason
+    reason = on_devices([attacker, honest, honest], f=1).verdict.reason
 
     assert reason.endswith("the backdoor works on 90% of triggered samples") == works
 

@@ -26,6 +26,7 @@ from comlad.problems.datasets._encoding import Encoding, Scales
 from comlad.problems.datasets._plausibility import far_columns, regression_hint
 from comlad.problems.datasets._sample_data import (
     SCALE_KEYS,
+    SPLIT_KEYS,
     SampleData,
     is_on_devices,
     states_samples_at_join,
@@ -50,6 +51,7 @@ __all__ = [
     "PACKAGED",
     "PADDING",
     "SCALE_KEYS",
+    "SPLIT_KEYS",
     "Arrays",
     "Data",
     "Encoding",
