@@ -37,7 +37,7 @@ _MIN_AVAILABLE_BYTES = 1.5e9  # the benchmark stops before the machine runs out 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.complete_run", description=__doc__)
     parser.add_argument("--millions", type=int, default=600, help="of parameters")
-    parser.add_argument("--preset", default="robust-low-bandwidth")
+    parser.add_argument("--preset", default="robust-fine-tuning")
     parser.add_argument("--script", choices=["first", "resumed"], help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.script:

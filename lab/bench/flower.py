@@ -34,8 +34,8 @@ _DOWNLOAD = "-with-download"
 _ROUNDS = {
     "flower": 11,
     "fedavg": 11,
-    "robust-low-bandwidth": 24,
-    f"robust-low-bandwidth{_DOWNLOAD}": 24,
+    "robust-fine-tuning": 24,
+    f"robust-fine-tuning{_DOWNLOAD}": 24,
 }
 _EXPERIMENT = f"""
 devices = {{ count = {SITES}, deadline_s = 600 }}
@@ -126,7 +126,7 @@ def _comlad_commands(system: str, rounds: int, directory: Path, port: int, relay
     comlad.save_initial(arrays, directory / "initial.safetensors")
     preset = system.removesuffix(_DOWNLOAD)
     text = f'rounds = {rounds}\nseed = {_SEED}\npreset = "{preset}"{_EXPERIMENT}'
-    if preset == "robust-low-bandwidth":
+    if preset == "robust-fine-tuning":
         text += "step = { learning_rate = 2.8 }\n"
     (directory / "experiment.toml").write_text(text)
 

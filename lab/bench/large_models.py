@@ -53,7 +53,7 @@ class Workload:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.large_models", description=__doc__)
     parser.add_argument("--baseline", type=Path, help="a built checkout to measure side by side")
-    parser.add_argument("--preset", default="robust-low-bandwidth")
+    parser.add_argument("--preset", default="robust-fine-tuning")
     parser.add_argument("--millions", type=int, default=20, help="of parameters")
     parser.add_argument("--sites", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=16)

@@ -21,7 +21,7 @@ _COSTS = (
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.large_server", description=__doc__)
     parser.add_argument("--baseline", type=Path, help="a built checkout to measure side by side")
-    parser.add_argument("--preset", default="robust-low-bandwidth")
+    parser.add_argument("--preset", default="robust-fine-tuning")
     parser.add_argument("--millions", type=int, default=20, help="of parameters")
     parser.add_argument("--sites", type=int, nargs="+", default=[1, 3, 7])
     parser.add_argument("--rounds", type=int, default=6)

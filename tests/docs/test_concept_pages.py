@@ -45,7 +45,7 @@ def test_experiments_lower_the_loss(tables: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("column", "kind"), [*enumerate(["robust-low-bandwidth", "sparseloco", "diloco"])]
+    ("column", "kind"), [*enumerate(["robust-fine-tuning", "sparseloco", "diloco"])]
 )
 def test_shows_the_defaults_of_the_presets(column: int, kind: str) -> None:
     rows = re.findall(r"(?m)^\| `(\[step\] \w+|bits)` \|([\d. |]+)", COMPRESSION)

@@ -28,14 +28,14 @@ from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
-LOW_BANDWIDTH = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits": 4}
+LOW_BANDWIDTH = {"kind": "robust-fine-tuning", "bits_per_parameter": 2, "bits": 4}
 SETTINGS: dict[str, dict[str, Any]] = {
     "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
     "validated-fedavg": {"preset": "validated-fedavg"},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},
     "streaming-diloco": {"preset": "streaming-diloco"},
     "sparseloco": {"preset": {"kind": "sparseloco", "bits_per_parameter": 3, "bits": 4}},
-    "robust-low-bandwidth": {"preset": LOW_BANDWIDTH},
+    "robust-fine-tuning": {"preset": LOW_BANDWIDTH},
 }
 SITES = (0, 1)
 

@@ -46,7 +46,7 @@ class TestIdenticalUpdates:
         assert [line["identical"] for line in read_rounds(Path("out"))] == [[[0, 2]]] * 2
 
     def test_end_with_the_round_seed_and_stay_in_a_resumed_summary(self, caplog: Any) -> None:
-        preset = "robust-low-bandwidth"
+        preset = "robust-fine-tuning"
         simulate(experiment("7 7", preset=preset), out="out")
         assert "identical-updates" in codes(caplog)
 

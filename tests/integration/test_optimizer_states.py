@@ -39,7 +39,7 @@ def undisturbed(tables: dict[str, Any], directory: Path) -> Any:
 @pytest.mark.parametrize(
     ("preset", "attack"),
     [
-        ("robust-low-bandwidth", "alie"),
+        ("robust-fine-tuning", "alie"),
         pytest.param("sparseloco", "lone", marks=pytest.mark.long),
         pytest.param("diloco", "sign-flip", marks=pytest.mark.long),
     ],
@@ -54,9 +54,9 @@ def test_has_the_bits_of_one_process(preset: str, attack: str, tmp_path: Path) -
 @pytest.mark.parametrize(
     ("kind", "setting"),
     [
-        ("sgd", "preset=robust-low-bandwidth"),
+        ("sgd", "preset=robust-fine-tuning"),
         ("sgd", "audit.per_round=1"),
-        pytest.param("adamw", "preset=robust-low-bandwidth", marks=pytest.mark.torch),
+        pytest.param("adamw", "preset=robust-fine-tuning", marks=pytest.mark.torch),
     ],
 )
 def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_path: Path) -> None:
@@ -86,7 +86,7 @@ def test_killed_devices_and_server_lose_nothing(kind: str, setting: str, tmp_pat
 @pytest.mark.long
 def test_comlad_run_resumes_with_the_states_of_its_devices(tmp_path: Path) -> None:
     tables = exchanging(
-        "preset=robust-low-bandwidth", "devices.byzantine=1", "attack.kind=lone", rounds=8
+        "preset=robust-fine-tuning", "devices.byzantine=1", "attack.kind=lone", rounds=8
     )
     file = write_experiment_file(tmp_path, tables)
     out = tmp_path / "out"

@@ -28,7 +28,7 @@ with comlad.join(model) as run:
 """
 
 
-@pytest.mark.parametrize("preset", ["robust-low-bandwidth", "sparseloco"])
+@pytest.mark.parametrize("preset", ["robust-fine-tuning", "sparseloco"])
 def test_fits_a_linear_regression(preset: str, tmp_path: Path) -> None:
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)

@@ -269,7 +269,7 @@ def run_with_best(loading_ranks: list[int]) -> list[Outcome]:
     network = Network()
     network.head.requires_grad_(False)
     comlad.save_initial(network, "initial.safetensors")
-    preset = {"kind": "robust-low-bandwidth", "bits_per_parameter": 2, "bits": 4}
+    preset = {"kind": "robust-fine-tuning", "bits_per_parameter": 2, "bits": 4}
     tables = {"preset": preset, "evaluation": {"minimize": "site_mse"}}
     return run_one_device(_load_best, loading_ranks, rounds=3, tables=tables)
 

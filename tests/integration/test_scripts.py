@@ -167,11 +167,11 @@ def test_a_device_keeps_its_own_weights_without_the_final_model(engine: str) -> 
     "tables",
     [
         {"aggregator": ROBUST},
-        {"preset": {"kind": "robust-low-bandwidth", "bits_per_parameter": 4, "bits": 4}},
+        {"preset": {"kind": "robust-fine-tuning", "bits_per_parameter": 4, "bits": 4}},
         {"preset": "diloco"},
         {"compressor": {"kind": "top-k", "keep": 0.5}, "estimator": {"kind": "ef21"}},
     ],
-    ids=["fedavg", "low-bandwidth", "diloco", "ef21"],
+    ids=["fedavg", "robust-fine-tuning", "diloco", "ef21"],
 )
 def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
     attacked = experiment(count=5, devices={"byzantine": 1}, attack={"kind": "sign-flip"}, **tables)
@@ -189,7 +189,7 @@ def test_both_engines_agree_under_attack(tables: dict[str, Any]) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["inprocess", "processes"])
 def test_downloads_the_initial_model_only_if_the_script_lacks_it(engine: str) -> None:
-    preset = {"kind": "robust-low-bandwidth", "bits_per_parameter": 4, "bits": 4}
+    preset = {"kind": "robust-fine-tuning", "bits_per_parameter": 4, "bits": 4}
     tables = experiment(preset=preset, rounds=1)
     sizes = []
     errors = []

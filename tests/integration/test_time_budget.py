@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 
 TABLES: dict[str, Any] = {
     "rounds": 4,
-    "preset": "robust-low-bandwidth",
+    "preset": "robust-fine-tuning",
     "devices": {"count": 5, "deadline_s": PATIENCE_S},
     "problem": {"kind": "softmax-regression", "data": "digits"},
     "local": {"steps": 5, "optimizer": {"kind": "sgd", "learning_rate": 0.1, "warmup": 8}},

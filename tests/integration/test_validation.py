@@ -28,11 +28,11 @@ from comlad_server.setup import PreparedRun, prepare
 pytestmark = pytest.mark.integration
 
 LOCAL = 'local={steps=2,optimizer={kind="sgd",learning_rate=0.1}}'
-LOW_BANDWIDTH = 'preset={kind="robust-low-bandwidth",bits_per_parameter=8,bits=32}'
+FINE_TUNING = 'preset={kind="robust-fine-tuning",bits_per_parameter=8,bits=32}'
 METHODS = {
     "weighted": [],
-    "low-bandwidth": [LOW_BANDWIDTH],
-    "mask-with-momentum": [LOW_BANDWIDTH, "step.momentum=0.5"],
+    "robust-fine-tuning": [FINE_TUNING],
+    "mask-with-momentum": [FINE_TUNING, "step.momentum=0.5"],
     "streaming": ["preset=streaming-diloco"],
     "adam": ['step={kind="adam",learning_rate=0.05}'],
     "sampled": ["devices.per_round=4"],
@@ -93,7 +93,7 @@ def test_validates_the_model_that_the_step_produces(method: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["weighted", "low-bandwidth", "streaming", "sampled"])
+@pytest.mark.parametrize("method", ["weighted", "robust-fine-tuning", "streaming", "sampled"])
 def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> None:
     summary = compare_engines(prepared_run(*METHODS[method]), tmp_path, per_process=5)
 
@@ -105,7 +105,7 @@ def test_both_engines_and_a_resumed_run_agree(method: str, tmp_path: Path) -> No
 
 @pytest.mark.long
 def test_fltrust_agrees_in_both_engines_with_a_shared_mask(tmp_path: Path) -> None:
-    prepared = prepared_run(LOW_BANDWIDTH, 'aggregator={kind="fltrust",trusted=0}')
+    prepared = prepared_run(FINE_TUNING, 'aggregator={kind="fltrust",trusted=0}')
 
     summary = compare_engines(prepared, tmp_path, per_process=5)
 

@@ -157,7 +157,7 @@ PRESETS: dict[str, Table] = {
     "diloco": {"bits": [1, 4, 8, 16, 32]},
     "streaming-diloco": {"fragments": [2, 4], "bits": [4, 16, 32]},
     "sparseloco": _SPARSE,
-    "robust-low-bandwidth": _SPARSE,
+    "robust-fine-tuning": _SPARSE,
 }
 SCHEDULES: Table = {
     "inverse_time": [0.05],

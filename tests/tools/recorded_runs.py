@@ -57,13 +57,13 @@ _PRESETS = [
     "preset=sparseloco devices.byzantine=1 attack.kind=sign-flip estimator.into=update",
     "preset=sparseloco step.momentum=0.5 estimator.into=update",
     "preset=sparseloco audit.per_round=2 audit.closing=1 estimator.into=update",
-    "preset=robust-low-bandwidth devices.tolerate=1 step.learning_rate=2.8",
+    "preset=robust-fine-tuning devices.tolerate=1 step.learning_rate=2.8",
     (
-        "preset=robust-low-bandwidth devices.byzantine=1 attack.kind=alie attack.z=1.5 "
+        "preset=robust-fine-tuning devices.byzantine=1 attack.kind=alie attack.z=1.5 "
         "step.learning_rate=2.8"
     ),
     (
-        "preset=robust-low-bandwidth preset.bits=4 preset.bits_per_parameter=1 "
+        "preset=robust-fine-tuning preset.bits=4 preset.bits_per_parameter=1 "
         "preset.downlink_bits=32 step.learning_rate=2.3"
     ),
     "preset=diloco step.momentum=0.9",

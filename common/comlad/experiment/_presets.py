@@ -217,7 +217,7 @@ class SparseLoCo:
 
 
 @dataclass(frozen=True, slots=True)
-class RobustLowBandwidth:
+class RobustFineTuning:
     """Quantized round-robin sparsification with a robust aggregator, for untrusted devices.
 
     Requires [local] optimizer. All devices send the same coordinates in a round, so the aggregator
@@ -254,7 +254,7 @@ class RobustLowBandwidth:
         return _with_common_defaults(self, settings, method)
 
 
-_CompressingPreset = DiLoCo | StreamingDiLoCo | SparseLoCo | RobustLowBandwidth
+_CompressingPreset = DiLoCo | StreamingDiLoCo | SparseLoCo | RobustFineTuning
 
 PRESETS: Registry[Preset] = Registry(
     "presets",
@@ -265,7 +265,7 @@ PRESETS: Registry[Preset] = Registry(
         "diloco": DiLoCo,
         "streaming-diloco": StreamingDiLoCo,
         "sparseloco": SparseLoCo,
-        "robust-low-bandwidth": RobustLowBandwidth,
+        "robust-fine-tuning": RobustFineTuning,
     },
 )
 
@@ -361,7 +361,7 @@ def _sgd_step(settings: UserSettings, step: Table) -> Table:
 
 
 def _sparse_stages(
-    preset: SparseLoCo | RobustLowBandwidth, sparsifier: Table, quantizer: Table
+    preset: SparseLoCo | RobustFineTuning, sparsifier: Table, quantizer: Table
 ) -> list[Table]:
     """Return the tables of the compressor's stages, with `keep` set to meet the bit budget.
 

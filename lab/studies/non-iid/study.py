@@ -41,7 +41,7 @@ ATTACKS = {
     "vs-validated": {"kind": _DISGUISED, "harm": "reverse", "cover": "gradient", "share": 0.3},
     "leaked": {"kind": _DISGUISED, "harm": "undo", "cover": "leaked", "share": 0.5},
 }
-SCENARIOS = ("missing-classes", "odd-site", "low-bandwidth")
+SCENARIOS = ("missing-classes", "odd-site", "robust-fine-tuning")
 SCENARIO_ATTACK = "vs-validated"
 
 
@@ -73,8 +73,8 @@ def experiment_of(run, command, initial):
         "evaluation": {"every": task.rounds},
         "aggregator": {"kind": "mean"},
     }
-    if run.scenario == "low-bandwidth":
-        experiment |= {"preset": "robust-low-bandwidth", "rounds": 3 * task.rounds}
+    if run.scenario == "robust-fine-tuning":
+        experiment |= {"preset": "robust-fine-tuning", "rounds": 3 * task.rounds}
         experiment["step"] = {"learning_rate": 2.8}
 
     if run.rule == "server-only":

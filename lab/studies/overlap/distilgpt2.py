@@ -22,7 +22,7 @@ HELD_OUT_SEQUENCES = 16
 STEPS_PER_ROUND = 2
 RUNS = {"without overlap": "false", "with overlap": "true"}
 CAPTION = (
-    "All 82 million weights, with robust-low-bandwidth. One of three sites flips the sign of its "
+    "All 82 million weights, with robust-fine-tuning. One of three sites flips the sign of its "
     "updates. Emulated links of 4 Mbit/s; all processes share two CPU cores. One seed."
 )
 

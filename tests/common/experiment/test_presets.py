@@ -18,7 +18,7 @@ from comlad_lab.cli import main
 from comlad_lab.study import Changes
 from comlad_server.setup import prepare
 
-ROBUST = "preset=robust-low-bandwidth"
+ROBUST = "preset=robust-fine-tuning"
 ATTACK = "devices.byzantine=1 attack.kind="
 DIGITS: dict[str, Any] = {
     "rounds": 1,
@@ -160,7 +160,7 @@ def test_sets_no_batch_size_for_a_problem_without_samples() -> None:
     assert "batch_size" not in str(describe_filled_in(experiment))
 
 
-@pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-low-bandwidth"])
+@pytest.mark.parametrize("preset", ["fedavg", "diloco", "sparseloco", "robust-fine-tuning"])
 def test_reports_settings_that_can_replace_it(preset: str) -> None:
     attack = "" if preset == "fedavg" else f"{ATTACK}zero"  # fedavg has no default for f > 0
     experiment = prepared(f"preset={preset} {attack}")
@@ -187,7 +187,7 @@ def test_is_reported_by_the_command_and_the_function(
     comlad.run(file)
     assert "sampling.batch_size = 8" in capsys.readouterr().err
     main(["list", "presets"])
-    assert "robust-low-bandwidth" in capsys.readouterr().out
+    assert "robust-fine-tuning" in capsys.readouterr().out
 
 
 def test_is_varied_by_a_study(tmp_path: Path) -> None:
@@ -202,7 +202,7 @@ def test_is_varied_by_a_study(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bits", [1, 2, 8, 16, 32])
-@pytest.mark.parametrize("kind", ["robust-low-bandwidth", "sparseloco"])
+@pytest.mark.parametrize("kind", ["robust-fine-tuning", "sparseloco"])
 def test_sends_the_requested_bits_per_parameter(kind: str, bits: int) -> None:
     preset = {"kind": kind, "bits": bits, "bits_per_parameter": 0.3}
     compressor = read_experiment(exchanging(preset=preset)).compressor

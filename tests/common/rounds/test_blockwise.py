@@ -23,7 +23,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "fedavg": {"preset": "fedavg"},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},
     "sparseloco": {"preset": {"kind": "sparseloco", "chunk": 256}},
-    "robust-low-bandwidth": {"preset": "robust-low-bandwidth"},
+    "robust-fine-tuning": {"preset": "robust-fine-tuning"},
     "ef21": {"preset": "fedavg", "estimator": {"kind": "ef21"}, "compressor": TOP_K},
     "diana": {
         "preset": "fedavg",
@@ -98,7 +98,7 @@ def test_computes_the_bits_of_whole_arrays(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("method", ["robust-low-bandwidth", "sparseloco"])
+@pytest.mark.parametrize("method", ["robust-fine-tuning", "sparseloco"])
 def test_allocates_no_array_of_the_size_of_the_model(method: str, tmp_path: Path) -> None:
     prepared = with_script(tmp_path, method, dimension=2**22)
     assignment = first_plan(prepared).assignment_for([0])

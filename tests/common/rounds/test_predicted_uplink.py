@@ -47,9 +47,9 @@ METHODS: dict[str, dict[str, Any]] = {
     "rosdhb": with_estimator("rosdhb"),
     "diana": {"estimator": {"kind": "diana"}, "compressor": sparse()},
     "byz-dasha-page": {"estimator": {"kind": "byz-dasha-page"}, "compressor": sparse()},
-    "robust-low-bandwidth": PRESET
+    "robust-fine-tuning": PRESET
     | {
-        "preset": {"kind": "robust-low-bandwidth", "bits_per_parameter": 1.0},
+        "preset": {"kind": "robust-fine-tuning", "bits_per_parameter": 1.0},
         "replaces": "message",
     },
 }

@@ -16,8 +16,8 @@ PARAMETERS = 2**16
 @pytest.mark.parametrize(
     ("preset", "overlap", "measured_models"),
     [
-        ("robust-low-bandwidth", False, 3.6),
-        ("robust-low-bandwidth", True, 6.5),
+        ("robust-fine-tuning", False, 3.6),
+        ("robust-fine-tuning", True, 6.5),
         ("fedavg", False, 5.5),
     ],
 )

@@ -55,7 +55,7 @@ def test_estimates_every_preset() -> None:
     report = estimate_json("--parameters 1e9 --devices 10 --link lte")
 
     fedavg = report["presets"]["fedavg"]
-    sparse = report["presets"]["robust-low-bandwidth"]
+    sparse = report["presets"]["robust-fine-tuning"]
     assert list(report["presets"]) == list(PRESETS.builtin)
     assert list(fedavg["bytes"].values()) == pytest.approx([4e9] * 5)  # 4 bytes per parameter
     assert fedavg["server_bytes"]["up"] == pytest.approx(4e10)

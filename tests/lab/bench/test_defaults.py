@@ -30,7 +30,7 @@ METHODS_AND_ATTACKS = [
 SPARSE_KEYS = ["", "preset.bits=1", "preset.bits_per_parameter=1", "preset.decay=1"]
 VARIANTS = [
     *(f"preset=sparseloco {key}" for key in [*SPARSE_KEYS, "devices.overlap=true"]),
-    *(f"preset=robust-low-bandwidth {key}" for key in [*SPARSE_KEYS, "devices.overlap=true"]),
+    *(f"preset=robust-fine-tuning {key}" for key in [*SPARSE_KEYS, "devices.overlap=true"]),
     *(f"preset=diloco preset.bits={bits}" for bits in (1, 32)),
     *(f"preset=streaming-diloco preset.{key}" for key in ("fragments=2", "fragments=8", "bits=1")),
 ]
@@ -91,8 +91,8 @@ def test_converges_with_any_preset_keys(variant: str, local: str) -> None:
 @pytest.mark.parametrize(
     ("settings", "converges"),
     [
-        (f"preset=robust-low-bandwidth step.learning_rate=1.8 {EXACT_STEP}", True),
-        (f"preset=robust-low-bandwidth step.learning_rate=2.2 {EXACT_STEP}", False),
+        (f"preset=robust-fine-tuning step.learning_rate=1.8 {EXACT_STEP}", True),
+        (f"preset=robust-fine-tuning step.learning_rate=2.2 {EXACT_STEP}", False),
         (f"preset=diloco step.momentum=0.9 step.learning_rate=1.3 {EXACT_STEP}", True),
         (f"preset=diloco step.momentum=0.9 step.learning_rate=1.4 {EXACT_STEP}", False),
         (f"preset=diloco step.momentum=0.9 {STEP_WITH_MOMENTUM}", False),

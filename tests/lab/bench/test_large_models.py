@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.long, pytest.mark.skipif(sys.platform != "linux", reas
 
 def test_a_site_holds_two_copies_of_the_model_and_three_at_the_end() -> None:
     # Ten million parameters are enough for the code paths of large vectors.
-    workload = Workload("robust-low-bandwidth", tensors=10, sites=1, rounds=3, checkpoint_every=0)
+    workload = Workload("robust-fine-tuning", tensors=10, sites=1, rounds=3, checkpoint_every=0)
 
     costs = measure(workload)
 

@@ -164,7 +164,7 @@ def test_gives_the_script_the_settings_of_the_guides_command(check: Check) -> No
 def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
     model = {"w": np.zeros(2000, np.float32), "norm/var": np.ones(2)}
     comlad.save_initial(model, "initial.safetensors")
-    write_experiment(preset="robust-low-bandwidth", devices={"count": 1, "command": SCRIPT})
+    write_experiment(preset="robust-fine-tuning", devices={"count": 1, "command": SCRIPT})
 
     outcome = check("--json", "--experiment=experiment.toml")
     comlad.run("experiment.toml", out="out", engine="inprocess")
@@ -173,7 +173,7 @@ def test_counts_the_bytes_of_a_real_run(check: Check) -> None:
     expected = (real["up"]["message"], real["down"]["message"])
     rows = json.loads(outcome.output)["bytes_per_round"]
     counts = {row["settings"]: (row["up"], row["down"]) for row in rows}
-    assert counts["robust-low-bandwidth"] == counts["your experiment"] == expected
+    assert counts["robust-fine-tuning"] == counts["your experiment"] == expected
     assert counts["fedavg"] == pytest.approx((8000, 8000), rel=0.02)  # about 2,000 float32 values
 
 

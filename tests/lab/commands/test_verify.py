@@ -167,7 +167,7 @@ def test_follows_the_state_of_an_optimizer(tmp_path: Path) -> None:
         tmp_path,
         "audit.keep_replies=true",
         local=local,
-        preset="robust-low-bandwidth",
+        preset="robust-fine-tuning",
         step=None,
         estimator=None,
         compressor=None,

@@ -165,7 +165,7 @@ def test_no_state_excuses_an_arbitrary_reply(kind: str, compressor: Any) -> None
     if kind in ("all", "round-robin", "top-k"):
         tables = {
             "local": {"optimizer": {"kind": "adamw", "learning_rate": 0.01}, "steps": 2},
-            "preset": {"all": "diloco", "top-k": "sparseloco"}.get(kind, "robust-low-bandwidth"),
+            "preset": {"all": "diloco", "top-k": "sparseloco"}.get(kind, "robust-fine-tuning"),
             "step": None,
             "estimator": None,
         }

@@ -17,7 +17,7 @@ from comlad_server.setup import PreparedRun, prepare
 CODE = "parameters-never-updated"
 # A cycle takes 14 rounds. Values are not quantized, so that no aggregate is zero by chance.
 ROUND_ROBIN = (
-    "preset=robust-low-bandwidth preset.bits=32 preset.bits_per_parameter=2.35 devices.tolerate=1"
+    "preset=robust-fine-tuning preset.bits=32 preset.bits_per_parameter=2.35 devices.tolerate=1"
 )
 RANDOM = "step.learning_rate=0.1 compressor.kind=random-sparsification compressor.keep=0.1"
 

@@ -17,7 +17,7 @@ from comlad.experiment import Experiment
 from comlad_server.setup._loaded import Feature
 from comlad_server.stages import Method
 
-USE_ROUND_ROBIN = 'use preset = "robust-low-bandwidth"'
+USE_ROUND_ROBIN = 'use preset = "robust-fine-tuning"'
 
 
 class LocalSteps(Feature):

@@ -22,8 +22,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "two bits": {"compressor": TWO_BITS},
     "ef21": {"estimator": {"kind": "ef21"}, "compressor": {"kind": "top-k", "keep": 0.2}},
     "local steps": {"compressor": None, "local": {"steps": 3}},
-    "robust-low-bandwidth": dict.fromkeys(["estimator", "compressor", "step"])
-    | {"preset": "robust-low-bandwidth", "local": LOCAL_STEPS},
+    "robust-fine-tuning": dict.fromkeys(["estimator", "compressor", "step"])
+    | {"preset": "robust-fine-tuning", "local": LOCAL_STEPS},
 }
 
 

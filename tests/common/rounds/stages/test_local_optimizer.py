@@ -23,7 +23,7 @@ from comlad_server.audit import Auditor
 from comlad_server.records import Participation
 from comlad_server.setup import PreparedRun, prepare
 
-PRESETS = {"round-robin": "robust-low-bandwidth", "top-k": "sparseloco", "all": "diloco"}
+PRESETS = {"round-robin": "robust-fine-tuning", "top-k": "sparseloco", "all": "diloco"}
 Q = 200
 
 
