@@ -105,7 +105,8 @@ class DownlinkStage:
         if sent is None:
             return None
         dimension = len(model)
-        draws = Draws(partial(server_generator, self.seed, RandomStream.DOWNLINK, round))
+        generator = partial(server_generator, self.seed, RandomStream.DOWNLINK, round)
+        draws = Draws(generator, round=round)
 
         # Choose the coordinates to send, and their exact values; None means all coordinates.
         index_bytes = b""

@@ -8,6 +8,7 @@ A compressor C maps a vector g of dimension Q to C(g). An unbiased compressor ha
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import inf
 from typing import Any, NamedTuple, cast
 
@@ -33,6 +34,7 @@ from comlad.algorithms.compression._interface import (
     check_value_count,
     mask_scope,
     preserved_structure,
+    scaled_floor,
 )
 from comlad.algorithms.compression._rice import mean_index_bits, mean_index_bytes
 from comlad.algorithms.compression._sparsity import BaseSparsifier, read_all_indices
@@ -95,20 +97,23 @@ class Chain:
     def compress_batch(
         self, vectors: Sequence[NDArray[Any]], draws: Sequence[Draws]
     ) -> list[Payload]:
+        second_stage = partial(self._compress_values, dimension=len(vectors[0]))
         # A subclass that overrides only `compress` must not be bypassed by `compress_batch`.
         is_batched = CompressorCapabilities.of(self.first).compresses_batches
         if is_batched and isinstance(self.first, BaseSparsifier):
-            return self.first.compress_batch(vectors, draws, second_stage=self._compress_values)
+            return self.first.compress_batch(vectors, draws, second_stage=second_stage)
 
         # Each device runs both stages before the next one starts, because they share a generator.
         payloads = []
         for vector, device_draws in zip(vectors, draws, strict=True):
             sparse = self.first.compress(vector, device_draws)
-            payloads.append(self._compress_values(sparse, device_draws))
+            payloads.append(second_stage(sparse, device_draws))
         return payloads
 
-    def _compress_values(self, sparse: Payload, draws: Draws) -> Payload:
+    def _compress_values(self, sparse: Payload, draws: Draws, dimension: int) -> Payload:
         """Apply the second stage to the values of a sparse payload, and keep its indices."""
+        if CompressorCapabilities.of(self.first).cyclic_mask:
+            draws = _with_periods(draws, dimension, count=len(sparse.values))
         dense = self.second.compress(sparse.values.astype(np.float64, copy=False), draws)
         if sparse.indices is None or dense.indices is not None:
             raise ConfigError(
@@ -286,6 +291,16 @@ def keep_for_bits(bits: float, compressor: Compressor) -> float:
     counts = range(1, _LARGE_DIMENSION + 1)
     largest_count = bisect_right(counts, bits * _LARGE_DIMENSION, key=payload_bits)
     return max(largest_count, 1) / _LARGE_DIMENSION
+
+
+def _with_periods(draws: Draws, dimension: int, count: int) -> Draws:
+    """The draws for the values of a mask that cycles through each of `count` cells of a vector."""
+
+    def cell_lengths(cells: Indices) -> Indices:
+        return scaled_floor(cells + 1, dimension, count) - scaled_floor(cells, dimension, count)
+
+    # Calling `draws.generator` again would repeat the random numbers of the first stage.
+    return replace(draws, generator=lambda: draws.rng, periods=cell_lengths)
 
 
 def _conflict(problem: str, key: str) -> ConfigError:

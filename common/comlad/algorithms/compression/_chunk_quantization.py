@@ -32,6 +32,7 @@ from comlad.algorithms.compression._intervals import (
     within,
 )
 from comlad.algorithms.compression._quantizers import Quantizer, ceil_div, require_zero_padding
+from comlad.algorithms.compression._signs import sign_bits
 from comlad.arrays.memory import recycled
 from comlad.config import require
 
@@ -61,6 +62,8 @@ class ChunkQuantization(Quantizer):
     - 1 bit: a is the mean magnitude, as in scaled-sign;
     - 2 bits: a and a + s are the means of the magnitudes below and above their root mean square;
     - 4 and 8 bits: a and a + J s are the smallest and largest magnitudes; j is rounded to nearest.
+
+    With 1 or 2 bits, zero has no code. Its sign alternates, so that unused weights do not drift.
 
     Biased; needs error feedback. The contraction constant α is 1/c for 1 and 2 bits, and
     1/(1 + (c − 1)/(2J)²) otherwise, reduced by 2% because a and s are rounded. For normally
@@ -94,10 +97,12 @@ class ChunkQuantization(Quantizer):
     @np.errstate(all="ignore")  # the server rejects non-finite scales
     def compress(self, vector: NDArray[Any], draws: Draws) -> Payload:
         data = np.empty(self.max_bytes(len(vector)), np.uint8)
+        start = 0
         for chunks, scales, packed in self._blocks(vector, data):
             floats = chunks.astype(np.float32, copy=False)
-            # Start each code with its sign bit.
-            codes = (floats < 0).view(np.uint8)
+            # Start each code with its sign bit. With 4 or 8 bits, a zero is sent exactly.
+            is_negative = sign_bits(floats, draws, start) if self.bits <= 2 else floats < 0
+            codes = is_negative.view(np.uint8)
             if self.bits == 1:
                 mean_magnitudes = np.einsum("ij->i", np.abs(floats)) / floats.shape[1]
                 _write_scale(mean_magnitudes, out=scales[:, 0])
@@ -105,6 +110,7 @@ class ChunkQuantization(Quantizer):
                 codes *= np.uint8(self._top_level + 1)  # moves the sign above the bits of the level
                 codes |= self._quantize_magnitudes(np.abs(floats), scales)
             packed[:] = _pack(codes.reshape(-1), self.bits)
+            start += chunks.size
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:

@@ -165,10 +165,15 @@ class Draws:
             and only if the compressor needs random numbers.
         mask_key: 16 bytes from the server that determine the kept coordinates; empty unless the
             compressor uses a mask.
+        round: The number of the round, with which the signs of exact zeros alternate.
+        periods: After a cyclic mask, maps ascending positions in the kept values to the number of
+            rounds until the same coordinates are kept again. None means every round.
     """
 
     generator: Callable[[], Generator]
     mask_key: bytes = b""
+    round: int = 0
+    periods: Callable[[Indices], Indices] | None = None
     _rng: Generator | None = field(default=None, init=False)
 
     @property

@@ -45,6 +45,7 @@ from comlad.algorithms.compression._intervals import (
     magnitude_intervals,
     within,
 )
+from comlad.algorithms.compression._signs import sign_bits
 from comlad.config import Validated, require
 from comlad.errors import Notice, log_notice
 
@@ -294,7 +295,7 @@ class TernGrad(Quantizer):
 class ScaledSign(Quantizer):
     """Scaled sign: sgn(g) times the mean magnitude (Karimireddy et al., ICML 2019, 1901.09847).
 
-    C(g) = ‖g‖₁/Q · sgn(g), where sgn(0) = 1, so one bit per coordinate is enough.
+    C(g) = ‖g‖₁/Q · sgn(g), where sgn(0) alternates between 1 and −1, so a value takes one bit.
     ‖C(g) − g‖² = ‖g‖² − ‖g‖₁²/Q ≤ (1 − α)‖g‖² with α = 1/Q, attained by a vector with one
     non-zero coordinate. Biased; needs error feedback.
     """
@@ -314,7 +315,7 @@ class ScaledSign(Quantizer):
             # Divide first, because the sum could overflow. Tiny magnitudes can give a scale of 0.
             scale *= float((magnitudes / scale).mean())
 
-        is_negative = (vector < 0) & (scale > 0)
+        is_negative = sign_bits(vector, draws) & (scale > 0)
         data = _pack_scales(scale) + _pack_bits(is_negative)
         return Payload(np.take([scale, -scale], is_negative), data)
 
@@ -330,7 +331,9 @@ class ScaledSign(Quantizer):
     ) -> bool:
         [scale] = np.frombuffer(sent.value_bytes, "<f8", self.scale_count)
         possible_scales = magnitude_intervals(intervals).mean(axis=1)
-        possible_values = np.where(intervals < 0, -scale, scale)
+        lower, upper = intervals
+        is_negative = [lower <= 0, upper < 0]  # a zero may have either sign
+        possible_values = np.where(is_negative, -scale, scale)
         return within(scale, possible_scales) and within(sent.values, possible_values)
 
     def _bits(self, dimension: int) -> int:

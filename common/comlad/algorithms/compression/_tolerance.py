@@ -69,7 +69,7 @@ def could_produce(
         return False
 
     def draws_after_indices() -> Draws:
-        return Draws(lambda: deepcopy(used_draws.rng), used_draws.mask_key)
+        return Draws(lambda: deepcopy(used_draws.rng), used_draws.mask_key, used_draws.round)
 
     dtype = float_type(first)
     if not later_stages:
