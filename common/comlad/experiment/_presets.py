@@ -1,4 +1,4 @@
-"""Presets: named bundles of settings for training with local steps.
+"""Presets: named bundles of settings.
 
 A preset only fills in keys that the experiment leaves unset. The resolved.toml of a run records the
 resulting settings. See docs/concepts/compression.md.
@@ -14,7 +14,7 @@ the update adds the same change in every round, so that s can approach 1 / (1 �
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from math import ceil
+from math import ceil, sqrt
 from typing import Any, ClassVar, Literal, NamedTuple, Protocol, get_args
 
 from comlad.algorithms.compression import COMPRESSORS, chain_compressors, keep_for_bits
@@ -33,12 +33,13 @@ _FIXED_SUBSETS = {"kind": "cyclic", "load": 1, "tasks": "fixed"}
 
 
 class UserSettings(NamedTuple):
-    """The user's settings: all `tables` as written, and three of them also in parsed form."""
+    """The user's settings: all `tables` as written, and some settings also in parsed form."""
 
     tables: Table
     devices: Devices
     local: Local
     problem: Problem
+    rounds: int
 
     @property
     def uses_scripts(self) -> bool:
@@ -57,6 +58,54 @@ class Preset(Protocol):
 
     def defaults(self, settings: UserSettings) -> Table:
         """The default keys, by table."""
+
+
+@dataclass(frozen=True, slots=True)
+class LowBandwidth:
+    """Gradient coding with a majority vote on signs, for untrusted devices that share their data.
+
+    The devices send the signs of their momentum, and the server follows the majority, as in Signum
+    (Bernstein et al., arXiv 1810.05291). Three additions make that robust and cheap:
+
+    - Each device computes 30% of the subsets, with the cyclic code of LAD (arXiv 2603.28780).
+    - The tasks rotate, so that the momentum of every device covers all subsets.
+    - All devices send the same part of the coordinates, and receive one bit for each of them.
+
+    No learning rate is needed. A vote first moves one of Q parameters by about 2/√Q, and this step
+    decays to zero. The momentum is 1 − 12/rounds, but at least 0.8 and at most 0.98.
+
+    Args:
+        bits_per_parameter: The size of a message in either direction, without its scales. This is
+            also the fraction of the parameters that a round updates, so it is at most 1.
+    """
+
+    bits_per_parameter: float = 0.5
+
+    needs_optimizer: ClassVar[bool] = False
+
+    def defaults(self, settings: UserSettings) -> Table:
+        keep = float(self.bits_per_parameter)
+        require(0 < keep <= 1, "bits_per_parameter", keep, "must be positive and at most 1")
+
+        load = ceil(3 * settings.devices.count / 10)
+        # The momentum averages over a twelfth of the run, and at least one rotation of the tasks.
+        averaged_rounds = min(max(settings.rounds / 12, 5), 50)
+        return {
+            "coding": {"load": load, "tasks": "rotating"},
+            "estimator": {
+                "kind": "momentum",
+                "momentum": 1 - 1 / averaged_rounds,
+                "start": "cold",
+                "biased": True,
+            },
+            "compressor": [
+                {"kind": "round-robin", "keep": keep},
+                {"kind": "chunk-quantization", "bits": 1, "chunk": 4096},
+            ],
+            "aggregator": {"kind": "majority-vote"},
+            "step": {"kind": "normalized-sgd", "learning_rate": 2 * sqrt(keep), "cosine": True},
+            "downlink": {"bits": 1},
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +309,7 @@ PRESETS: Registry[Preset] = Registry(
     "presets",
     Preset,
     {
+        "low-bandwidth": LowBandwidth,
         "fedavg": FedAvg,
         "validated-fedavg": ValidatedFedAvg,
         "diloco": DiLoCo,

@@ -58,6 +58,7 @@ from comlad.algorithms.aggregation._reweighting import (
 )
 from comlad.algorithms.aggregation._subsets import MDA, SMEA
 from comlad.algorithms.aggregation._validated import ValidatedWeights
+from comlad.algorithms.aggregation._vote import MajorityVote
 from comlad.algorithms.aggregation._weighting import (
     SAMPLE_COUNT_REQUIREMENT,
     Weighting,
@@ -117,6 +118,7 @@ AGGREGATORS: Registry[Aggregator] = Registry(
         "fltrust": FLTrust,
         "geometric-median": GeometricMedian,
         "krum": Krum,
+        "majority-vote": MajorityVote,
         "maximum-correntropy": MaximumCorrentropy,
         "mda": MDA,
         "meamed": MeanAroundMedian,

@@ -13,7 +13,13 @@ from comlad.algorithms.optimizers._interface import (
     StepState,
 )
 from comlad.algorithms.optimizers._local_optimizers import Optimizer
-from comlad.algorithms.optimizers._server_optimizers import ENDED_SCHEDULE, Adam, Sgd, StreamingSgd
+from comlad.algorithms.optimizers._server_optimizers import (
+    ENDED_SCHEDULE,
+    Adam,
+    NormalizedSgd,
+    Sgd,
+    StreamingSgd,
+)
 from comlad.config import Registry
 
 __all__ = [
@@ -38,6 +44,7 @@ STEPS: Registry[Step] = Registry(
         "adam": Adam,
         "fedadam": FedAdam,
         "fedyogi": FedYogi,
+        "normalized-sgd": NormalizedSgd,
         "sgd": Sgd,
         "streaming-sgd": StreamingSgd,
     },

@@ -24,8 +24,8 @@ class StepCapabilities(Capabilities):
     Attributes:
         preserves_zeros: x_{t+1} equals x_t in every coordinate in which g_t is zero. With a shared
             mask, the downlink then needs no indices. The step's state may change anywhere.
-        skips_zeros: In addition, the step has no state and treats each coordinate independently, so
-            it may receive only the coordinates in which g_t is not zero.
+        skips_zeros: In addition, the step has no state, and zeros do not affect other coordinates,
+            so it may receive only the coordinates in which g_t is not zero.
         in_place: `__call__` accepts an array `out` for x_{t+1}, which may be the aggregate itself.
         like_sgd: `learning_rate` and `momentum` mean the same as in SGD. Local steps then take
             their default learning rate from the step, and implausible values get a warning.

@@ -170,6 +170,29 @@ class StreamingSgd(Sgd):
 
 
 @dataclass(frozen=True, slots=True)
+class NormalizedSgd(ScheduledStep):
+    """Normalized gradient descent: x_{t+1} = x_t − γ_t g_t / ‖g_t‖.
+
+    Hazan et al., NeurIPS 2015, arXiv 1507.02030. γ_t is the length of the step, whatever the scale
+    of the loss and the size of the model. If g_t is zero, the model stays unchanged.
+    """
+
+    capabilities = StepCapabilities(preserves_zeros=True, skips_zeros=True)
+
+    def __call__(
+        self, model: Vector, aggregate: Vector, round: int, state: StepState
+    ) -> tuple[Vector, StepState]:
+        largest = max(aggregate.max(initial=0), -aggregate.min(initial=0))
+        if largest == 0:
+            return model.copy(), {}
+
+        step = aggregate / largest  # so that the squares neither overflow nor vanish
+        norm = sqrt(np.einsum("i,i", step, step, dtype=np.float64))
+        step *= self.rate(round) / norm
+        return np.subtract(model, step, out=step), {}
+
+
+@dataclass(frozen=True, slots=True)
 class Adam(ScheduledStep):
     """Adam, or AdamW if weight decay is set, as in PyTorch.
 
