@@ -10,7 +10,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from comlad.algorithms.attacks import default_attack_kinds
+from comlad.algorithms.attacks import default_attack_kinds, standard_attacks
 from comlad.config import (
     error_context,
     invalid_value_error,
@@ -49,6 +49,8 @@ _RESERVED_COLUMNS = {
     "value", "mean", "standard_error", "standard_deviation", "seeds", "worst",
     "is_best", "is_within_noise", "chosen_as", "failed_runs", "remark",
 }  # fmt: skip
+
+_STANDARD_SUITE = "standard-attacks"  # a value of the key `every`
 
 # Tuning uses separate seeds, so that no method is tuned on the seeds that evaluate it.
 _FIRST_TUNING_SEED = 1_000_000
@@ -468,9 +470,8 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
     family = labels.get("every")
     if isinstance(family, str):
         families = [name for name in REGISTRIES if name != "preaggregators"]
-        require_known(f"[axis.{axis}] every", family, families)
-        table_name = family.removesuffix("s")  # "attacks" are configured in [attack]
-        expanded = {kind: {table_name: {"kind": kind}} for kind in _kinds_of(family)}
+        require_known(f"[axis.{axis}] every", family, [*families, _STANDARD_SUITE])
+        expanded = _labels_of(family)
         labels = {label: change for label, change in labels.items() if label != "every"}
 
     for label, change in labels.items():
@@ -483,6 +484,14 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
                 message = f"{place} cannot set {reserved}: the study sets it for each run"
                 raise ConfigError(message, key=f"axis.{axis}", code="conflict")
     return {**expanded, **labels}
+
+
+def _labels_of(family: str) -> dict[str, Any]:
+    """The overrides of each label that `every` adds to an axis."""
+    if family == _STANDARD_SUITE:
+        return {label: {"attack": table} for label, table in standard_attacks().items()}
+    table_name = family.removesuffix("s")  # "attacks" are configured in [attack]
+    return {kind: {table_name: {"kind": kind}} for kind in _kinds_of(family)}
 
 
 def _kinds_of(family: str) -> list[str]:

@@ -20,7 +20,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 import numpy as np
 from numpy.random import Generator
 
-from comlad.algorithms.attacks import Shift, default_attack_kinds
+from comlad.algorithms.attacks import Shift, default_attack_kinds, standard_attacks
 from comlad.config import invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment
@@ -202,6 +202,7 @@ class _MethodSearch:
         - The registered attacks with their default parameters. `shift` is left out, because it is
           in the first generation. So are filters, which have no default program.
         - A sleeper attack, which is active only in the last fifth of the rounds.
+        - The standard suite.
         - The attacks in the study file.
         """
         defaults = [{"kind": kind} for kind in default_attack_kinds() if kind != "shift"]
@@ -216,7 +217,8 @@ class _MethodSearch:
                 configured.append(variant.tables.get("attack", {}))
         with_kind = [attack for attack in configured if "kind" in attack]
 
-        for trial in self._untried_trials([*defaults, sleeper, *with_kind]):
+        attacks = [*defaults, sleeper, *standard_attacks().values(), *with_kind]
+        for trial in self._untried_trials(attacks):
             yield replace(trial, is_default=trial.attack in defaults)
 
     def next_generation(self, count: int) -> Iterator[Trial]:

@@ -8,18 +8,23 @@ from comlad.problems import FiniteSumObjective, Objective
 
 
 def subset_gradients(
-    view: View, objective: Objective, model: Vector, max_samples: int | None
+    view: View,
+    objective: Objective,
+    model: Vector,
+    max_samples: int | None,
+    rng: Generator | None = None,
 ) -> Vector:
     """Estimate the gradient of each subset at a model, shape (N, Q).
 
-    At most `max_samples` samples per subset are used; None uses all. All attackers draw the same
-    samples throughout a round.
+    At most `max_samples` samples per subset are used; None uses all. Without `rng`, all attackers
+    draw the same samples throughout a round.
     """
     subsets = np.arange(view.device_count)
     if max_samples is None or not isinstance(objective, FiniteSumObjective):
         return np.asarray(objective.gradients(model, subsets))
 
-    rng = Generator(Philox(view.round))
+    if rng is None:
+        rng = Generator(Philox(view.round))
     has_samples = objective.sizes > 0
     samples = [
         rng.choice(size, min(size, max_samples), replace=False)

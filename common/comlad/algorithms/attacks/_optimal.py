@@ -8,7 +8,7 @@ aggregators and attacks, from which the line search is taken.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
@@ -38,9 +38,9 @@ from comlad.errors import ConfigError
 _FIRST_STEP = 10.0
 # Once a step has failed, each later step is this fraction of the previous one, as in ByzFL.
 _STEP_CONTRACTION = 0.8
-# `Oppose` tries these distances from the honest mean, in units of the honest vectors' spread ‖σ‖.
+# A search tries these distances from the honest mean, in units of the honest vectors' spread ‖σ‖.
 # The largest one saturates a coordinate-wise rule.
-_OPPOSE_DISTANCES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 100.0)
+_DISTANCES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 100.0)
 # With `adapt = true`, the `Shift` attack tries these multiples of its `size`.
 _SHIFT_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)
 
@@ -67,7 +67,7 @@ class _KnowsAggregator(Validated):
 
 
 @dataclass(frozen=True, slots=True)
-class _Search(_KnowsAggregator, ABC):
+class SearchingAttack(_KnowsAggregator, ABC):
     """An attack in which all attackers send the result of one search."""
 
     @abstractmethod
@@ -87,11 +87,38 @@ class _Search(_KnowsAggregator, ABC):
         return None
 
     def __call__(self, view: View) -> Vector:
-        return view.uplink.honest.cached(self, lambda: self._most_damaging(view))
+        # Attackers that have missed different rounds may have different states.
+        key = (self, *map(id, view.state.values()))
+        return view.uplink.honest.cached(key, lambda: self._most_damaging(view))
+
+    def farthest_along(self, view: View, direction: Vector, *, also_signs: bool = False) -> Vector:
+        """Shift the honest mean so that the aggregate moves farthest along a direction, shape (Q,).
+
+        If all devices share a mask, only its coordinates are shifted. With `also_signs`, one more
+        candidate is extreme in every coordinate, which suits a coordinate-wise rule.
+        """
+        honest = view.honest_vectors
+        columns = view.uplink.columns
+        goal = np.zeros_like(honest.mean, subok=False)
+        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the direction to fill them.
+        goal[columns] = np.resize(direction, len(goal))[columns]
+        spread = float(np.linalg.norm(honest.deviation[columns]))
+        if spread == 0:  # the honest devices agree, for example with load N
+            spread = float(np.linalg.norm(honest.mean[columns]))
+
+        def candidates() -> Iterator[Vector]:
+            shift = spread * unit(goal)
+            for distance in _DISTANCES:
+                yield honest.mean + distance * shift
+            if also_signs:
+                yield honest.mean + max(_DISTANCES) * spread * unit(np.sign(goal))
+
+        effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
+        return max(candidates(), key=lambda vector: float(effect(vector) @ goal))
 
 
 @dataclass(frozen=True, slots=True)
-class _OptimalAttack(_Search):
+class _OptimalAttack(SearchingAttack):
     """A line search for the factor τ that moves the aggregate farthest from the honest mean.
 
     Args:
@@ -105,7 +132,7 @@ class _OptimalAttack(_Search):
         """Return the vector that the attackers send for the factor τ, shape (width,)."""
 
     def no_effect(self, devices: int, rounds: int) -> str | None:
-        reason = _Search.no_effect(self, devices, rounds)
+        reason = SearchingAttack.no_effect(self, devices, rounds)
         if reason is None and self.evaluations == 1:
             return "evaluations = 1 tries only the factor 0; use at least 2"
         return reason
@@ -160,7 +187,7 @@ class OptimalInnerProductManipulation(_OptimalAttack):
 
 
 @dataclass(frozen=True, slots=True)
-class Oppose(_Search):
+class Oppose(SearchingAttack):
     """Vote against the true gradient in every coordinate, as strongly as the aggregator allows.
 
     This attack is comlad's own. The attackers estimate the gradient g of the whole loss from fresh
@@ -183,21 +210,7 @@ class Oppose(_Search):
     capabilities = AttackCapabilities(uses_gradients=True)
 
     def _most_damaging(self, view: View) -> Vector:
-        honest = view.honest_vectors
-        columns = view.uplink.columns
-        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the gradient to fill them.
-        gradient = np.resize(self.gradient(view), len(honest.mean))
-
-        signs = np.zeros_like(honest.mean, subok=False)
-        signs[columns] = -np.sign(gradient[columns])
-        spread = float(np.linalg.norm(honest.deviation[columns]))
-        if spread == 0:  # the honest devices agree, for example with load N
-            spread = float(np.linalg.norm(honest.mean[columns]))
-
-        effect = aggregator_effect(view, self.aggregator, f=self.f, tolerate=self.tolerate)
-        shift = spread * unit(signs)
-        candidates = (honest.mean + distance * shift for distance in _OPPOSE_DISTANCES)
-        return max(candidates, key=lambda vector: float(effect(vector) @ signs))
+        return self.farthest_along(view, -np.sign(self.gradient(view)))
 
     def gradient(self, view: View) -> Vector:
         """Estimate the gradient of the mean loss at the global model, shape (Q,)."""

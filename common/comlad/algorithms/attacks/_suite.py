@@ -1,0 +1,21 @@
+"""The standard suite: a few different attacks against which every defense should be tested.
+
+All attacks are untargeted. docs/guides/studies.md explains the selection.
+"""
+
+from typing import Any
+
+
+def standard_attacks() -> dict[str, dict[str, Any]]:
+    """Map the label of each attack in the standard suite to a new [attack] table."""
+    return {
+        "sign-flip": {"kind": "sign-flip"},
+        "opt-alie": {"kind": "opt-alie"},
+        "opt-ipm": {"kind": "opt-ipm"},
+        "oppose": {"kind": "oppose"},
+        "whitened-oppose": {"kind": "whitened-oppose"},
+        "dead-units": {"kind": "dead-units"},
+        "disguised dead-units": {"kind": "dead-units", "disguised": True},
+        "early burst": {"kind": "dead-units", "disguised": True, "schedule": {"last": 1}},
+        "last-round strike": {"kind": "strike"},
+    }
