@@ -6,7 +6,7 @@ has m_k samples. Its factor s_k is 1/m_k unless `problem.weights` is "scaled"; s
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -85,8 +85,6 @@ class LogisticRegression(SampleData):
         bias: Append a constant feature of 1 after normalization. It is regularized like the other
             features. Byz-DM21's released code has no bias.
     """
-
-    SERVER_ONLY: ClassVar[tuple[str, ...]] = (*SampleData.SERVER_ONLY, "unit_rows", "bias")
 
     data: str = "breast-cancer"
     regularizer: Literal["l2", "non-convex"] = "l2"
