@@ -23,6 +23,7 @@ from comlad.problems.datasets._device_data import (
     with_test_scales,
 )
 from comlad.problems.datasets._encoding import Encoding, Scales
+from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
 from comlad.problems.datasets._plausibility import far_columns, regression_hint
 from comlad.problems.datasets._sample_data import (
     SCALE_KEYS,
@@ -53,6 +54,7 @@ __all__ = [
     "SCALE_KEYS",
     "SPLIT_KEYS",
     "Arrays",
+    "CopyFormat",
     "Data",
     "Encoding",
     "SampleData",
@@ -75,6 +77,7 @@ __all__ = [
     "read_arrays",
     "read_device_samples",
     "read_lines",
+    "read_local_copy",
     "read_new_samples",
     "read_samples",
     "read_test_samples",

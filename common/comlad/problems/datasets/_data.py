@@ -39,6 +39,8 @@ class Data:
         encoding: The preprocessing of the samples. It is None on devices and for synthetic data.
         warnings: Messages about suspected problems with the data.
         validation: The arrays of `problem.validation`, which stay on the server. It may be empty.
+        source_rows: The row of each training sample in the data source, shape (m,), or None if it
+            is unknown. It lets devices reuse samples that they already have.
     """
 
     train: Arrays
@@ -47,6 +49,13 @@ class Data:
     encoding: Encoding | None = None
     warnings: tuple[Notice, ...] = ()
     validation: Arrays = field(default_factory=dict)
+    source_rows: NDArray[np.int64] | None = None
+
+    def __post_init__(self) -> None:
+        # `replace` keeps the rows even if its caller, such as a plugin, adds or drops samples.
+        rows = self.source_rows
+        if rows is not None and len(rows) != len(self.train.get("labels", ())):
+            object.__setattr__(self, "source_rows", None)
 
     @property
     def has_classes(self) -> bool:
@@ -75,13 +84,15 @@ class Data:
         for subset in copies:
             members.insert(subset, _draw_indices(total, average_size, rng))
 
-        train = _select_samples(self.train, np.concatenate(members))
+        chosen = np.concatenate(members)
+        source_rows = None if self.source_rows is None else self.source_rows[chosen]
+        train = _select_samples(self.train, chosen)
         train["sizes"] = np.array([len(indices) for indices in members], np.int64)
         if "scales" in train:
             # `copies` has positions in the result, but np.insert takes positions in the old array.
             positions = copies - np.arange(len(copies))
             train["scales"] = np.insert(train["scales"], positions, 1 / average_size)
-        return replace(self, train=train, copies=tuple(copies))
+        return replace(self, train=train, copies=tuple(copies), source_rows=source_rows)
 
     def without_copies(self) -> Self:
         """Undo `with_copies`."""

@@ -90,7 +90,8 @@ def split_samples(
     else:
         test_features = samples.features[test]
         test_labels = labels[test]
-    return Data(arrays, held_out={"features": test_features, "labels": test_labels})
+    test_arrays = {"features": test_features, "labels": test_labels}
+    return Data(arrays, held_out=test_arrays, source_rows=train.astype(np.int64))
 
 
 def _sized_split(
