@@ -374,6 +374,11 @@ def _check_packed(arrays: Sequence[dataset_pb2.Array], max_bytes: float) -> None
         if not max_bytes or array.data or array.run_lengths or len(array.shape) > _MAX_DIMENSIONS:
             raise MessageError(f"the array {array.name!r} must not be compressed", key="packed")
         size += prod(array.shape) * _dtype_of(array).itemsize
+    check_memory(size, max_bytes)
+
+
+def check_memory(size: int, max_bytes: float) -> None:
+    """Raise MessageError if a dataset would expand to more than `max_bytes`."""
     if size > max_bytes:
         problem = f"the dataset needs {size} bytes of memory, but only {max_bytes} are available"
         fix = "free some memory, or use a larger host"

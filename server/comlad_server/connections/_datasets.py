@@ -1,12 +1,25 @@
-"""Encode the training data for the devices, once for each selection of subsets."""
+"""Encode the training data and its index for the devices, once for each selection of subsets."""
 
 import asyncio
 from collections import OrderedDict
 from collections.abc import Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple
 
-from comlad.wire import DatasetDigest, EncodedDataset, encode_arrays, encode_dataset
+import numpy as np
+
+from comlad.problems import Arrays
+from comlad.problems.datasets import CopyFormat, SampleData
+from comlad.wire import (
+    SAMPLE_ARRAYS,
+    DatasetDigest,
+    DatasetIndex,
+    EncodedDataset,
+    encode_arrays,
+    encode_dataset,
+    encode_index,
+    encode_samples,
+)
 from comlad_server.setup import PreparedRun
 
 _MAX_ENTRIES = 2**12
@@ -16,9 +29,26 @@ _SPARE_BYTES = 2**28
 _MAX_INLINE_BYTES = 2**20
 
 
+class DatasetOffer(NamedTuple):
+    """The downloads that a Welcome announces."""
+
+    dataset: DatasetDigest
+    dataset_index: DatasetDigest | None
+
+    def find(self, sha256: bytes) -> DatasetDigest | None:
+        for digest in self:
+            if digest is not None and digest.sha256 == sha256:
+                return digest
+        return None
+
+
 class _Entry(NamedTuple):
-    digest: DatasetDigest
-    dataset: EncodedDataset | None  # None once it has been dropped to save memory
+    offer: DatasetOffer
+    downloads: dict[DatasetDigest, EncodedDataset]  # empty once they are dropped to save memory
+
+    @property
+    def size(self) -> int:
+        return sum(digest.size for digest in self.downloads)
 
 
 class DatasetCache:
@@ -39,17 +69,16 @@ class DatasetCache:
         self._cached_bytes = 0
         self._lock = asyncio.Lock()
 
-    async def digest(self, devices: Sequence[int]) -> DatasetDigest:
-        """The digest of the dataset for a process with these devices."""
+    async def offer(self, devices: Sequence[int]) -> DatasetOffer:
+        """The digests of the downloads for a process with these devices."""
         subsets = self._prepared.subsets_for(devices)
         entry = self._entries.get(subsets) or await self._load(subsets)
-        return entry.digest
+        return entry.offer
 
-    async def dataset(self, devices: Sequence[int]) -> EncodedDataset:
-        """The dataset for a process with these devices."""
+    async def download(self, devices: Sequence[int], digest: DatasetDigest) -> EncodedDataset:
+        """The dataset or the index, given its digest from `offer`."""
         entry = await self._load(self._prepared.subsets_for(devices))
-        assert entry.dataset is not None
-        return entry.dataset
+        return entry.downloads[digest]
 
     async def _load(self, subsets: Sequence[int]) -> _Entry:
         if entry := self._complete_entry(subsets):
@@ -70,14 +99,60 @@ class DatasetCache:
 
     def _complete_entry(self, subsets: Sequence[int]) -> _Entry | None:
         entry = self._entries.get(subsets)
-        if entry is None or entry.dataset is None:
+        if entry is None or not entry.downloads:
             return None
         self._entries.move_to_end(subsets)
         return entry
 
     def _encode(self, subsets: Sequence[int]) -> _Entry:
-        dataset = encode_dataset(self._prepared.training_data(subsets))
-        return _Entry(dataset.digest(), dataset)
+        arrays = self._prepared.training_data(subsets)
+        index = self._index(subsets, arrays)
+        dataset = encode_dataset(arrays)
+        digest = dataset.digest()
+        downloads = {digest: dataset}
+
+        index_digest = None
+        if index is not None:
+            encoded_index = encode_index(index)
+            index_digest = encoded_index.digest()
+            downloads[index_digest] = encoded_index
+        return _Entry(DatasetOffer(digest, index_digest), downloads)
+
+    def _index(self, subsets: Sequence[int], arrays: Arrays) -> DatasetIndex | None:
+        """The index of the subsets' `arrays`; None unless they come from a data source."""
+        data = self._prepared.data
+        problem = self._prepared.experiment.problem
+        if data.source_rows is None or data.encoding is None or not isinstance(problem, SampleData):
+            return None
+        if not {*SAMPLE_ARRAYS, "sizes"} <= data.train.keys():  # a plugin has renamed them
+            return None
+
+        sizes = data.train["sizes"].astype(np.intp)
+        is_sent = np.isin(np.arange(len(sizes)), subsets)
+        rows = data.source_rows[is_sent.repeat(sizes)]
+        copy_format = CopyFormat(
+            label=problem.label,
+            owner=problem.owner,
+            classes=problem.class_labels,
+            scales=data.encoding.scales,
+            label_scale=data.encoding.label_scale,
+        )
+        return DatasetIndex(
+            rows=rows,
+            other_arrays={name: arrays[name] for name in arrays if name not in SAMPLE_ARRAYS},
+            samples=encode_samples(arrays, rows).digest(),
+            all_samples=None if is_sent.all() else self._all_samples,
+            copy_format=copy_format,
+        )
+
+    @cached_property
+    def _all_samples(self) -> DatasetDigest | None:
+        """The digest of all training samples; None if their positions differ from their rows."""
+        data = self._prepared.data
+        rows = data.source_rows
+        assert rows is not None
+        has_gaps = len(np.unique(rows)) <= rows.max()
+        return None if has_gaps else encode_samples(data.train, rows).digest()
 
     def _finish(self, subsets: Sequence[int], encoding: asyncio.Future[_Entry]) -> None:
         self._lock.release()
@@ -87,7 +162,7 @@ class DatasetCache:
     def _store(self, subsets: Sequence[int], entry: _Entry) -> None:
         self._entries[subsets] = entry
         self._entries.move_to_end(subsets)
-        self._cached_bytes += entry.digest.size
+        self._cached_bytes += entry.size
 
         if len(self._entries) > _MAX_ENTRIES:
             oldest = next(iter(self._entries))
@@ -100,8 +175,7 @@ class DatasetCache:
                     break
 
     def _drop_dataset(self, subsets: Sequence[int]) -> None:
-        """Free a dataset, but keep its digest: a device that rejoins needs nothing else."""
-        digest, dataset = self._entries[subsets]
-        if dataset is not None:
-            self._cached_bytes -= digest.size
-            self._entries[subsets] = _Entry(digest, None)
+        """Free a dataset, but keep its offer: a device that rejoins needs nothing else."""
+        entry = self._entries[subsets]
+        self._cached_bytes -= entry.size
+        self._entries[subsets] = _Entry(entry.offer, downloads={})

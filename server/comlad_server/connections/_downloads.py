@@ -39,8 +39,9 @@ class _Progress:
 
     timer: ProgressTimer
     timeouts: set[asyncio.Timeout] = field(default_factory=set)
-    offset: int = 0  # the furthest position in the dataset that was sent
-    dataset_bytes: int = 0
+    # The furthest position that was sent, by the download's size. A dataset may follow its index.
+    offsets: Counter[int] = field(default_factory=Counter)
+    dataset_bytes: int = 0  # the size of the latest download
 
     def expire_at(self, when: float) -> None:
         for timeout in self.timeouts:
@@ -135,9 +136,9 @@ class Downloads:
                     await write(chunk, size)
                     if dataset is not None:
                         sent += size
-                        if dataset.start + sent <= progress.offset:
+                        if dataset.start + sent <= progress.offsets[dataset.stop]:
                             continue
-                        progress.offset = dataset.start + sent
+                        progress.offsets[dataset.stop] = dataset.start + sent
                     # The server's own link may be the bottleneck, so the minimum rate is divided
                     # among the concurrent transfers.
                     progress.timer.advance(size * self._active_transfers, _now())
@@ -173,7 +174,7 @@ class Downloads:
         for stream, progress in self._streams.items():
             if progress.dataset_bytes:
                 devices += stream.devices
-                sent += progress.offset
+                sent += progress.offsets[progress.dataset_bytes]
                 total += progress.dataset_bytes
         if not total:
             return

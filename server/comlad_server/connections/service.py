@@ -17,7 +17,6 @@ from comlad.system.tls import PeerIdentity
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
-    DatasetDigest,
     Direction,
     ReadyClaims,
     encode_estimator_state,
@@ -28,7 +27,7 @@ from comlad.wire import (
     parse_request,
     starts_with_event,
 )
-from comlad_server.connections._datasets import DatasetCache
+from comlad_server.connections._datasets import DatasetCache, DatasetOffer
 from comlad_server.connections._device_claims import Fingerprints, check_data_digests
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._stream import Stream
@@ -114,7 +113,7 @@ class TrainingService:
             await abort(context, error)
 
     async def fetch_dataset(self, request: pb.FetchDatasetRequest, context: _Context) -> None:
-        """Send a stream's training data or the final model, whichever has the requested digest."""
+        """Send a stream's dataset, its index or the final model, depending on the digest."""
         try:
             with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
                 stream = self._connections.stream_for_token(request.token, call.identity)
@@ -181,12 +180,13 @@ class TrainingService:
     ) -> None:
         final_model = self._connections.final.begin_download(stream, request.sha256)
         if final_model is None:
-            digest = await self._datasets.digest(stream.devices)
+            offer = await self._datasets.offer(stream.devices)
+            digest = offer.find(request.sha256)
         else:
             digest = final_model.digest
 
         offset = request.offset
-        if digest.sha256 != request.sha256:
+        if digest is None or digest.sha256 != request.sha256:
             reason = f"this stream has no dataset with digest {request.sha256.hex()[:64]}"
             raise MessageError(reason, Status.NOT_FOUND, key="sha256", code="mismatch")
         if offset > digest.size:
@@ -199,7 +199,7 @@ class TrainingService:
 
         async def chunks() -> Iterator[tuple[bytes, int]]:
             if final_model is None:
-                dataset = await self._datasets.dataset(stream.devices)
+                dataset = await self._datasets.download(stream.devices, digest)
             else:
                 dataset = final_model.dataset
             return dataset.chunks(offset, stream.chunk_sizer.next_size)
@@ -213,7 +213,7 @@ class TrainingService:
         with _IGNORE_LOST_PEER:
             await context.send_initial_metadata(())
         # This may wait, so it comes first: nothing may happen between the join and its Welcome.
-        digest = await self._datasets.digest(devices)
+        offer = await self._datasets.offer(devices)
         stream = Stream(devices, context.write, peer=context.peer(), process_key=join.process_key)
         stream.wants_model = join.wants_model
         stream.claim = parse_program_claim(join)
@@ -227,7 +227,7 @@ class TrainingService:
             return
 
         with self._connections.traffic.counting(stream):
-            await self._serve_stream(stream, digest, context, call)
+            await self._serve_stream(stream, offer, context, call)
 
     def _has_seen_end(self, join: pb.Join) -> bool:
         """Return True if the run is over, and the process has already taken part in its end."""
@@ -237,7 +237,7 @@ class TrainingService:
         return pb.TrainResponse.FromString(finished).finished.rounds == join.last_run.rounds
 
     async def _serve_stream(
-        self, stream: Stream, digest: DatasetDigest, context: _Context, call: Call
+        self, stream: Stream, offer: DatasetOffer, context: _Context, call: Call
     ) -> None:
         if call.identity is not None:  # a suspended certificate must not rejoin with other ids
             stream.backoff_keys = (*stream.devices, call.identity)
@@ -249,7 +249,8 @@ class TrainingService:
             encode_welcome(
                 self._prepared,
                 devices,
-                dataset=digest,
+                dataset=offer.dataset,
+                index=offer.dataset_index,
                 token=stream.token,
                 resume=resume,
                 run_id=self._run_id,

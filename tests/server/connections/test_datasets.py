@@ -62,8 +62,8 @@ def test_encodes_each_selection_of_subsets_once(
     cache = cache_for(tasks)
 
     async def download(device: int) -> None:
-        digest = await cache.digest([device])
-        assert (await cache.dataset([device])).digest() == digest
+        digest = (await cache.offer([device])).dataset
+        assert (await cache.download([device], digest)).digest() == digest
 
     async def scenario() -> None:
         await asyncio.gather(*(download(device % 4) for device in range(8)))
@@ -78,14 +78,14 @@ def test_a_peer_that_hangs_up_cannot_start_a_second_thread(encoder: Encoder) -> 
     encoder.may_finish.clear()
 
     async def scenario() -> None:
-        first = asyncio.create_task(cache.digest([0]))
+        first = asyncio.create_task(cache.offer([0]))
         await asyncio.to_thread(encoder.has_started.wait, PATIENCE_S)
         first.cancel()
         await asyncio.wait([first])
         assert cache._lock.locked()
 
         encoder.may_finish.set()
-        await cache.dataset([0])
+        await cache.offer([0])
 
     asyncio.run(scenario())
 
@@ -98,9 +98,9 @@ def test_recovers_from_a_failed_encoding(encoder: Encoder) -> None:
     async def scenario() -> None:
         encoder.error = MemoryError()
         with pytest.raises(MemoryError):
-            await cache.digest([0])
+            await cache.offer([0])
         encoder.error = None
-        await asyncio.wait_for(cache.digest([0]), PATIENCE_S)
+        await asyncio.wait_for(cache.offer([0]), PATIENCE_S)
 
     asyncio.run(scenario())
 
@@ -115,12 +115,12 @@ def test_encodes_a_dropped_dataset_again_with_the_same_digest(
     cache = cache_for("fixed")
 
     async def scenario() -> None:
-        digest = await cache.digest([0])
-        await cache.digest([1])
+        offer = await cache.offer([0])
+        await cache.offer([1])
 
-        assert await cache.digest([0]) == digest
+        assert await cache.offer([0]) == offer
         assert encoder.calls == 2 + rejoin_calls
-        assert (await cache.dataset([0])).digest() == digest
+        assert (await cache.download([0], offer.dataset)).digest() == offer.dataset
         assert encoder.calls == 3
 
     asyncio.run(scenario())
