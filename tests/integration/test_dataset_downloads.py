@@ -2,13 +2,14 @@
 
 import asyncio
 from pathlib import Path
+from typing import Any
 
 import grpc
 import numpy as np
 import pytest
 from scripts.stranger import Stranger
 from support.clients import new_client
-from support.cluster import PATIENCE_S, SMALL, wait_until
+from support.cluster import PATIENCE_S, SMALL, devices, summary_in, wait_until
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import run_simulated
 from support.retransmissions import pin_retransmissions
@@ -75,3 +76,37 @@ def test_devices_download_the_digits_compactly_and_train_the_same_model(
     assert summary["setup"]["down"]["tcp"] < 0.1 * uncompressed
     model = np.load(tmp_path / "networked" / "model.npy")
     assert model.tobytes() == np.load(tmp_path / "simulated" / "model.npy").tobytes()
+
+
+@pytest.mark.parametrize("option", ["--cache", "--local-copy"])
+def test_a_second_seed_trains_the_same_model_without_the_download(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str
+) -> None:
+    pin_retransmissions(monkeypatch)
+    images = np.random.default_rng(0).integers(256, size=(600, 28, 28), dtype=np.uint8)
+    labels = np.arange(600) % 2
+    file = tmp_path / "images.npz"
+    np.savez(file, x_train=images, y_train=labels, x_test=images // 2, y_test=labels)
+    tables = {
+        "rounds": 2,
+        "devices": {"count": 4, "data_copies": 1, "deadline_s": PATIENCE_S},
+        "problem": {"kind": "softmax-regression", "data": str(file)},
+        "coding": {"load": 1, "tasks": "fixed"},
+        "sampling": {"batch_size": 5},
+        "step": {"learning_rate": 0.01},
+    }
+    path = tmp_path / "cache" if option == "--cache" else file
+
+    def run(seed: int) -> dict[str, Any]:
+        with (
+            loopback_server(tables | {"seed": seed}, tmp_path / str(seed)) as server,
+            devices(server.address, "0-3", options=(option, path)),
+        ):
+            return server.finish()
+
+    run(seed=1)
+    summary = run(seed=2)
+    run_simulated(prepare(read_experiment(tables | {"seed": 2})), tmp_path / "simulated")
+
+    assert summary["setup"]["down"]["tcp"] < 0.1 * images.nbytes  # random pixels do not compress
+    assert summary["model_sha256"] == summary_in(tmp_path / "simulated")["model_sha256"]

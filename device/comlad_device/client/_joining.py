@@ -12,7 +12,7 @@ from comlad.experiment import HeldOutEvaluator
 from comlad.problems.datasets import columns_without_scales
 from comlad.rounds import DeviceGroup, data_digests
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import DatasetDigest, Welcome, encode_ready, with_scaled_problem
+from comlad.wire import Welcome, encode_ready, with_scaled_problem
 from comlad_device.client._attempt import Attempt
 from comlad_device.client._joined_run import Admission
 from comlad_device.connection.reconnect import Connector
@@ -39,8 +39,7 @@ async def join_run(
     own_data = run.own_data(welcome)
     arrays = own_data.arrays
     if not arrays:
-        digest = DatasetDigest(welcome.dataset_bytes, welcome.dataset_sha256)
-        arrays = await options.datasets.get(stream.channel, stream.token, digest)
+        arrays = await run.dataset.get(stream)
 
     group = run.group(welcome, arrays)
     await attempt.attach_script(welcome, group)

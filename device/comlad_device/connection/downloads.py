@@ -3,6 +3,9 @@
 A cache file is named after the dataset's SHA-256 and size. It contains the whole dataset, or the
 beginning of it after an interrupted download. Processes that download the same dataset write the
 same bytes to the same positions, so they need no lock. The digest is verified on every load.
+
+The cache also contains the samples of each download in the order of their source, for later runs
+with a different split; see `run_dataset.py`. The same rules apply to these files.
 """
 
 import asyncio
@@ -28,6 +31,7 @@ from comlad.system.resources import available_memory
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     DatasetDigest,
+    EncodedDataset,
     Welcome,
     check_final_offer,
     decode_dataset,
@@ -98,7 +102,7 @@ class Datasets:
             AioRpcError: The download failed. The next call continues it.
             MessageError: The server's dataset is malformed or does not match its digest.
         """
-        name = f"{announced.sha256.hex()}-{announced.size}"
+        name = _file_name(announced)
         if not _FILE_NAME.fullmatch(name):
             raise MessageError("the dataset's digest is not a SHA-256", key="dataset_sha256")
         if name != self._name:
@@ -118,19 +122,60 @@ class Datasets:
             data, digest = self._take_received()
             try:
                 self._arrays = decode_dataset(
-                    data, announced.sha256, digest, max_unpacked_bytes=self._unpacking_limit()
+                    data, announced.sha256, digest, max_unpacked_bytes=self.unpacking_limit()
                 )
             except MessageError:
                 self._delete_cache_file()
                 if offset == 0 or digest == announced.sha256:  # another download would not help
                     raise
-                notice = Notice(
-                    "cached-dataset-corrupt", "the saved dataset is corrupt; downloading it again"
-                )
-                log_notice(logger, notice)
+                _warn_of_corrupt_file()
         return self._arrays
 
-    def _unpacking_limit(self) -> float:
+    def has_room_for(self, size: int) -> bool:
+        """Return True if there is a cache, and a file of this size is within its limit."""
+        return self._cache is not None and size <= _MAX_CACHE_BYTES
+
+    def load(self, digest: DatasetDigest) -> Arrays | None:
+        """Read arrays that `store` has cached; None if they are missing, incomplete or corrupt."""
+        if not self.has_room_for(digest.size):
+            return None
+        try:
+            path = self._directory() / _file_name(digest)
+            with os.fdopen(os.open(path, os.O_RDONLY | _NO_FOLLOW), "rb") as file:
+                if os.fstat(file.fileno()).st_size < digest.size:
+                    return None
+                data = file.read(digest.size)
+        except (OSError, RuntimeError):
+            return None
+
+        try:
+            arrays = decode_dataset(data, digest.sha256, max_unpacked_bytes=0)
+        except MessageError:
+            _warn_of_corrupt_file()
+            with suppress(OSError):
+                path.unlink()
+            return None
+        with suppress(OSError):
+            os.utime(path)
+        return arrays
+
+    def store(self, arrays: EncodedDataset) -> None:
+        """Cache uncompressed arrays under their own digest, if there is room."""
+        digest = arrays.digest()
+        if not self.has_room_for(digest.size):
+            return
+        path = self._directory() / _file_name(digest)
+        try:
+            flags = os.O_WRONLY | os.O_CREAT | _NO_FOLLOW
+            with os.fdopen(os.open(path, flags, 0o600), "wb") as file:
+                _evict(path.parent, keep=path)
+                file.writelines(arrays.pieces)
+        except OSError as error:
+            with suppress(OSError):  # do not leave the disk full
+                path.unlink()
+            self._disable_cache(error)
+
+    def unpacking_limit(self) -> float:
         """The bytes to which a download may expand; a small one must not exhaust the memory."""
         if not self._allows_packing:
             return 0
@@ -161,26 +206,32 @@ class Datasets:
         self._hash = hashlib.sha256()
         return taken
 
+    def _directory(self) -> Path:
+        """The directory of an enabled cache; raises RuntimeError if there is no home directory."""
+        if self._cache == "auto":
+            root = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+            self._cache = Path(root, "comlad", "datasets")
+        assert isinstance(self._cache, Path)
+        return self._cache
+
     def _open(self, size: int) -> None:
         """Read the cached bytes, and make room for the remaining ones."""
+        if self._cache is None:
+            return
         try:
-            if self._cache == "auto":
-                root = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-                self._cache = Path(root, "comlad", "datasets")
-            if self._cache is None:
-                return
+            directory = self._directory()
             if size > _MAX_CACHE_BYTES:
                 raise OSError(f"it exceeds the cache's limit of {_MAX_CACHE_BYTES} bytes")
 
-            self._cache.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self._file = self._cache / self._name
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._file = directory / self._name
             flags = os.O_RDONLY | os.O_CREAT | _NO_FOLLOW
             with os.fdopen(os.open(self._file, flags, 0o600), "rb") as file:
                 self._add(file.read(size))
 
             with suppress(OSError):  # a read-only cache can still be read
                 os.utime(self._file)
-            _evict(self._cache, keep=self._file)
+            _evict(directory, keep=self._file)
         except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
             self._disable_cache(error)
 
@@ -217,6 +268,15 @@ class Datasets:
             f"{message}; pass a writable directory with --cache, or --cache none",
         )
         log_notice(logger, notice)
+
+
+def _file_name(digest: DatasetDigest) -> str:
+    return f"{digest.sha256.hex()}-{digest.size}"
+
+
+def _warn_of_corrupt_file() -> None:
+    notice = Notice("cached-dataset-corrupt", "the saved dataset is corrupt; downloading it again")
+    log_notice(logger, notice)
 
 
 def _allocate(size: int) -> memoryview:

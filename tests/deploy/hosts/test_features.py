@@ -236,3 +236,22 @@ def test_resumes_although_an_audit_has_banned_a_device_and_a_host_is_gone(bed: B
     assert "host-lost" in codes
     assert "host-process-failed" not in codes
     assert read_rounds(bed.laptop.home / "out")[-1]["missing"][:3] == [3, 4, 5]
+
+
+def test_a_second_seed_reuses_the_samples_on_the_hosts(bed: Bed) -> None:
+    images = np.random.default_rng(0).integers(256, size=(600, 28, 28), dtype=np.uint8)
+    labels = np.arange(600) % 2
+    file = bed.laptop.home / "images.npz"
+    np.savez(file, x_train=images, y_train=labels, x_test=images // 2, y_test=labels)
+    tables = SIX_DEVICES | {
+        "problem": {"kind": "softmax-regression", "data": file.name},
+        "coding": {"load": 2, "tasks": "rotating"},
+        "step": {"learning_rate": 0.001},
+    }
+
+    for seed in (1, 2):
+        done = run_on_hosts(bed, tables | {"seed": seed}, "--overwrite")
+        assert done.returncode == 0, done.stderr
+
+    # Random pixels do not compress, so a single download would exceed this limit.
+    assert summary_in(bed.laptop.home / "out")["setup"]["down"]["tcp"] < images.nbytes
