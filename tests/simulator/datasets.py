@@ -1,11 +1,19 @@
-"""Treat the small datasets of some seeds like large ones, on a server that moves between hosts."""
+"""Faults of datasets: a server that moves between hosts, damaged caches and wrong local copies."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import cycle
+from pathlib import Path
+from random import Random
+from typing import Any
 from unittest.mock import patch
 
-from comlad.wire import _packing
+import numpy as np
+
+from comlad.problems import Arrays
+from comlad.rounds import DeviceGroup
+from comlad.wire import Welcome, _packing, encode_arrays
+from comlad_device.connection.downloads import Datasets
 from comlad_server.connections._datasets import DatasetCache
 from comlad_server.setup import PreparedRun
 
@@ -31,4 +39,34 @@ def changing_datasets(seed: int) -> Iterator[None]:
 
         stack.enter_context(patch("comlad_server.connections._datasets._MAX_INLINE_BYTES", 0))
         stack.enter_context(patch("comlad_server.connections.service.DatasetCache", start_cache))
+        yield
+
+
+def draw_sample_sources(
+    rng: Random, directory: Path, data_file: Path
+) -> tuple[Datasets, str | None]:
+    """The cache and the local copy of a starting device. Either may be missing or damaged."""
+    cache = directory / "datasets"
+    for file in sorted(cache.glob("*")):
+        data = file.read_bytes()
+        truncated = data[: len(data) // 2]
+        file.write_bytes(rng.choice([data, data, truncated, data[::-1]]))
+
+    local_copy = rng.choice([None, None, str(data_file), str(data_file.with_name("held.npz"))])
+    return Datasets(rng.choice([cache, cache, None])), local_copy
+
+
+@contextmanager
+def checking_datasets(prepared: PreparedRun) -> Iterator[None]:
+    """Crash a device whose samples differ from the server's, wherever it has found them."""
+    create_group = Welcome.group
+
+    def checked_group(welcome: Welcome, arrays: Arrays, *others: Any) -> DeviceGroup:
+        if prepared.data.source_rows is not None:
+            subsets = np.flatnonzero(arrays["sizes"]).tolist()
+            expected = encode_arrays(prepared.training_data(subsets))
+            assert encode_arrays(arrays).digest() == expected.digest(), "a dataset is wrong"
+        return create_group(welcome, arrays, *others)
+
+    with patch.object(Welcome, "group", checked_group):
         yield

@@ -39,8 +39,8 @@ _SAMPLES = 40
 def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]:
     """Vary the method of some experiments; return the tables and the dimension of the model."""
     rng = Random(f"method {seed}")
-    draws = [None, _with_preset, _with_compressor, _with_different_aggregator]
-    (draw,) = rng.choices(draws, weights=[50, 22, 15, 13])
+    draws = [None, _with_data_file, _with_preset, _with_compressor, _with_different_aggregator]
+    (draw,) = rng.choices(draws, weights=[38, 12, 22, 15, 13])
     if draw is None:
         return tables, dimension
 
@@ -82,11 +82,18 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
         save_initial({"weight": np.zeros(dimension)}, problem["initial"])
     if "data" in problem:
         rng = np.random.default_rng(tables["seed"])
-        for key in ("data", "validation"):
-            problem[key] = str(directory / problem[key])
+        for key, name in (("data", "data.npz"), ("validation", "held.npz")):
+            if key in problem:
+                problem[key] = str(directory / name)
             features = rng.normal(size=(_SAMPLES, dimension // _CLASSES - 1))
-            np.savez(problem[key], x=features, y=np.arange(_SAMPLES) % _CLASSES)
+            np.savez(directory / name, x=features, y=np.arange(_SAMPLES) % _CLASSES)
     return prepare(read_experiment(tables | {"problem": problem}))
+
+
+def _with_data_file(_: Random, tables: Tables) -> Iterator[Tables]:
+    """A problem whose samples a device can take from its cache or from a local copy."""
+    if tables["problem"]["kind"] != "script":
+        yield tables | {"problem": {"kind": "softmax-regression", "data": "data.npz"}}
 
 
 def _with_preset(rng: Random, tables: Tables) -> Iterator[Tables]:

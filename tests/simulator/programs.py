@@ -46,6 +46,7 @@ from comlad_server.connections.connections import Connections
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
+from simulator.datasets import draw_sample_sources
 from simulator.joins import has_certificates, with_false_claims
 from simulator.machine import Process, is_alive, now
 from simulator.network import TIMEOUT_S, Call, Connection, Link, Listener
@@ -297,6 +298,11 @@ class Device(Program):
             device=self,
             oracles=self._oracles,
         )
+        if data := scenario.tables["problem"].get("data"):
+            rng = Random(f"samples {site.name} {scenario.tables['seed']} {now()}")
+            data_file = self.directory.with_name(data)
+            datasets, local_copy = draw_sample_sources(rng, self.directory, data_file)
+            options = replace(options, datasets=datasets, local_copy=local_copy)
         client = Client(options, start_script=scripts.start if scenario.uses_scripts else None)
         with closing_attack(options.attack):
             return await self._take_part(client, scripts)

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 from simulator.auditor_faults import FaultyAuditor
 from simulator.bugs import BUGS
-from simulator.datasets import changing_datasets
+from simulator.datasets import changing_datasets, checking_datasets
 from simulator.endings import crash_after_last_round
 from simulator.faults import World, inject_faults
 from simulator.machine import StuckError, is_alive, virtual_machine
@@ -97,7 +97,13 @@ async def _run(scenario: Scenario, disks: Path, trace: Trace) -> str | None:
 
     asyncio.get_running_loop().set_exception_handler(on_exception)
     ending = crash_after_last_round(scenario.tables["seed"], world)
-    with server.without_sockets(), oracles.observing(), auditor.installed(), ending:
+    with (
+        server.without_sockets(),
+        oracles.observing(),
+        auditor.installed(),
+        checking_datasets(prepared),
+        ending,
+    ):
         for program in [server, *devices]:
             program.start()
         driver = asyncio.create_task(disturb_and_watch())
