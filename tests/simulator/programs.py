@@ -511,8 +511,10 @@ class _Script(ScriptProcess):
 
 
 def _attack_of(site: Site) -> Attack | None:
-    """Sign flipping for a site that poisons. Sites with an odd ID use a real filter program."""
+    """The attack of a site that poisons, chosen by its ID. Odd IDs use a real filter program."""
     if not site.poisons:
         return None
-    is_odd = site.devices[0] % 2 == 1
-    return ATTACKS.read(filter_table() if is_odd else {"kind": "sign-flip"})
+    device = site.devices[0]
+    if device % 2 == 1:
+        return ATTACKS.read(filter_table())
+    return ATTACKS.read({"kind": "sign-flip" if device % 4 == 0 else "dead-units"})

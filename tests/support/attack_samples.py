@@ -63,6 +63,10 @@ ATTACKS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "opt-alie", "aggregator": {"kind": "mean"}, "f": 1, "direction": "minus"},
     {"kind": "opt-ipm", "aggregator": TRIMMED_MEAN, "f": 2, "tolerate": 1},
     {"kind": "oppose", "aggregator": TRIMMED_MEAN, "f": 2},
+    {"kind": "whitened-oppose", "aggregator": TRIMMED_MEAN, "f": 2},
+    {"kind": "dead-units"},
+    {"kind": "disguised-dead-units", "aggregator": TRIMMED_MEAN, "f": 2},
+    {"kind": "strike", "aggregator": TRIMMED_MEAN, "f": 2, "strike_round": 2},
     {"kind": "shift"},
     {"kind": "shift", "own": 1, "model": 1, "noise": 1, "adapt": True, "aggregator": TRIMMED_MEAN},
     {"kind": "crash"},
@@ -94,6 +98,9 @@ class GivenGradients(Objective):
     @property
     def dimension(self) -> int:
         return int(self.rows.shape[1])
+
+    def parameter_shapes(self) -> dict[str, tuple[int, ...]]:
+        return {"weight": (self.dimension,)}
 
     def gradients(
         self, model: NDArray[np.float64], subsets: NDArray[np.intp]

@@ -50,7 +50,7 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
 
     defaults = {str(trial) for trial in results.trials if trial.is_default}
     harm = {label: trial.harm for trial in results.trials for label in trial.chosen_as}
-    assert defaults == {*ATTACKS.kinds()} - {"shift", "filter"}
+    assert defaults == {*ATTACKS.kinds()} - {"shift", "filter", "foe"}
     assert len(results.trials) == len(defaults) + 10 + 1  # and the sleeper attack
     assert harm["searched"] > harm["best default"]
     assert chosen(results)["searched"] in Report(results).page()

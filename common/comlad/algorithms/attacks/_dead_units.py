@@ -1,4 +1,4 @@
-"""An attack that switches off the units of a neural network."""
+"""Attacks that switch off the units of a neural network."""
 
 from dataclasses import dataclass
 from math import ceil
@@ -11,17 +11,17 @@ from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, Vie
 from comlad.algorithms.attacks._layers import LinearLayer, linear_layers
 from comlad.algorithms.attacks._optimal import SearchingAttack
 from comlad.algorithms.attacks._poisoning import without_local_steps
-from comlad.config import Fraction
+from comlad.config import Fraction, Validated
 
 # Without a disguise, the update is this many times as long as the attacker's honest update.
 _GAIN = 100.0
 # A unit counts as dead if its gradient is below this fraction of the largest one in its layer.
-_DEAD_GRADIENT = 0.01
+_DEAD_GRADIENT = 1e-4
 _SAMPLES_PER_SUBSET = 30
 
 
 @dataclass(frozen=True, slots=True)
-class DeadUnits(SearchingAttack):
+class DeadUnits(Validated):
     """Push the units of hidden layers below zero, where a ReLU never gets a gradient again.
 
     This attack is comlad's own. It lowers each unit's bias, and moves its weights against the
@@ -29,55 +29,63 @@ class DeadUnits(SearchingAttack):
     to the next one. They find the layers from the shapes of the model's tensors, and take the last
     one to be the output layer. In a model without hidden layers, they lower some outputs instead.
 
-    Attacker knowledge: its own honest vector. With `disguised`, the data of all subsets, the
-    vectors of all honest devices, the aggregator and its f.
+    The update contains only this push, with 100 times the honest norm. It suits defenses that clip.
+
+    Attacker knowledge: its own honest vector.
 
     Args:
         share: The fraction of a layer's units that are attacked at a time.
-        disguised: If true, add the push to the honest mean, at the distance that moves the
-            aggregate farthest. Otherwise send only the push, with 100 times the honest norm.
     """
 
     share: Fraction = 0.5
-    disguised: bool = False
-
-    @property
-    def capabilities(self) -> AttackCapabilities:  # type: ignore[override]
-        return AttackCapabilities(
-            uses_honest_vectors=self.disguised,
-            uses_uplink=self.disguised,
-            uses_gradients=self.disguised,
-        )
 
     def __call__(self, view: View) -> Vector:
-        if self.disguised:
-            return SearchingAttack.__call__(self, view)
-        push = self._push(view, gradients=view.honest[None, : len(view.model)])
+        # A complex-valued code sends 2Q numbers, the first Q of which also combine gradients.
+        gradient = view.honest[: len(view.model)]
+        push = _push(view, gradient[None], self.share)
         norm = _GAIN * np.linalg.norm(view.honest)
         return np.resize(norm * unit(push), len(view.honest))
+
+
+@dataclass(frozen=True, slots=True)
+class DisguisedDeadUnits(SearchingAttack):
+    """The push of `dead-units`, added to the honest mean so that it does not look like an outlier.
+
+    This attack is comlad's own. As in `oppose`, the attackers try several distances from the mean,
+    and send the candidate that moves the aggregate farthest.
+
+    Attacker knowledge: the data of all subsets, the vectors of all honest devices, the aggregator
+    and its f.
+
+    Args:
+        share: The fraction of a layer's units that are attacked at a time.
+    """
+
+    share: Fraction = 0.5
+
+    capabilities = AttackCapabilities(uses_gradients=True)
 
     def _most_damaging(self, view: View) -> Vector:
         objective = without_local_steps(view.full_objective)
         gradients = subset_gradients(view, objective, view.model, _SAMPLES_PER_SUBSET)
-        return self.farthest_along(view, self._push(view, gradients), also_signs=True)
-
-    def _push(self, view: View, gradients: Vector) -> Vector:
-        """The update that lowers the chosen units, shape (Q,), from gradients of shape (m, Q)."""
-        push = np.zeros_like(gradients[0])
-        for layer in _hidden_layers(linear_layers(view, gradients[0])):
-            rows = np.array([layer.read(gradient) for gradient in gradients])
-            norms = np.sqrt(np.einsum("mui,mui->u", rows, rows))
-            living = np.flatnonzero(norms > _DEAD_GRADIENT * norms.max())
-            chosen = living[: ceil(self.share * layer.units)]
-
-            update = np.zeros_like(rows[0])
-            update[chosen] = _mean_input(layer, rows.reshape(-1, rows.shape[2]))
-            layer.write(update, push)
-        return push
+        return self.farthest_along(view, _push(view, gradients, self.share), also_signs=True)
 
 
-def _hidden_layers(layers: list[LinearLayer]) -> list[LinearLayer]:
-    return layers[:-1] or layers
+def _push(view: View, gradients: Vector, share: float) -> Vector:
+    """The update that lowers the chosen units, shape (Q,), from gradients of shape (m, Q)."""
+    push = np.zeros_like(gradients[0])
+    layers = linear_layers(view, gradients[0])
+    hidden_layers = layers[:-1]
+    for layer in hidden_layers or layers:
+        rows = np.array([layer.read(gradient) for gradient in gradients])
+        norms = np.sqrt(np.einsum("mui,mui->u", rows, rows))
+        living = np.flatnonzero(norms > _DEAD_GRADIENT * norms.max())
+        chosen = living[: ceil(share * layer.units)]
+
+        update = np.zeros_like(rows[0])
+        update[chosen] = _mean_input(layer, rows.reshape(-1, rows.shape[2]))
+        layer.write(update, push)
+    return push
 
 
 def _mean_input(layer: LinearLayer, rows: Vector) -> Vector:

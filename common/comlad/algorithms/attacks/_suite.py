@@ -15,7 +15,7 @@ def standard_attacks() -> dict[str, dict[str, Any]]:
         "oppose": {"kind": "oppose"},
         "whitened-oppose": {"kind": "whitened-oppose"},
         "dead-units": {"kind": "dead-units"},
-        "disguised dead-units": {"kind": "dead-units", "disguised": True},
-        "early burst": {"kind": "dead-units", "disguised": True, "schedule": {"last": 1}},
+        "disguised-dead-units": {"kind": "disguised-dead-units"},
+        "early burst": {"kind": "disguised-dead-units", "schedule": {"last": 1}},
         "last-round strike": {"kind": "strike"},
     }

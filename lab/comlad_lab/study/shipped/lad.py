@@ -373,7 +373,8 @@ def history_claims(results: StudyResults) -> Checks:
         ),
         Comparison(f"‖∇F‖² of {stateful} / {stateless}, fixed", np.max(when_fixed, axis=0)),
         Comparison(f"‖∇F‖² of {stateless} / {stateful}, redrawn", np.min(when_redrawn, axis=0)),
-        evidence=f"Under the worst of three redrawn attacks, {stateless} has {{1}} of the ‖∇F‖² of "
+        evidence="Under the worst of ALIE and two sign flips by redrawn attackers, "
+        f"{stateless} has {{1}} of the ‖∇F‖² of "
         f"our {stateful}, but we did not run the two methods that the paper cites.",
     )
     yield CheckedStatement(
