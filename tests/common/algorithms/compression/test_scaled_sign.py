@@ -11,10 +11,10 @@ def test_sends_signs_times_the_mean_magnitude() -> None:
     assert sent.tolist() == [3.0, -3.0, 3.0]
 
 
-def test_sign_of_zero_is_positive() -> None:
+def test_neighboring_zeros_get_opposite_signs() -> None:
     sent = dense(ScaledSign().compress(np.array([0.0, -0.0, -4.0, 8.0]), draws()))
 
-    assert sent.tolist() == [3.0, 3.0, -3.0, 3.0]
+    assert sent.tolist() == [3.0, -3.0, -3.0, 3.0]
 
 
 @pytest.mark.parametrize("zeros", [0, 1, 5])
