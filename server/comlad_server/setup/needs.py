@@ -134,4 +134,6 @@ def _reply_bytes(method: Method) -> int:
     stays_as_received = is_uncompressed or decodes_in_blocks(method.compressor)
     if aggregator.accepts_encoded_values and stays_as_received:
         return received + indices
+    if aggregator.reads_signs:  # one byte each
+        return kept
     return kept * method.dtype.itemsize + indices

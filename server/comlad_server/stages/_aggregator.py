@@ -3,7 +3,7 @@
 A dense matrix with one row per device always works. Where the aggregator supports them, three other
 forms save time and memory: sparse vectors, only the columns of a mask that all devices share, and
 blocks of columns of very long vectors. The replies for a large model even stay compressed, and each
-block is decoded when the aggregator reads it.
+block is decoded when the aggregator reads it. A vote decodes only the signs.
 
 N is the number of devices, n is the number of vectors in a round, and Q is the model's dimension.
 """
@@ -117,6 +117,8 @@ class RoundAggregator:
 
     # True if only the columns of the round's shared mask are aggregated.
     uses_shared_mask: ClassVar[bool] = False
+    # True if the collector takes payloads from `read_signs`.
+    reads_signs: ClassVar[bool] = False
 
     @property
     def is_zero_outside_mask(self) -> bool:
@@ -176,8 +178,9 @@ class RoundAggregator:
     def _aggregate_rows(self, rows: Rows, context: Context, needs_distances: bool) -> Aggregate:
         out = recycled(rows.shape[1], self._aggregate_dtype)
         # The columns of a mask form an array if the model is small. Both forms must agree.
+        rounds_like_array = self.uses_shared_mask and not self.reads_signs
         values = self.aggregation.aggregate_lazy_rows(
-            rows, context, out, rounds_like_array=self.uses_shared_mask
+            rows, context, out, rounds_like_array=rounds_like_array
         )
         result = Aggregate(values, is_scratch=True)
         if not needs_distances:
@@ -226,8 +229,7 @@ def round_aggregator(
     is_always_compressed = len(compressors) == 1
     if isinstance(first_stage, Sparsifier) and is_always_compressed:
         if is_masked and _can_aggregate_mask(aggregation, first_stage):
-            is_lazy = aggregation.accepts_lazy_rows and is_large(dense.width, dense.dtype)
-            stage = _BlockMaskAggregator if is_lazy else _MaskAggregator
+            stage = _mask_stage(dense, compressors[0])
             return stage(**settings, compressor=compressors[0])
         if _can_aggregate_sparse(aggregation, first_stage, dense.width):
             return _SparseAggregator(**settings)
@@ -241,6 +243,22 @@ def _can_aggregate_mask(aggregation: Aggregation, sparsifier: Compressor) -> boo
     if CompressorCapabilities.of(sparsifier).cyclic_mask:  # by its definition
         return True
     return aggregation.ignores_zero_columns
+
+
+def _mask_stage(dense: RoundAggregator, compressor: Compressor) -> type["_MaskAggregator"]:
+    """The cheapest of the stages that aggregate only the columns of a shared mask."""
+    if not dense.aggregation.accepts_lazy_rows:
+        return _MaskAggregator
+    if dense.width >= _MIN_LONG_WIDTH and _can_count_signs(dense.aggregation, compressor):
+        return _SignAggregator
+    return _BlockMaskAggregator if is_large(dense.width, dense.dtype) else _MaskAggregator
+
+
+def _can_count_signs(aggregation: Aggregation, compressor: Compressor) -> bool:
+    """Return True if a vote can read blocks of signs straight from the replies' bytes."""
+    quantizer = CompressorCapabilities.of(chain_stages(compressor)[-1])
+    has_sign_blocks = quantizer.separable and quantizer.reads_signs
+    return has_sign_blocks and aggregation.is_plain_vote
 
 
 def _can_aggregate_sparse(aggregation: Aggregation, sparsifier: Sparsifier, width: int) -> bool:
@@ -299,6 +317,22 @@ class _BlockMaskAggregator(_MaskAggregator):
         self, vectors: Any, count: int, context: Context, needs_distances: bool
     ) -> Aggregate:
         rows = Rows(vectors, count, self.dtype)
+        return self._aggregate_rows(rows, context, needs_distances)
+
+
+class _SignAggregator(_BlockMaskAggregator):
+    """Passes blocks of signs to a vote, so that no reply is ever decoded to floats."""
+
+    reads_signs = True
+
+    @property
+    def accepts_encoded_values(self) -> bool:
+        return is_large(self.width, np.float32)  # as in `read_signs`
+
+    def _aggregate_columns(
+        self, vectors: Any, count: int, context: Context, needs_distances: bool
+    ) -> Aggregate:
+        rows = Rows(vectors, count, np.dtype(np.int8))
         return self._aggregate_rows(rows, context, needs_distances)
 
 

@@ -3,6 +3,9 @@
 Distances are measured on request. If the context collects reports, everything else is measured
 too. Norms and distances are exact; the rest may be estimated from a sample of the columns.
 Measuring never changes the aggregate, and copies only blocks of the vectors.
+
+A vote ignores magnitudes, so the signs of its vectors are measured instead. Signs cannot hide a
+huge value, so the sample also suffices for their norms and distances.
 """
 
 from collections.abc import Callable, Sequence
@@ -18,6 +21,7 @@ from comlad.algorithms.aggregation import (
     influences,
     norms,
     norms_and_distances_to,
+    signs,
     squared_distances_to,
 )
 from comlad.algorithms.estimators import Vector
@@ -56,10 +60,20 @@ class Measures(NamedTuple):
     agreements: Sequence[float] = ()
 
 
+class _Sample(NamedTuple):
+    """Some columns of the vectors, or all of them."""
+
+    columns: NDArray[np.intp]  # ascending; those in which all vectors are zero may be left out
+    block: Vector  # the vectors' values in these columns, in float64
+    fraction: float  # the share of all columns that was examined
+
+
 def measure_matrix(
     aggregation: Aggregation, vectors: Any, aggregate: Vector, context: Context
 ) -> Measures:
     """Measure an array or a lazy matrix that `aggregation` has combined with this context."""
+    if aggregation.is_plain_vote:
+        return _measure_votes(aggregation, vectors, aggregate, context)
     if context.reports is None:
         return Measures(np.sqrt(squared_distances_to(vectors, aggregate)).tolist())
 
@@ -93,17 +107,39 @@ def measure_sparse(
     return measures._replace(distances=distances)
 
 
+def _measure_votes(
+    aggregation: Aggregation, vectors: Any, aggregate: Vector, context: Context
+) -> Measures:
+    """Measure the signs of the vectors in a sample of their columns."""
+    columns, block, fraction = _sample_columns(vectors, context)
+    votes = signs(block)
+    majority = aggregate[columns]
+    squared_differences = np.square(votes - signs(majority))
+    distances = np.sqrt(squared_differences.sum(axis=1) / fraction).tolist()
+    if context.reports is None:
+        return Measures(distances)
+
+    row_norms = np.sqrt(np.count_nonzero(votes, axis=1) / fraction)
+    sample = _Sample(columns, votes.astype(np.float64), fraction)
+    measures = _measure_sample(
+        aggregation, vectors, aggregate.take, row_norms, context, sample=sample
+    )
+    return measures._replace(distances=distances)
+
+
 def _measure_sample(
     aggregation: Aggregation,
     vectors: Any,
     aggregate_at: Callable[[NDArray[np.intp]], Vector],
     row_norms: Vector,
     context: Context,
+    *,
+    sample: _Sample | None = None,
 ) -> Measures:
     """Measure everything except the distances. `aggregate_at` returns some columns of g."""
     if not np.isfinite(row_norms).all():
         return Measures(norms=np.minimum(row_norms, _MAX_NORM).tolist())
-    columns, block = _sample_columns(vectors, context)
+    columns, block, _ = sample or _sample_columns(vectors, context)
     aggregate = aggregate_at(columns).astype(np.float64, copy=False)
 
     shares = None
@@ -134,12 +170,13 @@ def _directions(rows: Vector) -> Vector:
     return np.asarray(rows / np.where(row_norms > 0, row_norms, 1)[:, None])
 
 
-def _sample_columns(vectors: Any, context: Context) -> tuple[NDArray[np.intp], Vector]:
-    """Return some ascending columns, or all, and the vectors' values in them, in float64."""
+def _sample_columns(vectors: Any, context: Context) -> _Sample:
     dimension = vectors.shape[1]
     width = min(max(_SAMPLED_VALUES // (_SAMPLED_RUNS * len(vectors)), 1), _RUN_COLUMNS)
     if dimension <= _SAMPLED_RUNS * width:
-        return np.arange(dimension), vectors[:, :].astype(np.float64, copy=False)
+        return _Sample(
+            np.arange(dimension), vectors[:, :].astype(np.float64, copy=False), fraction=1
+        )
 
     if isinstance(vectors, Rows):
         columns_per_value = dimension // max(vectors.value_count, 1)
@@ -156,4 +193,5 @@ def _sample_columns(vectors: Any, context: Context) -> tuple[NDArray[np.intp], V
         nonzero = np.flatnonzero(run.any(axis=0))
         columns.append(start + nonzero)
         blocks.append(run[:, nonzero])
-    return np.concatenate(columns), np.hstack(blocks, dtype=np.float64)
+    fraction = _SAMPLED_RUNS * width / dimension
+    return _Sample(np.concatenate(columns), np.hstack(blocks, dtype=np.float64), fraction)

@@ -58,7 +58,7 @@ from comlad.algorithms.aggregation._reweighting import (
 )
 from comlad.algorithms.aggregation._subsets import MDA, SMEA
 from comlad.algorithms.aggregation._validated import ValidatedWeights
-from comlad.algorithms.aggregation._vote import MajorityVote
+from comlad.algorithms.aggregation._vote import MajorityVote, signs
 from comlad.algorithms.aggregation._weighting import (
     SAMPLE_COUNT_REQUIREMENT,
     Weighting,
@@ -80,6 +80,7 @@ __all__ = [
     "Clipping",
     "ColumnReducer",
     "Context",
+    "MajorityVote",
     "Mean",
     "MeanOfSenders",
     "NearestNeighborMixing",
@@ -99,6 +100,7 @@ __all__ = [
     "is_sample_count",
     "norms",
     "norms_and_distances_to",
+    "signs",
     "squared_distances_to",
     "states_from_arrays",
     "states_to_arrays",

@@ -55,7 +55,7 @@ class Rows:
         vectors: One pair (indices, values) per row. The indices are ascending, or None for a dense
             vector. All values must be finite. They are only sliced, so they may decode on demand.
         dimension: The number of columns, Q.
-        dtype: The float type of the arrays that indexing returns.
+        dtype: The type of the arrays that indexing returns: a float type, or int8 for signs.
     """
 
     def __init__(
@@ -183,6 +183,8 @@ def _block_width(vectors: Matrix, height: int) -> int:
         return width
 
     lazy_width = max(_LAZY_WIDTH_FACTOR * width, _align_down(_LAZY_BLOCK_VALUES // height))
+    if vectors.dtype == np.int8:  # a block of signs takes as many bytes as one of floats
+        lazy_width *= np.dtype(np.float32).itemsize
     return min(lazy_width, vectors.shape[1])
 
 
@@ -213,7 +215,8 @@ def _map_in_threads(
 ) -> Iterator[_Result]:
     """Apply a function to the blocks of a matrix, and yield the results in order."""
     thread_count = 1
-    if vectors.size >= _MIN_VALUES_FOR_THREADS:
+    # Signs take so little work that threads would mostly contend for the GIL.
+    if vectors.size >= _MIN_VALUES_FOR_THREADS and vectors.dtype != np.int8:
         thread_count = min(available_cores(), len(blocks))
     if thread_count <= 1:
         yield from map(function, blocks)

@@ -203,6 +203,9 @@ class AggregatorCapabilities(SharedCapabilities):
         sparse: The class is a `SparseAggregator`.
         plain_mean: The result is the mean of all vectors. If no attackers are expected, a model's
             buffers then also get the mean instead of the median.
+        votes: The result depends only on the signs of the vectors, and its values are 1, −1 or 0.
+            `__call__` may then receive just the signs, as int8, and the device table measures the
+            signs. Settings that do not suit a vote get a warning.
     """
 
     uses_state: bool = need()
@@ -210,6 +213,7 @@ class AggregatorCapabilities(SharedCapabilities):
     reduces_columns: bool = shortcut(bypasses=["__call__"], requires=["column_reducer"])
     sparse: bool = shortcut(bypasses=["__call__"], requires=["aggregate_sparse"])
     plain_mean: bool = promise()
+    votes: bool = promise()
 
     def __post_init__(self) -> None:
         super().__post_init__()

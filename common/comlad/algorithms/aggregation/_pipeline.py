@@ -243,6 +243,11 @@ class Aggregation:
         return not self.before and AggregatorCapabilities.of(self.rule).plain_mean
 
     @property
+    def is_plain_vote(self) -> bool:
+        """True if the result is a vote on the signs of the unchanged vectors."""
+        return not self.before and AggregatorCapabilities.of(self.rule).votes
+
+    @property
     def only_averages(self) -> bool:
         """True if a single vector can move the result arbitrarily far, by every declaration."""
         return all(capabilities.averages for capabilities in self._all_capabilities)

@@ -11,7 +11,12 @@ coordinate q. Two constants bound the error of a compressor:
 - A contractive compressor has the *contraction factor* α > 0 if E‖C(g) − g‖² ≤ (1 − α)‖g‖².
 """
 
-from comlad.algorithms.compression._blockwise import decodes_in_blocks, encode_blocks, read_encoded
+from comlad.algorithms.compression._blockwise import (
+    decodes_in_blocks,
+    encode_blocks,
+    read_encoded,
+    read_signs,
+)
 from comlad.algorithms.compression._chain import (
     PayloadSize,
     chain_compressors,
@@ -125,6 +130,7 @@ __all__ = [
     "preserved_structure",
     "read_all",
     "read_encoded",
+    "read_signs",
     "round_mask_key",
     "stage_overlaps",
     "stages_with_integer_keep",

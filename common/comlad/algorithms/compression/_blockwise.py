@@ -5,7 +5,7 @@ valid payload for that block alone. The bytes and the numbers are the same as fo
 """
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, cast
 
 import numpy as np
@@ -26,7 +26,7 @@ from comlad.algorithms.compression._interface import (
 )
 from comlad.algorithms.compression._sparsity import read_all_indices
 from comlad.arrays.blocks import blocks
-from comlad.arrays.memory import release
+from comlad.arrays.memory import is_large, release
 
 # Each call of a quantizer has a fixed cost, which is negligible for blocks of this size.
 _BLOCK_VALUES = 2**17
@@ -36,20 +36,22 @@ _BLOCK_VALUES = 2**17
 class EncodedValues:
     """The `length` values of a payload in a separable format, which are decoded when sliced.
 
-    Slicing raises MessageError if the bytes of that slice are malformed.
+    Slicing raises MessageError if the bytes of that slice are malformed. With `only_signs`,
+    a slice contains the signs of the values, as int8.
     """
 
     quantizer: Compressor
     data: memoryview
     length: int
+    only_signs: bool = False
 
     def __len__(self) -> int:
         return self.length
 
-    def __getitem__(self, key: slice) -> NDArray[np.float32]:
+    def __getitem__(self, key: slice) -> NDArray[Any]:
         start, stop, _ = key.indices(self.length)
         if start >= stop:
-            return np.empty(0, np.float32)
+            return np.empty(0, np.int8 if self.only_signs else np.float32)
 
         # Decode whole chunks, and drop the values outside the slice.
         unit = _unit(self.quantizer)
@@ -57,7 +59,11 @@ class EncodedValues:
         ranges = _byte_ranges(self.quantizer, self.length, block)
         data = b"".join(self.data[part] for part in ranges)
         release(self.data)
-        values = self.quantizer.read(data, b"", block.stop - block.start, None).values
+        count = block.stop - block.start
+        if self.only_signs:
+            values = cast("ChunkQuantization", self.quantizer).read_signs(data, count)
+        else:
+            values = self.quantizer.read(data, b"", count, None).values
         return values[start - block.start : stop - block.start]
 
 
@@ -95,6 +101,27 @@ def read_encoded(
 
     values: Any = EncodedValues(quantizer, memoryview(value_bytes), count)
     return Payload(values, value_bytes, indices=indices, index_bytes=index_bytes)
+
+
+def read_signs(
+    compressor: Compressor, message: Message, dimension: int, mask: Indices | None
+) -> Payload:
+    """Read a message, but return only the signs of its values, as int8.
+
+    The last stage must declare `separable` and `reads_signs`. The signs for a large model stay
+    encoded, which saves memory, but takes longer.
+
+    Raises:
+        MessageError: The message is malformed, or a value is not finite.
+    """
+    payload = read_encoded(compressor, message, dimension, mask)
+    signs: Any = replace(cast("EncodedValues", payload.values), only_signs=True)
+    if not is_large(dimension, np.float32):
+        return replace(payload, values=signs[:])
+
+    for block in blocks(len(signs), _BLOCK_VALUES):
+        _ = signs[block]  # checks the bytes
+    return replace(payload, values=signs)
 
 
 def encode_blocks(

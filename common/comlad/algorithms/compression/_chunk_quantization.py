@@ -86,7 +86,7 @@ class ChunkQuantization(Quantizer):
 
     # No tolerance: near zero, a tiny change flips a sign, and with it the offset of the chunk.
     capabilities = CompressorCapabilities(
-        lazy_input=True, separable=True, scales_chunks=True, checks_intervals=True
+        lazy_input=True, separable=True, reads_signs=True, scales_chunks=True, checks_intervals=True
     )
 
     def __post_init__(self) -> None:
@@ -113,9 +113,31 @@ class ChunkQuantization(Quantizer):
             start += chunks.size
         return Payload(self._decode(data, len(vector)), data.tobytes())
 
+    def read_signs(self, values: Buffer, dimension: int) -> NDArray[np.int8]:
+        """Check untrusted value bytes of the right size, and decode only the signs."""
+        if self.bits > 1:  # the levels decide whether a value is zero, or overflows
+            decoded = self._read_values(values, dimension)
+            largest = np.abs(decoded).max()
+            if not np.isfinite(largest):
+                raise not_finite("a value", largest)
+            return np.asarray(np.sign(decoded), np.int8)
+
+        scale_codes = self._checked_scale_codes(values, dimension)
+        packed = np.frombuffer(values, np.uint8, offset=scale_codes.nbytes)
+        sign_table, _ = _decoding_tables(self.bits)
+        signs_by_byte = sign_table.astype(np.int8).take(packed, axis=0, mode="wrap")
+        signs = signs_by_byte.reshape(-1)[:dimension]
+        if not scale_codes.all():
+            signs *= np.repeat(scale_codes > 0, self.chunk)[:dimension]
+        return signs
+
     def _read_values(self, data: Buffer, dimension: int) -> NDArray[Any]:
-        octets = np.frombuffer(data, np.uint8)
-        scale_codes = octets[: self._scale_bytes(dimension)].view("<u2")
+        self._checked_scale_codes(data, dimension)
+        return self._decode(np.frombuffer(data, np.uint8), dimension)
+
+    def _checked_scale_codes(self, data: Buffer, dimension: int) -> NDArray[np.uint16]:
+        """Return the bfloat16 scales; raise MessageError if they or the padding are invalid."""
+        scale_codes = np.frombuffer(data, "<u2", count=self._scale_bytes(dimension) // 2)
         largest_code = scale_codes.max(keepdims=True, initial=0)
         if largest_code[0] >= _INFINITY_CODE:  # a scale is infinite, NaN or negative
             scale = _from_bfloat16(largest_code)[0]
@@ -124,7 +146,7 @@ class ChunkQuantization(Quantizer):
             raise malformed(f"a scale must not be negative, but is {scale}")
 
         require_zero_padding(data, dimension * self.bits)
-        return self._decode(octets, dimension)
+        return scale_codes
 
     def _bits(self, dimension: int) -> int:
         return 8 * self._scale_bytes(dimension) + dimension * self.bits

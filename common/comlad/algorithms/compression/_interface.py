@@ -202,6 +202,9 @@ class CompressorCapabilities(Capabilities):
         lazy_input: The compressor only indexes and slices its input, which may be a `LazyVector`.
         separable: The value bytes of a block of coordinates form a valid payload for that block, so
             the server may keep a large reply encoded.
+        reads_signs: `read_signs(values, dimension)` returns the signs of the values that `read`
+            would decode, as int8. It raises MessageError unless they are well-formed and finite in
+            float32. If the format is also `separable`, a vote then decodes no floats.
         cyclic_mask: The mask that all devices share visits the coordinates in turn. The server
             takes its key from `mask_key(seed, round)` instead of drawing it, and aggregates only
             the coordinates of the mask.
@@ -229,6 +232,7 @@ class CompressorCapabilities(Capabilities):
     data_independent: bool = shortcut(bypasses=["compress", "compress_batch", "_select"])
     lazy_input: bool = promise()
     separable: bool = promise()
+    reads_signs: bool = promise(requires=["read_signs"])
     cyclic_mask: bool = need(requires=["mask_key", "mask", "kept_count"])
     derivable_keys: bool = shortcut(bypasses=["mask_key"])
     keeps_largest: bool = need()

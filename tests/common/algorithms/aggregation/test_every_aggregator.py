@@ -21,6 +21,7 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
     ({"kind": "trimmed-mean", "trim": 3}, 6, 0),
     ({"kind": "trimmed-mean", "trim": 0.25}, 0, 0),
     ({"kind": "median"}, 4, 2),
+    ({"kind": "majority-vote"}, 4, 2),
     ({"kind": "meamed"}, 4, 2),
     ({"kind": "phocas"}, 4, 2),
     ({"kind": "geometric-median"}, 4, 2),
@@ -51,6 +52,11 @@ IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [
 
 # Rules that compare each vector with several others.
 COMPARING = {"krum", "multi-krum", "bulyan"}
+
+
+def as_counted(table: dict[str, Any], values: Any) -> Any:
+    """The values, or their signs if the rule is a vote."""
+    return np.sign(values) if Aggregation.from_table(table).is_plain_vote else values
 
 
 def test_has_a_sample_of_every_kind() -> None:
@@ -111,7 +117,7 @@ class TestEveryAggregator:
 
         aggregate = apply(AGGREGATORS.read(table), np.tile(vector, (11, 1)), 2)
 
-        assert_allclose(aggregate, vector, rtol=1e-15)
+        assert_allclose(aggregate, as_counted(table, vector), rtol=1e-15)
         assert aggregate.dtype == np.float64
 
     def test_stays_within_the_range_of_the_vectors(self, table: dict[str, Any]) -> None:
@@ -119,8 +125,8 @@ class TestEveryAggregator:
 
         aggregate = apply(AGGREGATORS.read(table), vectors, 2)
 
-        assert (vectors.min(axis=0) <= aggregate).all()
-        assert (aggregate <= vectors.max(axis=0)).all()
+        assert (as_counted(table, vectors).min(axis=0) <= aggregate).all()
+        assert (aggregate <= as_counted(table, vectors).max(axis=0)).all()
 
     def test_does_not_depend_on_the_order_of_the_vectors(self, table: dict[str, Any]) -> None:
         if table["kind"] == "bulyan":
@@ -166,7 +172,8 @@ class TestEveryAggregator:
         zeros = [f"{key}=0" for key in ("trim", "trusted") if key in table]
         rule = AGGREGATORS.read(with_assignments(table, zeros))
 
-        assert apply(rule, random_vectors(1), 0) == pytest.approx(random_vectors(1)[0])
+        expected = as_counted(table, random_vectors(1)[0])
+        assert apply(rule, random_vectors(1), 0) == pytest.approx(expected)
 
     def test_is_read_back_as_written(self, table: dict[str, Any]) -> None:
         rule = AGGREGATORS.read(table)

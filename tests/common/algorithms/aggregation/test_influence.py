@@ -18,7 +18,15 @@ from comlad.algorithms.aggregation import (
 from comlad.algorithms.aggregation._krum import Krum
 from comlad_server.stages._measures import measure_matrix
 
-COORDINATE_WISE = {"mean-of-senders", "trimmed-mean", "median", "meamed", "phocas", "bulyan"}
+COORDINATE_WISE = {
+    "mean-of-senders",
+    "trimmed-mean",
+    "median",
+    "meamed",
+    "phocas",
+    "bulyan",
+    "majority-vote",
+}
 CLIPPING = {"kind": "clipping", "limit": "median"}
 
 

@@ -17,6 +17,7 @@ STEPS_TO_TRY: list[dict[str, Any]] = [
     {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "cosine": True},
     {"kind": "sgd", "learning_rate": 0.1, "momentum": 0.9, "nesterov": True, "warmup": 5},
     {"kind": "streaming-sgd", "learning_rate": 0.1, "momentum": 0.9},
+    {"kind": "normalized-sgd", "learning_rate": 0.1, "cosine": True},
     {"kind": "adam", "learning_rate": 0.1, "milestones": [3, 7]},
     {"kind": "fedadam", "learning_rate": 0.1, "warmup": 2},
     {"kind": "fedyogi", "learning_rate": 0.1, "cosine": True},
@@ -63,6 +64,8 @@ class TestEveryStep:
 
     def test_treats_every_coordinate_alike(self, table: dict[str, Any]) -> None:
         """Also if there are so many that they are updated in blocks."""
+        if table["kind"] == "normalized-sgd":
+            return  # divides by the norm of all coordinates
         step = step_of(table)
         repeats = 30_000
         few = np.ones(2)
@@ -100,3 +103,12 @@ def test_refuses_a_step_without_a_state(tmp_path: Path) -> None:
         STEPS.read(table)
 
     assert "__call__(self, model, aggregate, round, state)" in str(caught.value)
+
+
+@pytest.mark.parametrize("scale", [1e-300, 1.0, 1e300])
+def test_a_normalized_step_has_the_length_of_its_learning_rate(scale: float) -> None:
+    step = step_of({"kind": "normalized-sgd", "learning_rate": 10.0})
+
+    model, _ = step(np.zeros(3), scale * np.array([3.0, 0.0, -4.0]), 0, {})
+
+    assert model == pytest.approx([-6, 0, 8])  # the norm of (3, 0, −4) is 5

@@ -1,0 +1,31 @@
+"""The majority vote."""
+
+import numpy as np
+import pytest
+from support.samples import context, fresh_rng
+
+from comlad.algorithms.aggregation import Context, MajorityVote
+
+# The columns have a majority against a huge value, a tie, a single voter and no voter.
+VECTORS = np.array([[1e-300, 2, 0, 0], [3, -5, -0.0, 0], [-1e300, 0, -7, 0]])
+
+
+def test_counts_signs() -> None:
+    assert MajorityVote()(VECTORS, context(1)).tolist() == [1, 0, -1, 0]
+
+
+def test_counts_one_vote_per_sample() -> None:
+    weighted = Context(0, fresh_rng(), weights=np.array([1, 2, 4]))
+
+    assert MajorityVote()(VECTORS, weighted).tolist() == [-1, -1, -1, 0]
+
+
+@pytest.mark.parametrize("n", [127, 128, 256, 32_767, 32_768])  # the limits of int8 and int16
+def test_the_count_does_not_overflow(n: int) -> None:
+    assert MajorityVote()(np.tile([1.0, -1.0], (n, 1)), context(0)).tolist() == [1, -1]
+
+
+def test_the_winners_share_a_coordinate_equally() -> None:
+    terms = MajorityVote().column_coefficients(VECTORS, context(1)) * VECTORS
+
+    assert terms == pytest.approx(np.array([[0.5, 0, 0, 0], [0.5, 0, 0, 0], [0, 0, -1, 0]]))
