@@ -495,10 +495,12 @@ def _labels_of(family: str) -> dict[str, Any]:
 
 
 def _kinds_of(family: str) -> list[str]:
-    """The kinds in a family, except validated-weights and the attacks that need a program."""
+    """The kinds in a family, except those that need settings or a program of their own."""
     if family == "attacks":
         return default_attack_kinds()
-    return [kind for kind in REGISTRIES[family].kinds() if kind != "validated-weights"]
+    # These aggregators need validation samples and their own learning rate, respectively.
+    excluded = ("validated-weights", "majority-vote")
+    return [kind for kind in REGISTRIES[family].kinds() if kind not in excluded]
 
 
 def require_free_axis_names(axes: Collection[str], columns: Collection[str]) -> None:

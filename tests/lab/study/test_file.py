@@ -46,11 +46,12 @@ def test_every_kind_of_a_family_is_a_label(tmp_path: Path) -> None:
     assert variants["alie"] == {"kind": "alie", "z": 2.0}
 
 
-def test_every_aggregator_excludes_those_that_need_validation_samples(tmp_path: Path) -> None:
+def test_every_aggregator_excludes_those_that_need_their_own_settings(tmp_path: Path) -> None:
     labels = study_of(tmp_path, '[axis.rule]\nevery = "aggregators"\n').axes["rule"]
 
     assert "krum" in labels
     assert "validated-weights" not in labels
+    assert "majority-vote" not in labels
 
 
 class TestFrom:
