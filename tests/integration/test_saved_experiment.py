@@ -261,3 +261,20 @@ class TestFileWithDerivedSettings:
         run = comlad.run("old/experiment.toml", {"devices.count": 6})
 
         assert "derived-settings-fixed" in codes(run)
+
+
+def test_the_old_name_of_a_preset_gets_an_error_with_the_new_one() -> None:
+    with pytest.raises(ConfigError, match="use 'robust-fine-tuning'"):
+        read_experiment(BASE | LOCAL | {"preset": "robust-low-bandwidth"})
+
+
+@pytest.mark.parametrize("file", ["experiment.toml", "resolved.toml"])
+def test_resumes_a_run_that_saved_the_old_name_of_its_preset(file: str, tmp_path: Path) -> None:
+    tables = BASE | LOCAL | {"preset": "robust-fine-tuning"}
+    first = comlad.run(tables, out=tmp_path, progress=False)
+    for path in tmp_path.glob("*.toml"):
+        path.write_text(path.read_text().replace("robust-fine-tuning", "robust-low-bandwidth"))
+
+    resumed = comlad.run(tmp_path / file, out=tmp_path, resume=True, progress=False)
+
+    assert resumed.summary["model_sha256"] == first.summary["model_sha256"]

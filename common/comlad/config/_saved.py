@@ -4,8 +4,9 @@ A run saves the user's settings in experiment.toml, and records all its settings
 see comlad/experiment/_files.py. Up to version 0.3.0, experiment.toml had all settings.
 
 Version 0.3.0 saved `max_staleness = 0` for synchronous rounds, and `kind = "external"` for training
-scripts. Both have an exact translation. The settings of a removed feature are kept as they are, so
-that reports can show them, and `read_experiment` refuses to run them.
+scripts. The preset "robust-fine-tuning" was called "robust-low-bandwidth". All three have an exact
+translation. The settings of a removed feature are kept as they are, so that reports can show them,
+and `read_experiment` refuses to run them.
 """
 
 from collections.abc import Mapping
@@ -72,6 +73,11 @@ def with_current_names(saved: Mapping[str, Any]) -> dict[str, Any]:
     match tables.get("problem"):
         case {"kind": "external"}:
             tables["problem"]["kind"] = "script"
+    match tables.get("preset"):
+        case "robust-low-bandwidth":
+            tables["preset"] = "robust-fine-tuning"
+        case {"kind": "robust-low-bandwidth"}:
+            tables["preset"]["kind"] = "robust-fine-tuning"
     return tables
 
 

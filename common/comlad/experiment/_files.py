@@ -48,7 +48,7 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
     if is_record(tables) and not assignments:
         with error_context(f"{path}:"):
             experiment = read_experiment(with_current_names(tables["resolved"]), directory)
-        return replace(experiment, chosen=tables["chosen"])
+        return replace(experiment, chosen=with_current_names(tables["chosen"]))
 
     is_saved = is_saved_by_run(path)
     if is_saved:
