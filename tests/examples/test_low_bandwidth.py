@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 from support.example_copies import EXAMPLES
+from support.expected_errors import raises
 
 from comlad.experiment import read_experiment_file
 from comlad.problems.datasets import _sources
@@ -62,17 +63,31 @@ def test_digits_resumes_to_the_same_model_in_both_engines(tmp_path: Path) -> Non
     assert_resumes_exactly(prepare(read_experiment_file(DIGITS)), 55, tmp_path)
 
 
+def test_resuming_with_more_rounds_names_the_schedule(tmp_path: Path) -> None:
+    run_prepared(shortened(DIGITS, 2), tmp_path, RunSettings(checkpoint_every=1))
+
+    # The preset's momentum differs too, but restoring it would not help.
+    with raises("mismatch", "step.cosine"):
+        run_prepared(shortened(DIGITS, 100), tmp_path, RunSettings(resume=True))
+
+
+@pytest.mark.long
+@pytest.mark.integration
+def test_devices_that_miss_rounds_give_the_same_model_in_both_engines(tmp_path: Path) -> None:
+    assert_resumes_exactly(shortened(DIGITS, 20, "devices.per_round=7"), 11, tmp_path)
+
+
 @NEEDS_DATA
 @pytest.mark.torch
 @pytest.mark.long
 def test_the_network_needs_250_times_fewer_bytes_than_float32(tmp_path: Path) -> None:
-    # The mask visits every coordinate once in 17 rounds, and only the first round differs.
+    # The mask visits every coordinate once in 8 rounds, and only the first round differs.
     first, later = (
         run_prepared(shortened(NETWORK, rounds), tmp_path / str(rounds), RunSettings()).to_json()
-        for rounds in (1, 18)
+        for rounds in (1, 9)
     )
 
-    per_round = (payload_per_device(later) - payload_per_device(first)) / 17
+    per_round = (payload_per_device(later) - payload_per_device(first)) / 8
     assert read_experiment_file(NETWORK).rounds == 200
     assert payload_per_device(first) + 199 * per_round <= 200 * 636_090 / 250
 

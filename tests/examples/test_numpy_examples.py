@@ -83,3 +83,30 @@ def test_coding_on_shards_of_one_class_withstands_three_attackers(
     subprocess.run([sys.executable, "initial.py"], check=True)
 
     assert script["evaluate"](run())["accuracy"] > 0.9
+
+
+@pytest.mark.long
+def test_the_shards_train_with_the_low_bandwidth_preset(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = enter_example("shards", tmp_path, monkeypatch)
+    subprocess.run([sys.executable, "initial.py"], check=True)
+    options = ["--set=preset=low-bandwidth", "--set=coding={}", "--set=aggregator={}"]
+
+    checked = run_comlad("check", "--experiment=experiment.toml", *options)
+
+    assert checked.returncode == 0, checked.stdout + checked.stderr
+    assert script["evaluate"](run(*options))["accuracy"] > 0.9
+
+
+@pytest.mark.long
+def test_check_refuses_the_low_bandwidth_preset_for_a_script_with_private_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    enter_example("scaffold", tmp_path, monkeypatch)
+    options = ["--set=preset=low-bandwidth", "--devices=4"]
+
+    checked = run_comlad("check", *options, "--", sys.executable, "train.py")
+
+    assert checked.returncode != 0
+    assert "round.subsets" in checked.stdout + checked.stderr

@@ -22,7 +22,7 @@ from comlad.config import Registry, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment._defense import expects_attackers, robust_aggregator
 from comlad.problems import Problem, runs_scripts
-from comlad.problems.datasets import SampleData
+from comlad.problems.datasets import SampleData, is_on_devices
 from comlad.rounds import Devices
 from comlad.rounds.stages import Local
 
@@ -86,12 +86,14 @@ class LowBandwidth:
     def defaults(self, settings: UserSettings) -> Table:
         keep = float(self.bits_per_parameter)
         require(0 < keep <= 1, "bits_per_parameter", keep, "must be positive and at most 1")
+        _check_rotation(settings)
 
         load = ceil(3 * settings.devices.count / 10)
+        is_cyclic = settings.tables.get("coding", {}).get("kind", "cyclic") == "cyclic"
         # The momentum averages over a twelfth of the run, and at least one rotation of the tasks.
         averaged_rounds = min(max(settings.rounds / 12, 5), 50)
         return {
-            "coding": {"load": load, "tasks": "rotating"},
+            "coding": {"load": load, "tasks": "rotating"} if is_cyclic else {},
             "estimator": {
                 "kind": "momentum",
                 "momentum": 1 - 1 / averaged_rounds,
@@ -104,7 +106,7 @@ class LowBandwidth:
             ],
             "aggregator": {"kind": "majority-vote"},
             "step": {"kind": "normalized-sgd", "learning_rate": 2 * sqrt(keep), "cosine": True},
-            "downlink": {"bits": 1},
+            "downlink": {} if _chose_downlink_format(settings) else {"bits": 1},
         }
 
 
@@ -355,6 +357,27 @@ def fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str
     return result, added
 
 
+def _check_rotation(settings: UserSettings) -> None:
+    """Refuse settings that exclude rotating tasks, unless the user has switched coding off."""
+    coding = settings.tables.get("coding", {})
+    if coding.get("load") == 1 and coding.get("tasks") == "fixed":
+        return
+
+    if is_on_devices(settings.problem):
+        message = (
+            'low-bandwidth rotates the data among the devices, but data = "devices" keeps it '
+            'private; use preset = "validated-fedavg" for non-IID data, or set '
+            'coding = { load = 1, tasks = "fixed" } if the data is IID'
+        )
+        raise ConfigError(message, key="kind", code="conflict")
+    if settings.devices.overlap:
+        message = (
+            "low-bandwidth rotates the tasks, but with overlap a device must know its next task "
+            "in advance; set devices.overlap = false"
+        )
+        raise ConfigError(message, key="kind", code="conflict")
+
+
 def _with_common_defaults(
     preset: _CompressingPreset, settings: UserSettings, method: Table
 ) -> Table:
@@ -382,7 +405,7 @@ def _downlink_defaults(preset: _CompressingPreset, settings: UserSettings, step:
     which is assumed to have momentum.
     """
     downlink = settings.tables.get("downlink", {})
-    if any(key in downlink for key in ("bits", "dtype", "delta")):
+    if _chose_downlink_format(settings):
         return {}
 
     final_step = step | settings.tables.get("step", {})
@@ -392,6 +415,11 @@ def _downlink_defaults(preset: _CompressingPreset, settings: UserSettings, step:
     if bits == 32 and "keep" not in downlink:
         return {"delta": True}
     return {"bits": bits}
+
+
+def _chose_downlink_format(settings: UserSettings) -> bool:
+    downlink = settings.tables.get("downlink", {})
+    return any(key in downlink for key in ("bits", "dtype", "delta"))
 
 
 def _outer_step(settings: UserSettings) -> Table:

@@ -44,5 +44,8 @@ class SubsetReader:
             fix = "read it in every round before round.send()"
         else:
             problem = "the experiment sets [coding], but the script has not read round.subsets"
-            fix = "train on the subsets that it lists, or remove [coding] from the experiment"
+            fix = (
+                "train on the subsets that it lists, or remove [coding] from the experiment; "
+                'the preset "low-bandwidth" also sets [coding], and does not suit private data'
+            )
         raise ConfigError(f"{problem}; {fix}", key="coding", code="conflict")

@@ -372,7 +372,12 @@ def _check_settings(
     earlier: Mapping[str, Any], current: Mapping[str, Any], experiment: Experiment
 ) -> None:
     """Raise ConfigError for the first fixed setting that differs from the checkpoint's."""
-    for name in {**current, **earlier}:
+    names = [*current, *earlier]
+    if earlier.get("step", {}).get("cosine"):
+        # A preset may derive further settings from `rounds`, but the schedule is the obstacle.
+        names.insert(0, "step")
+
+    for name in dict.fromkeys(names):
         old = earlier.get(name)
         new = current.get(name)
         if old == new:

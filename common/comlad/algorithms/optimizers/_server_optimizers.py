@@ -70,7 +70,7 @@ class ScheduledStep(Validated):
             ConfigError: The cosine schedule ends before the run does.
         """
         if self.cosine is True:
-            return replace(self, cosine=rounds)
+            return replace(self, cosine=rounds or False)  # an evaluation has no rounds
 
         ends_early = 0 < self.cosine < rounds
         requirement = f"must be at least rounds ({rounds})"

@@ -1,0 +1,102 @@
+"""The preset low-bandwidth after a user has changed some keys: its warnings and its errors."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from support.example_copies import EXAMPLES
+from support.expected_errors import raises
+from support.notices import codes, only_notice
+from support.simulated_rounds import simulate
+
+from comlad.experiment import read_experiment_file
+from comlad_server.setup import PreparedRun, prepare
+
+SGD = "step={kind='sgd',learning_rate=1.0}"
+LOCAL_MOMENTUM = "local.optimizer={kind='sgd',learning_rate=0.1,momentum=0.9}"
+UNCODED = "coding={load=1,tasks='fixed'}"
+
+
+def changed(settings: str) -> PreparedRun:
+    return prepare(read_experiment_file(EXAMPLES / "digits/low-bandwidth.toml", settings.split()))
+
+
+@pytest.mark.parametrize(
+    ("settings", "code", "fix"),
+    [
+        ("coding.tasks=fixed", "vote-with-fixed-data", "coding.tasks=rotating"),
+        (f"{UNCODED} problem.split=dirichlet", "vote-with-fixed-data", "problem.split=iid"),
+        (
+            "estimator.momentum=0",
+            "vote-without-momentum",
+            "estimator={kind='momentum',biased=true}",
+        ),
+        ("estimator.kind=ef21", "vote-without-momentum", "estimator.kind=ef21-sgdm"),
+        (LOCAL_MOMENTUM, "vote-with-double-momentum", "local.steps=10"),
+        ("rounds=30", "too-few-votes", "rounds=40"),  # a round votes on half of the parameters
+        ("rounds=30", "too-few-votes", "preset.bits_per_parameter=1"),
+        (SGD, "vote-step-too-long", "step={kind='normalized-sgd',learning_rate=1.0,cosine=true}"),
+        ("aggregator.before=[{kind='arc'}]", "vote-ignores-clipping", "aggregator.before=[]"),
+        (
+            "compressor={kind='top-k',keep=0.25}",
+            "vote-with-sparse-updates",
+            "compressor={kind='round-robin',keep=0.25}",
+        ),
+    ],
+)
+def test_warns_until_the_setting_is_fixed(settings: str, code: str, fix: str) -> None:
+    assert codes(changed(settings).warnings) == [code]
+    assert codes(changed(f"{settings} {fix}").warnings) == []
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "",
+        "rounds=200 preset.bits_per_parameter=0.125",
+        "devices.count=5 devices.byzantine=1",
+        "devices.count=50",
+        "coding.load=1",
+        "coding.tasks=redrawn",
+        "coding={load=10,tasks='fixed'}",
+        f"{UNCODED} problem.data=breast-cancer",  # a table is split at random by default
+        "aggregator.before=[{kind='nnm'}]",
+        "aggregator.kind=trimmed-mean rounds=30",
+        "downlink.delta=true",
+        "local={steps=3,learning_rate=0.1}",
+        "problem={kind='quadratic',dimension=1}",
+    ],
+)
+def test_trains_without_a_warning(settings: str) -> None:
+    run = changed(settings)
+
+    _, outcome = next(simulate(run))
+
+    assert codes(run.warnings) == []
+    assert outcome.skipped is None
+
+
+def test_states_the_number_of_rounds_that_it_needs() -> None:
+    assert (
+        "rounds to at least 40" in only_notice(changed("rounds=5").warnings, "too-few-votes").text
+    )
+
+
+def test_an_evaluation_needs_no_votes() -> None:
+    assert "too-few-votes" not in codes(changed("rounds=0").warnings)
+
+
+def test_refuses_private_data_unless_coding_is_off(tmp_path: Path) -> None:
+    file = tmp_path / "test.npz"
+    np.savez(file, features=np.eye(4), labels=np.arange(4) % 2)
+    private = f"problem.data=devices problem.test={file}"
+
+    with raises("conflict", "preset.kind"):
+        changed(private)
+
+    assert "vote-with-fixed-data" in codes(changed(f"{private} {UNCODED}").warnings)
+
+
+def test_refuses_overlap() -> None:
+    with raises("conflict", "preset.kind"):
+        changed("devices.overlap=true")
