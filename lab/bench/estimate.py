@@ -41,7 +41,7 @@ MAX_BYTES_ERROR = 0.03
 _MAX_TIME_ERROR = 0.2
 _MIN_SECONDS = 1.0
 # These presets run with f = 1, and therefore with a robust aggregator.
-_ROBUST_PRESETS = ("validated-fedavg", "robust-fine-tuning")
+_ROBUST_PRESETS = ("low-bandwidth", "validated-fedavg", "robust-fine-tuning")
 # The published runs with trained updates use the papers' settings, which affect their downloads.
 _TRAINING_SETTINGS: dict[str, dict[str, Any]] = {
     "diloco": {"step": {"momentum": 0.9}},

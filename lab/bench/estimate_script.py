@@ -36,6 +36,7 @@ def main(workload: str, parameters: int) -> None:
         else:
             training = _train(model, rng, share=slice(run.device, None, run.device_count))
         for round in run:
+            _ = round.subsets  # gradient coding requires this read; the shares are IID anyway
             next(training)
             round.send(samples=100)
         if run.device == 0:

@@ -272,7 +272,8 @@ COMMANDS = (
         "and the bytes that they need to reach a target. Emulated links require Linux, and also "
         "show how much of a round is download, computation, upload and latency. Without experiment "
         "files, built-in methods train on handwritten digits. With --parameters or a safetensors "
-        "file, run nothing, and estimate the bytes and transfer times of each preset instead.",
+        "file, run nothing, and estimate the bytes and transfer times of the experiments, or of "
+        "each preset if there are none.",
         option(
             "files",
             "FILE",
@@ -286,7 +287,10 @@ COMMANDS = (
             "estimate for this many parameters, such as 1e9 or 7B, or for a safetensors file",
         ),
         option(
-            "--devices", "N", f"devices in an estimate (default: {ESTIMATED_DEVICES})", type=int
+            "--devices",
+            "N",
+            f"devices in an estimate (default: as in the experiments, or {ESTIMATED_DEVICES})",
+            type=int,
         ),
         repeated(
             "--link",

@@ -35,10 +35,6 @@ def bandwidth(
         problem = f"an estimate takes one model, but got {' and '.join(map(str, models))}"
         fix = "pass one size or one file; for a sharded model, pass its directory"
         raise ConfigError(f"{problem}; {fix}", key="--parameters", code="conflict")
-    if experiments:
-        problem = f"an estimate covers only the presets, and cannot use {experiments[0]}"
-        fix = "remove the file, or pass only experiment files to measure their traffic"
-        raise ConfigError(f"{problem}; {fix}", key="--parameters", code="conflict")
     for name in _MEASUREMENT_OPTIONS:
         if options[name] is not None and options[name] is not False:
             message = f"--{name} does not apply to an estimate, which runs no training; remove it"
@@ -46,7 +42,7 @@ def bandwidth(
 
     links = options["links"]
     require_distinct_links(links)
-    return estimate_bandwidth(models[0], devices, links, as_json=as_json)
+    return estimate_bandwidth(models[0], devices, links, files=experiments, as_json=as_json)
 
 
 def _measure(

@@ -1,4 +1,4 @@
-"""Estimate the bytes and the transfer times of each preset from the size of a model."""
+"""Estimate the bytes and the transfer times of presets or experiments from the size of a model."""
 
 import json
 import math
@@ -12,14 +12,17 @@ from typing import Any, NamedTuple
 
 from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import error_context, invalid_value_error, require
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._estimated_times import TransferTimes
-from comlad_lab.bandwidth.expected_sizes import MessageSizes
+from comlad_lab.bandwidth.expected_sizes import MessageSizes, expected_message_sizes
 from comlad_lab.bandwidth.links import network_table
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, Federation, readable_download, readable_range
 from comlad_lab.output.tables import Table
 from comlad_lab.subcommands import ESTIMATED_DEVICES
+from comlad_server.setup import method_for_layout
 
 _DEFAULT_LINKS = ("dsl", "lte", "satellite")
 # Sparsifiers compute their coordinates exactly only for models below 2^50 parameters.
@@ -36,6 +39,11 @@ _ESTIMATE_NOTE = (
     "may need more rounds. Bytes are those of the protobuf messages (the message layer). Times add "
     "packet headers and latency, but neither computation nor packet loss. Training is assumed to "
     "change every parameter; otherwise diloco and sparseloco download less."
+)
+_EXPERIMENTS_NOTE = (
+    "The given model replaces each experiment's model, and --link replaces its [network]. Every "
+    "device is assumed to send a compressed update in every round, even with devices.per_round or "
+    "an estimator that has uncompressed rounds. Datasets and the uploads for audits are excluded."
 )
 _DOWNLOADS_NOTE = (
     "The first and the final download are the whole model. With a compressed downlink, a device "
@@ -64,33 +72,67 @@ class Seconds(NamedTuple):
 
 
 def estimate_bandwidth(
-    model: Path | str, devices: int | None, links: Sequence[str], *, as_json: bool = False
+    model: Path | str,
+    devices: int | None,
+    links: Sequence[str],
+    *,
+    files: Sequence[Path] = (),
+    as_json: bool = False,
 ) -> str:
     """Return the report of an estimate.
 
     Args:
         model: A number of float32 parameters, such as "1e9" or "7B", or the path of a model. A
             `Path` is never read as a number.
-        devices: The number of devices, or None for the default.
+        devices: The number of devices, or None for that of the experiments or the default.
         links: Values of --link; empty for the default links.
+        files: The experiment files whose methods are estimated; empty for the presets.
         as_json: Whether to return JSON instead of text.
 
     Raises:
         ConfigError: An argument is invalid, or a link has settings that cannot be estimated.
     """
-    devices = ESTIMATED_DEVICES if devices is None else devices
+    assignments = [] if devices is None else [f"devices.count={devices}"]
+    experiments = {file: read_experiment_file(file, assignments) for file in files}
+    if devices is None:
+        devices = _common_device_count(experiments) if experiments else ESTIMATED_DEVICES
     requirement = f"must be from 1 to {_MAX_DEVICES:,}"
     require(1 <= devices <= _MAX_DEVICES, "--devices", devices, requirement)
     federation = Federation(_layout(model), devices)
     times = {link: _transfer_times(link, devices) for link in links or _DEFAULT_LINKS}
 
-    report = _Report(federation, federation.traffic_of_presets(), times)
+    if experiments:
+        sizes = _traffic_of_experiments(experiments, federation.layout)
+    else:
+        sizes = federation.traffic_of_presets()
+    report = _Report(federation, sizes, times, has_experiments=bool(experiments))
     return json.dumps(report.to_json(), indent=2) if as_json else report.to_text()
 
 
 def is_model_path(path: Path) -> bool:
     """Return True if a path names a safetensors file, an index of shards, or a directory."""
     return path.suffix in _MODEL_SUFFIXES or path.is_dir()
+
+
+def _common_device_count(experiments: Mapping[Path, Experiment]) -> int:
+    counts = {file: experiment.devices.count for file, experiment in experiments.items()}
+    count, *different = set(counts.values())
+    if different:
+        listing = ", ".join(f"{file}: {each}" for file, each in counts.items())
+        problem = f"the experiments have different numbers of devices ({listing})"
+        raise ConfigError(f"{problem}; choose one with --devices", key="--devices", code="mismatch")
+    return count
+
+
+def _traffic_of_experiments(
+    experiments: Mapping[Path, Experiment], layout: Layout
+) -> dict[str, MessageSizes]:
+    """The message sizes by file, if each experiment trained a model with these tensors."""
+    sizes = {}
+    for file, experiment in experiments.items():
+        with error_context(f"{file}:"):
+            sizes[str(file)] = expected_message_sizes(method_for_layout(experiment, layout))
+    return sizes
 
 
 def _layout(model: Path | str) -> Layout:
@@ -120,18 +162,19 @@ def _transfer_times(link: str, devices: int) -> TransferTimes:
 
 @dataclass(frozen=True)
 class _Report:
-    """The message sizes by preset, and the transfer times by link."""
+    """The message sizes by preset or by experiment file, and the transfer times by link."""
 
     federation: Federation
     sizes: Mapping[str, MessageSizes]
     times: Mapping[str, TransferTimes]
+    has_experiments: bool
 
     def to_json(self) -> dict[str, Any]:
         layout = self.federation.layout
         devices = self.federation.devices
-        presets = {}
-        for preset, sizes in self.sizes.items():
-            presets[preset] = {
+        methods = {}
+        for method, sizes in self.sizes.items():
+            methods[method] = {
                 "bytes": sizes._asdict(),
                 "server_bytes": {name: devices * size for name, size in sizes._asdict().items()},
                 "seconds": {
@@ -145,7 +188,7 @@ class _Report:
             "dtype": layout.dtype,
             "devices": devices,
             "layer": "message",
-            "presets": presets,
+            "experiments" if self.has_experiments else "presets": methods,
         }
 
     def to_text(self) -> str:
@@ -164,11 +207,11 @@ class _Report:
     def _bytes_table(self) -> Table:
         devices = self.federation.devices
         rows = []
-        for preset, sizes in self.sizes.items():
+        for method, sizes in self.sizes.items():
             per_round = [readable_bytes(sizes.up), readable_download(sizes)]
             once = [readable_bytes(sizes.first), readable_bytes(sizes.final)]
             server = [readable_bytes(devices * sizes.up), readable_download(sizes, copies=devices)]
-            rows.append([preset, *per_round, *once, *server])
+            rows.append([method, *per_round, *once, *server])
 
         per_device = ["up\nper round", "down\nper round", "first\ndownload", "final\ndownload"]
         in_total = ["server in\nper round", "server out\nper round"]
@@ -176,12 +219,12 @@ class _Report:
 
     def _time_table(self, link: str) -> Table:
         rows = []
-        for preset, sizes in self.sizes.items():
+        for method, sizes in self.sizes.items():
             seconds = Seconds.of(sizes, self.times[link])
             shortest = _readable_time(seconds.round_if_same_coordinates)
             per_round = readable_range(shortest, _readable_time(seconds.round))
             once = [_readable_time(seconds.first), _readable_time(seconds.final)]
-            rows.append([preset, per_round, *once])
+            rows.append([method, per_round, *once])
         return Table(
             [f"Transfer time on {link}", "round", "first download", "final download"], rows
         )
@@ -189,6 +232,8 @@ class _Report:
     def _notes(self) -> Iterator[str]:
         yield _ESTIMATE_NOTE
         yield _DOWNLOADS_NOTE
+        if self.has_experiments:
+            yield _EXPERIMENTS_NOTE
         if any(sizes.is_range for sizes in self.sizes.values()):
             yield RANGE_NOTE
         if any(times.has_trace for times in self.times.values()):

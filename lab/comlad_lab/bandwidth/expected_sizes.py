@@ -1,4 +1,4 @@
-"""Predict the sizes of a training script's messages, without a model or an update.
+"""Predict the sizes of a run's messages, without a model or an update.
 
 The compressor and the downlink state the sizes of their payloads. This module adds the fields
 around them, as `comlad_server.messages.Broadcast` writes them. Sizes are those of the message
@@ -45,7 +45,7 @@ class MessageSizes(NamedTuple):
 
 
 def expected_message_sizes(method: Method) -> MessageSizes:
-    """Predict the message bytes of each device if all devices run training scripts and reply.
+    """Predict the message bytes of each device if all devices reply in every round.
 
     Training is assumed to change every parameter. The time and memory that this function needs do
     not depend on the size of the model.
@@ -77,10 +77,13 @@ def _round_size(method: Method, round: int, model_bytes: int) -> int:
     elif scope == "round" and not method.derives_mask_keys:
         message.common_mask_key = bytes(MASK_KEY_BYTES)
 
+    coding = method.coding
+    identity = np.arange(method.device_count)
     if downlink.settings.permutation == "own":
-        message.subsets = bytes(index_type(method.device_count).itemsize)
-    elif not downlink.omits_identity(method.coding):
-        message.permutation = encode_permutation(np.arange(method.device_count))
+        subsets = coding.subsets(identity[:1], identity)
+        message.subsets = bytes(subsets.size * index_type(method.device_count).itemsize)
+    elif not (downlink.omits_identity(coding) or downlink.announces_permutation(coding)):
+        message.permutation = encode_permutation(identity)
 
     buffers = _optional_field_size(pb.Round.BUFFERS_FIELD_NUMBER, method.initial_buffers.nbytes)
     size = message.ByteSize() + buffers + model_bytes

@@ -10,7 +10,7 @@ from comlad_lab.check._setup import Setup
 
 _OWN_SETTINGS = "your experiment"
 # The tables that determine the size of the messages.
-_METHOD_TABLES = ("preset", "estimator", "compressor", "downlink", "step")
+_METHOD_TABLES = ("preset", "coding", "estimator", "compressor", "downlink", "step")
 
 
 class Traffic(NamedTuple):

@@ -119,14 +119,17 @@ def prepare(experiment: Experiment) -> PreparedRun:
 
 
 def method_for_layout(experiment: Experiment, layout: Layout) -> Method:
-    """Build the stages of an experiment with training scripts, without loading the model.
+    """Build the stages of an experiment for a model with these tensors, without loading any data.
 
     Raises:
         ConfigError: A component does not fit a model with these tensors.
     """
     data = ScriptProblem.data_for(layout)
     objective = ScriptProblem().objective(data)
-    experiment = replace(experiment, **_resolved_components(experiment, objective))
+    experiment = replace(experiment, sampling=Sampling())  # there are no samples to draw
+    experiment = replace(
+        experiment, **_resolved_components(experiment, objective, runs_trial=False)
+    )
     return PreparedRun(experiment, data, objective, objective).method
 
 
@@ -138,12 +141,17 @@ def _without_unusable_batch_size(experiment: Experiment, objective: Objective) -
     return experiment
 
 
-def _resolved_components(experiment: Experiment, objective: Objective) -> dict[str, Any]:
-    """Check the compressor, estimator and step, and return them with defaults, by field name."""
+def _resolved_components(
+    experiment: Experiment, objective: Objective, *, runs_trial: bool = True
+) -> dict[str, Any]:
+    """Check the compressor, estimator and step, and return them with defaults, by field name.
+
+    With `runs_trial`, a custom compressor is tried on a vector of the model's size.
+    """
     with error_context("[downlink]"):
         experiment.downlink.check(objective.dimension, objective.dtype)
     with error_context("[compressor]"):
-        compressor = _checked_compressor(experiment, objective)
+        compressor = _checked_compressor(experiment, objective, runs_trial=runs_trial)
 
     with error_context("[sampling]"):
         if is_on_devices(experiment.problem) and experiment.sampling.batch_size is not None:
@@ -188,7 +196,9 @@ def _check_monitored_metric(prepared: PreparedRun, buffers: Vector) -> None:
             raise unknown_name_error("metric", name, [*metrics, f"{SITE_PREFIX}NAME"])
 
 
-def _checked_compressor(experiment: Experiment, objective: Objective) -> Compressor:
+def _checked_compressor(
+    experiment: Experiment, objective: Objective, *, runs_trial: bool
+) -> Compressor:
     """The compressor with its default dtype; raises ConfigError if it does not fit the run."""
     coding = experiment.coding
     compressor = experiment.compressor
@@ -199,7 +209,8 @@ def _checked_compressor(experiment: Experiment, objective: Objective) -> Compres
     compressor = with_default_dtype(compressor, "float32" if dtype == np.float32 else "float64")
     compressor = compressor_for_model(compressor, objective, coding)
     compressor.check(width)
-    if not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor)):
+    is_custom = not all(COMPRESSORS.is_builtin(stage) for stage in chain_stages(compressor))
+    if is_custom and runs_trial:
         _check_compressor_bytes(fresh_copy(compressor), width, dtype)
     # A code that only needs devices to send equal vectors is checked by the compatibility table.
     # Other codes need a linear compressor.

@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES
 
+import comlad
 from comlad.errors import ConfigError
 from comlad.experiment import PRESETS
 from comlad_lab.bandwidth.command import bandwidth
@@ -49,6 +51,32 @@ def write_model(name: str, tensors: dict[str, tuple[str, list[int]]], **metadata
         file.write(len(text).to_bytes(8, "little") + text)
         file.truncate(8 + len(text) + end)
     return Path(name)
+
+
+@pytest.mark.parametrize("name", ["digits", "low-bandwidth"])
+def test_agrees_with_a_run_of_an_experiment_file(name: str) -> None:
+    file = EXAMPLES / f"digits/{name}.toml"
+
+    estimated = estimate_json(f"{file} --parameters 650")["experiments"][str(file)]["bytes"]
+
+    measured = comlad.run(file, progress=False).summary["bytes"]
+    replies = 10 * 100  # devices × rounds
+    for way in ("up", "down"):
+        # The estimate includes checksums that most rounds omit.
+        assert estimated[way] == pytest.approx(measured[way]["message"] / replies, abs=10)
+
+
+def test_allocates_no_model_for_a_decoder_or_a_custom_compressor() -> None:
+    Path("draco.toml").write_text(
+        "rounds = 1\ndevices.count = 3\nproblem.kind = 'quadratic'\nstep.learning_rate = 1.0\n"
+        "coding = { kind = 'draco-repetition', load = 3 }"
+    )
+    arguments = f"draco.toml {EXAMPLES}/plugins/experiment.toml --parameters 1e13"
+
+    with pytest.raises(ConfigError, match="choose one with --devices"):
+        estimate(arguments)
+
+    assert len(estimate_json(f"{arguments} --devices 12")["experiments"]) == 2
 
 
 def test_estimates_every_preset() -> None:
@@ -208,7 +236,7 @@ def test_refuses_a_bad_file(name: str, message: str) -> None:
             for option in ("--loopback", "--accuracy=1", "--target=0", "--rounds=0", "--seed=0")
         ],
         ("--parameters 1e6 --out out/bandwidth", "does not apply to an estimate"),
-        ("--parameters 1e6 digits.toml", "covers only the presets"),
+        ("--parameters 1e6 digits.toml", "digits.toml"),
         ("--parameters 1e6 model.safetensors", "takes one model"),
         ("--devices 3", "only applies to an estimate"),
     ],

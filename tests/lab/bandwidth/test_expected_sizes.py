@@ -33,6 +33,7 @@ FIXED_SIZES: dict[str, dict[str, Any]] = {
     **{name: {"preset": name} for name in PRESETS.builtin if name != "sparseloco"},
     "float16": {"downlink": {"dtype": "float16"}},
     "own tasks": {"downlink": {"permutation": "own"}},
+    "own coded tasks": {"downlink": {"permutation": "own"}, "coding": {"load": 2}},
     "all tasks": {"downlink": {"permutation": "broadcast"}},
     "4 bits": FOUR_BITS,
     "mask": {"compressor": MASK},
