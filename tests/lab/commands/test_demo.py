@@ -38,10 +38,11 @@ def test_a_method_is_its_example(method: str, file: str) -> None:
     assert settings_of(experiment) == settings_of(read_experiment_file(DIGITS / file))
 
 
-@pytest.mark.parametrize("name", ["bandwidth", "time-to-accuracy"])
-def test_the_bandwidth_studies_include_the_low_bandwidth_example(name: str) -> None:
+@pytest.mark.parametrize(("name", "bits"), [("bandwidth", 0.5), ("time-to-accuracy", 1.0)])
+def test_the_bandwidth_studies_include_the_low_bandwidth_example(name: str, bits: float) -> None:
     *_, variant = read_study(study_file(name)).variants()
-    example = read_experiment_file(DIGITS / "low-bandwidth.toml")
+    settings = [f"rounds={variant.tables['rounds']}", f"preset.bits_per_parameter={bits}"]
+    example = read_experiment_file(DIGITS / "low-bandwidth.toml", settings)
 
     experiment = read_experiment(variant.tables)
 
