@@ -68,6 +68,8 @@ class Case:
         else:
             tables["preset"] = {"kind": self.preset}
 
+        if self.preset == "low-bandwidth":  # its devices share all subsets
+            del tables["devices"]["data_copies"]
         if self.preset == "fedavg":  # it has no default defense
             tables["aggregator"] = {"kind": "mean"}
         if self.preset == "validated-fedavg":

@@ -58,6 +58,13 @@ def test_hospitals_train_on_data_of_their_own(tmp_path: Path) -> None:
     assert remaining_objects() == []
 
 
+def test_the_low_bandwidth_preset_gives_the_in_process_model(tmp_path: Path) -> None:
+    run_demo(tmp_path, EXPERIMENT=str(ROOT / "examples/digits/low-bandwidth.toml"))
+
+    assert report_in(tmp_path)["replay"]["equal"]
+    assert summary_in(tmp_path / "run")["model_sha256"] == in_process(tmp_path)
+
+
 def test_containers_run_a_training_script(tmp_path: Path) -> None:
     example = shutil.copytree(ROOT / "examples" / "scikit-learn", tmp_path / "example")
     subprocess.run([sys.executable, "initial.py"], cwd=example, check=True)

@@ -64,6 +64,18 @@ def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
     assert received[1] < 3 * 100_000
 
 
+def test_the_low_bandwidth_preset_gives_the_in_process_model(
+    installed: Bed, tmp_path: Path
+) -> None:
+    file = EXAMPLES / "digits/low-bandwidth.toml"
+    expected = run_summary(file, tmp_path / "simulated", "--engine=inprocess")
+
+    options = ["--hosts", installed.names, "--out", tmp_path / "out"]
+    summary = comlad_json(installed, "run", file, *options)
+
+    assert summary["model_sha256"] == expected["model_sha256"]
+
+
 def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) -> None:
     # With only about 100 kB in each direction, an uncounted handshake would exceed the tolerance.
     file = EXAMPLES / "digits/low-bandwidth.toml"

@@ -28,14 +28,20 @@ from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
 
-LOW_BANDWIDTH = {"kind": "robust-fine-tuning", "bits_per_parameter": 2, "bits": 4}
+FINE_TUNING = {"kind": "robust-fine-tuning", "bits_per_parameter": 2, "bits": 4}
 SETTINGS: dict[str, dict[str, Any]] = {
+    # The sites keep their data, and the resumed runs add rounds.
+    "low-bandwidth": {
+        "preset": "low-bandwidth",
+        "coding": {"load": 1, "tasks": "fixed"},
+        "step": {"cosine": False},
+    },
     "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
     "validated-fedavg": {"preset": "validated-fedavg"},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},
     "streaming-diloco": {"preset": "streaming-diloco"},
     "sparseloco": {"preset": {"kind": "sparseloco", "bits_per_parameter": 3, "bits": 4}},
-    "robust-fine-tuning": {"preset": LOW_BANDWIDTH},
+    "robust-fine-tuning": {"preset": FINE_TUNING},
 }
 SITES = (0, 1)
 
@@ -99,7 +105,7 @@ def test_scripts_score_the_saved_models_even_after_a_resume(preset: str) -> None
 def test_evaluate_changes_no_model_and_reports_of_own_weights_select_nothing() -> None:
     def run(out: str, engine: str, *arguments: str) -> str:
         evaluation = {"minimize": "site_mse", "patience": 5}
-        experiment = with_scripts(*arguments, preset=LOW_BANDWIDTH, evaluation=evaluation)
+        experiment = with_scripts(*arguments, preset=FINE_TUNING, evaluation=evaluation)
         Path("scores.toml").write_text(tomli_w.dumps(experiment))
         done = run_comlad("run", "scores.toml", "--engine", engine, "--out", out)
         assert done.returncode == 0, done.stderr
@@ -229,7 +235,7 @@ def test_only_a_device_that_saves_downloads_the_best_model(
 def test_a_restarted_device_gets_the_best_model_from_a_restarted_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    prepared = reporting(built_in(preset=LOW_BANDWIDTH))
+    prepared = reporting(built_in(preset=FINE_TUNING))
     with loopback_server(prepared, tmp_path) as server, monkeypatch.context() as patch:
         patch.setattr(FinalModelRequest, "conclude", lambda *_: None)  # as if it were killed
         killed = site(server.address, SITES, "saved")

@@ -153,6 +153,7 @@ ATTACKS: dict[str, Table] = {
 }
 _SPARSE: Table = {"bits_per_parameter!": [1.0, 2.0], "decay": [0.8], "downlink_bits": [32]}
 PRESETS: dict[str, Table] = {
+    "low-bandwidth": {"bits_per_parameter": [0.3, 1.0]},
     "fedavg": {},
     "diloco": {"bits": [1, 4, 8, 16, 32]},
     "streaming-diloco": {"fragments": [2, 4], "bits": [4, 16, 32]},

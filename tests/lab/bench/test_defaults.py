@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.notices import codes
 from support.simulated_rounds import simulate
 
 from bench.defaults import (
@@ -46,10 +47,18 @@ class TestEveryPreset:
     def test_trains_a_regression(
         self, preset: str, is_attacked: bool, problem: str, steps: int
     ) -> None:
-        losses = train(Case(preset, problem, steps, is_attacked), settings=("rounds=40",)).losses
+        case = Case(preset, problem, steps, is_attacked)
+        is_vote = preset == "low-bandwidth"
+        if is_vote and problem == "regression-momentum" and steps == LITTLE_TRAINING:
+            run = prepare(read_experiment(case.tables(seed=0)))
+            assert "vote-with-double-momentum" in codes(run.warnings)
+            return
 
-        # The losses are relative to the initial loss.
-        assert max(losses) < 1.1
+        losses = train(case, settings=("rounds=40",)).losses
+
+        # The losses are relative to the initial loss. The first steps of a vote overshoot, because
+        # they are longer than the distance to the optimum.
+        assert is_vote or max(losses) < 1.1
         assert losses[-1] < 0.6
 
     @pytest.mark.torch
