@@ -2,7 +2,8 @@
 
 The baseline has the same payload: a trimmed mean of 2-bit values, followed by Adam. Both methods
 train a quadratic problem over gRPC. Two run lengths separate the rounds from the start of the
-server. This benchmark requires Linux.
+server. This benchmark requires Linux and an idle machine, because the server also uses a little
+CPU time while it waits for the devices.
 """
 
 import argparse

@@ -7,10 +7,10 @@ and Xiao (arXiv 2603.28780).
 """
 
 from abc import abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,6 +30,8 @@ from comlad.algorithms.compression._interface import (
 from comlad.algorithms.compression._intervals import Intervals
 from comlad.algorithms.compression._quantizers import ceil_div
 from comlad.algorithms.compression._sparsity import BaseSparsifier, Vectors
+from comlad.arrays.blocks import blocks
+from comlad.arrays.memory import is_large
 from comlad.config import PositiveInt, require
 from comlad.rng import RandomStream, keyed_numbers, server_generator
 
@@ -230,22 +232,42 @@ def _round_mask(key: bytes, dimension: int, count: int) -> Indices:
     The result is ascending and read-only. docs/reference/protocol.md specifies the computation.
     """
     round = np.uint32(int.from_bytes(key[RUN_KEY_BYTES:], "little"))
-    first_key = round_mask_key(key[:RUN_KEY_BYTES], round=0)
-    # Each 64-bit random number provides 32 bits for each of two cells.
-    numbers = keyed_numbers(first_key, ceil_div(count, 2))
-    cell_numbers = numbers.astype("<u8", copy=False).view("<u4")
+    # The cache takes 12 bytes per cell, which is too much for a large model.
+    cells_of = _cells if is_large(dimension, np.float64) else _cached_cells
 
     mask = np.empty(count, np.int64)
-    for start in range(0, count, _BLOCK_CELLS):
-        end = min(start + _BLOCK_CELLS, count)
-        cells = np.arange(start, end + 1)
-        boundaries = scaled_floor(cells, dimension, count).astype(_index_type(dimension))
-        # Keep only 31 random bits, so that adding the round does not overflow.
-        initial_offsets = cell_numbers[start:end] >> 1
-        offsets = (initial_offsets + round) % np.diff(boundaries)
-        mask[start:end] = boundaries[:-1] + offsets
+    for cells in cells_of(key[:RUN_KEY_BYTES], dimension, count):
+        offsets = (cells.initial_offsets + round) % cells.lengths
+        mask[cells.block] = cells.starts + offsets
     mask.flags.writeable = False
     return mask
+
+
+class _Cells(NamedTuple):
+    """A block of round-robin's cells, which are the same in every round."""
+
+    block: slice
+    starts: NDArray[np.unsignedinteger]
+    lengths: NDArray[np.unsignedinteger]
+    initial_offsets: NDArray[np.uint32]
+
+
+def _cells(run_key: bytes, dimension: int, count: int) -> Iterator[_Cells]:
+    # Each 64-bit random number provides 32 bits for each of two cells.
+    numbers = keyed_numbers(round_mask_key(run_key, round=0), ceil_div(count, 2))
+    cell_numbers = numbers.astype("<u8", copy=False).view("<u4")
+
+    for block in blocks(count, _BLOCK_CELLS):
+        cells = np.arange(block.start, block.stop + 1)
+        boundaries = scaled_floor(cells, dimension, count).astype(_index_type(dimension))
+        # Keep only 31 random bits, so that adding the round does not overflow.
+        initial_offsets = cell_numbers[block] >> 1
+        yield _Cells(block, boundaries[:-1], np.diff(boundaries), initial_offsets)
+
+
+@lru_cache(maxsize=1)
+def _cached_cells(run_key: bytes, dimension: int, count: int) -> list[_Cells]:
+    return list(_cells(run_key, dimension, count))
 
 
 def _index_type(dimension: int) -> type[np.unsignedinteger]:
