@@ -47,6 +47,25 @@ def test_the_strike_raises_the_loss_only_in_the_last_round(rounds: int) -> None:
     assert has_risen.sum() == 1
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"step": {"learning_rate": 1.0, "cosine": True}},
+        {"evaluation": {"maximize": "accuracy", "patience": 2}},
+        {"attack": {"kind": "strike", "schedule": {"last": 10}}},
+    ],
+    ids=["decay", "patience", "schedule"],
+)
+def test_warns_if_the_strike_may_be_harmless(changes: dict[str, Any]) -> None:
+    tables = DIGITS | {"rounds": 20, "attack": {"kind": "strike"}}
+
+    def codes(tables: dict[str, Any]) -> list[str]:
+        return [notice.code for notice in prepare(read_experiment(tables)).warnings]
+
+    assert "strike-too-late" in codes(tables | changes)
+    assert "strike-too-late" not in codes(tables)
+
+
 @pytest.mark.long
 def test_whitening_breaks_a_defense_that_withstands_oppose() -> None:
     settings = {"rounds": 100, "step": {"learning_rate": 8.0, "cosine": True}}

@@ -87,6 +87,7 @@ class LowBandwidth:
         keep = float(self.bits_per_parameter)
         require(0 < keep <= 1, "bits_per_parameter", keep, "must be positive and at most 1")
         _check_rotation(settings)
+        _refuse_separate_keep(settings)
 
         load = ceil(3 * settings.devices.count / 10)
         is_cyclic = settings.tables.get("coding", {}).get("kind", "cyclic") == "cyclic"
@@ -355,6 +356,17 @@ def fill_in(tables: Mapping[str, Any], defaults: Table) -> tuple[Table, list[str
             result[key] = default
             added.append(key)
     return result, added
+
+
+def _refuse_separate_keep(settings: UserSettings) -> None:
+    """The step of `LowBandwidth` is derived from its mask, so both must change together."""
+    compressor = settings.tables.get("compressor")
+    if isinstance(compressor, Mapping) and "keep" in compressor and "kind" not in compressor:
+        message = (
+            "compressor.keep would also change the step of each vote; "
+            "set preset.bits_per_parameter to that fraction instead"
+        )
+        raise ConfigError(message, key="bits_per_parameter", code="conflict")
 
 
 def _check_rotation(settings: UserSettings) -> None:

@@ -406,6 +406,8 @@ def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
             'the mean is no longer the default for f > 0, so set aggregator.kind = "mean" to '
             "continue without a defense, or choose a different --out"
         )
+    if key == "attack.strike_round":
+        return f"its default is the last round, so set attack.strike_round = {old} to continue"
     if key == "step.cosine" and old:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
     return (

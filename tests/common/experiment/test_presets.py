@@ -310,3 +310,16 @@ def test_reports_the_tasks_that_a_load_selects(coding: dict[str, Any], lines: li
     tables = DIGITS | {"coding": coding, "step": {"learning_rate": 0.1}}
 
     assert describe_filled_in(read_experiment(tables)) == lines
+
+
+def test_low_bandwidth_refuses_a_mask_that_does_not_fit_its_step() -> None:
+    tables = {
+        "rounds": 100,
+        "preset": "low-bandwidth",
+        "devices": {"count": 10},
+        "problem": {"kind": "softmax-regression", "data": "digits"},
+        "compressor": {"keep": 0.02},
+    }
+
+    with raises("conflict", "preset.bits_per_parameter"):
+        read_experiment(tables)

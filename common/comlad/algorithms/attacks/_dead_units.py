@@ -4,14 +4,16 @@ from dataclasses import dataclass
 from math import ceil
 
 import numpy as np
+from numpy.typing import NDArray
 
 from comlad.algorithms.attacks._gradients import subset_gradients
 from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._interface import AttackCapabilities, Vector, View
-from comlad.algorithms.attacks._layers import LinearLayer, linear_layers
+from comlad.algorithms.attacks._layers import LinearLayer, linear_layers, normalization_biases
 from comlad.algorithms.attacks._optimal import SearchingAttack
 from comlad.algorithms.attacks._poisoning import without_local_steps
 from comlad.config import Fraction, Validated
+from comlad.problems import FiniteSumObjective, ObjectiveCapabilities
 
 # Without a disguise, the update is this many times as long as the attacker's honest update.
 _GAIN = 100.0
@@ -28,10 +30,11 @@ class DeadUnits(Validated):
     layer's mean input, which it recovers from gradients. When a unit has died, the attackers turn
     to the next one. They find the layers from the shapes of the model's tensors, and take the last
     one to be the output layer. In a model without hidden layers, they lower some outputs instead.
+    They also lower the biases of normalization layers.
 
     The update contains only this push, with 100 times the honest norm. It suits defenses that clip.
 
-    Attacker knowledge: its own honest vector.
+    Attacker knowledge: its own subsets, or with a training script only its own update.
 
     Args:
         share: The fraction of a layer's units that are attacked at a time.
@@ -40,10 +43,9 @@ class DeadUnits(Validated):
     share: Fraction = 0.5
 
     def __call__(self, view: View) -> Vector:
-        # A complex-valued code sends 2Q numbers, the first Q of which also combine gradients.
-        gradient = view.honest[: len(view.model)]
-        push = _push(view, gradient[None], self.share)
+        push = _push(view, _own_gradients(view), self.share)
         norm = _GAIN * np.linalg.norm(view.honest)
+        # A complex-valued code sends 2Q numbers, so `np.resize` repeats the push to fill them.
         return np.resize(norm * unit(push), len(view.honest))
 
 
@@ -71,21 +73,57 @@ class DisguisedDeadUnits(SearchingAttack):
         return self.farthest_along(view, _push(view, gradients, self.share), also_signs=True)
 
 
+def _own_gradients(view: View) -> Vector:
+    """The gradients of the device's subsets, or only the update of a script; shape (m, Q)."""
+    if ObjectiveCapabilities.of(view.objective).runs_scripts:
+        return view.honest[None]
+
+    # The honest vector may contain momentum, in which a dead unit still looks alive.
+    objective = without_local_steps(view.objective)
+    if view.samples is None or not isinstance(objective, FiniteSumObjective):
+        return objective.gradients(view.model, view.subsets)
+    first_batches = [np.atleast_2d(samples)[0] for samples in view.samples]
+    return objective.sampled_gradients(view.model, view.subsets, first_batches)
+
+
 def _push(view: View, gradients: Vector, share: float) -> Vector:
     """The update that lowers the chosen units, shape (Q,), from gradients of shape (m, Q)."""
     push = np.zeros_like(gradients[0])
     layers = linear_layers(view, gradients[0])
-    hidden_layers = layers[:-1]
-    for layer in hidden_layers or layers:
-        rows = np.array([layer.read(gradient) for gradient in gradients])
-        norms = np.sqrt(np.einsum("mui,mui->u", rows, rows))
-        living = np.flatnonzero(norms > _DEAD_GRADIENT * norms.max())
-        chosen = living[: ceil(share * layer.units)]
+    shifts = normalization_biases(view, layers)
+    for shift in shifts:
+        chosen = _chosen_units(gradients[:, shift.slice, None], share)
+        push[shift.slice][chosen] = 1
 
+    for layer in _hidden_layers(view, layers):
+        rows = np.array([layer.read(gradient) for gradient in gradients])
+        if shifts and _precedes_batch_norm(layer, rows):
+            continue
         update = np.zeros_like(rows[0])
-        update[chosen] = _mean_input(layer, rows.reshape(-1, rows.shape[2]))
+        update[_chosen_units(rows, share)] = _mean_input(layer, rows.reshape(-1, rows.shape[2]))
         layer.write(update, push)
     return push
+
+
+def _hidden_layers(view: View, layers: list[LinearLayer]) -> list[LinearLayer]:
+    # A script's tensors are sorted by name, so any of them could belong to a hidden layer.
+    if len(layers) == 1 or ObjectiveCapabilities.of(view.objective).runs_scripts:
+        return layers
+    return layers[:-1]
+
+
+def _chosen_units(rows: Vector, share: float) -> NDArray[np.intp]:
+    """The first living units of a layer, from its gradients of shape (m, units, inputs)."""
+    norms = np.sqrt(np.einsum("mui,mui->u", rows, rows))
+    living = np.flatnonzero(norms > _DEAD_GRADIENT * norms.max())
+    return living[: ceil(share * len(norms))]
+
+
+def _precedes_batch_norm(layer: LinearLayer, rows: Vector) -> bool:
+    """BatchNorm cancels any shift, so the layer before it has no bias, or a useless one."""
+    if layer.bias is None:
+        return True
+    return bool(np.abs(rows[..., -1]).max() <= _DEAD_GRADIENT * np.abs(rows).max())
 
 
 def _mean_input(layer: LinearLayer, rows: Vector) -> Vector:

@@ -15,8 +15,8 @@ from comlad.arrays.named_tensors import TensorSpan
 from comlad.problems import model_tensors
 
 # The parts of a name that distinguish the weight of a layer from its bias.
-_WEIGHT = re.compile(r"weights?|kernel|(?<![a-z])w(?=[\d_]*$)")
-_BIAS = re.compile(r"bias(es)?|(?<![a-z])b(?=[\d_]*$)")
+_WEIGHT = re.compile(r"weights?|kernel|coefs?|(?<![a-z])w(?=[\d_]*$)")
+_BIAS = re.compile(r"bias(es)?|intercepts?|(?<![a-z])b(?=[\d_]*$)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +90,15 @@ def linear_layers(view: View, gradient: Vector) -> list[LinearLayer]:
         ]
         fitting = [layer for layer in readings if layer.bias and layer.bias.size == layer.units]
         best = max(fitting, key=lambda layer: _bias_alignment(layer, gradient), default=None)
-        layers.append(best or LinearLayer(weight))
+        layers.append(best or LinearLayer(weight, is_transposed="kernel" in weight.name))
     return layers
+
+
+def normalization_biases(view: View, layers: list[LinearLayer]) -> list[TensorSpan]:
+    """The biases that belong to none of the linear layers, such as those of BatchNorm."""
+    linear = [tensor for layer in layers for tensor in (layer.weight, layer.bias)]
+    tensors = model_tensors(view.objective).values()
+    return [tensor for tensor in tensors if _is_bias(tensor) and tensor not in linear]
 
 
 def _possible_biases(weight: TensorSpan, tensors: list[TensorSpan]) -> list[TensorSpan]:

@@ -17,6 +17,7 @@ from comlad.algorithms.optimizers._server_optimizers import (
     ENDED_SCHEDULE,
     Adam,
     NormalizedSgd,
+    ScheduledStep,
     Sgd,
     StreamingSgd,
 )
@@ -30,6 +31,7 @@ __all__ = [
     "FedAdam",
     "FedYogi",
     "Optimizer",
+    "ScheduledStep",
     "Sgd",
     "Step",
     "StepCapabilities",

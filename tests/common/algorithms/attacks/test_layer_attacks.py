@@ -51,7 +51,7 @@ def network(rows: NDArray[Any], layout: str, head: float = 0.0) -> Tensors:
         "numpy": {"W1": weight, "b1": bias[:, None]},
         "convolution": {"conv.weight": weight.reshape(4, 1, 2, 2), "conv.bias": bias},
     }
-    later = {"norm.weight": (4,), "norm.bias": (4,), "head.weight": (2, 4), "head.bias": (2,)}
+    later = {"head.weight": (2, 4), "head.bias": (2,)}
     return layouts[layout] | {name: np.full(shape, head) for name, shape in later.items()}
 
 
@@ -98,6 +98,32 @@ class TestEveryLayout:
         whitened = np.outer(ERRORS, inputs.mean(axis=0)) @ np.linalg.inv(damped)
         shift = sent - view.honest_vectors.mean
         assert unit(shift) == pytest.approx(-unit(flat(network(whitened, layout))))
+
+
+def test_momentum_does_not_make_a_dead_unit_look_alive() -> None:
+    view = view_with([network(np.outer(ERRORS, INPUT), "pytorch")])
+    momentum = flat(network(np.outer([1, 1, 1, 1], INPUT), "pytorch"))
+
+    sent: Any = attack_of({"kind": "dead-units"})(replace(view, honest=momentum))
+
+    push = flat(network(np.outer([0, 1, 1, 0], INPUT), "pytorch"))
+    assert unit(sent) == pytest.approx(unit(push))
+
+
+def test_dead_units_lowers_batch_norm_instead_of_the_layer_before_it() -> None:
+    rows = np.outer(ERRORS, [*INPUT[:-1], 1e-9])  # the bias's gradient is only rounding noise
+    view = view_with([network(rows, "pytorch") | {"norm.weight": ERRORS, "norm.bias": ERRORS}])
+
+    sent: Any = attack_of({"kind": "dead-units"})(view)
+
+    assert np.sign(sent[-4:]).tolist() == [0, 1, 1, 0]
+    assert not sent[:-4].any()
+
+
+def test_a_kernel_without_a_bias_has_its_units_last() -> None:
+    view = view_with([{"Dense_0.kernel": np.ones((5, 8))}])
+
+    assert [layer.units for layer in linear_layers(view, view.honest)] == [8]
 
 
 @pytest.mark.parametrize("samples", [3, 20])
