@@ -207,7 +207,7 @@ class _MethodSearch:
         """
         defaults = [{"kind": kind} for kind in default_attack_kinds() if kind != "shift"]
         sleeper_first_round = self.variant.tables["rounds"] * 4 // 5
-        sleeper = {"kind": "class-swap", "schedule": {"first": sleeper_first_round}}
+        sleeper: _AttackTable = {"kind": "class-swap", "schedule": {"first": sleeper_first_round}}
 
         configured = [self._study.experiment.get("attack", {})]
         for variant in self._study.variants():

@@ -41,7 +41,10 @@ def test_every_kind_of_a_family_is_a_label(tmp_path: Path) -> None:
 
     variants = {str(v): v.tables["attack"] for v in study_of(tmp_path, axis).variants()}
 
-    assert [*variants] == [*(kind for kind in ATTACKS.kinds() if kind not in ("filter", "foe")), "none"]
+    assert [*variants] == [
+        *(kind for kind in ATTACKS.kinds() if kind not in ("filter", "foe")),
+        "none",
+    ]
     assert variants["mimic"] == {"kind": "mimic"}
     assert variants["alie"] == {"kind": "alie", "z": 2.0}
 

@@ -88,7 +88,7 @@ def _own_gradients(view: View) -> Vector:
 
 def _push(view: View, gradients: Vector, share: float) -> Vector:
     """The update that lowers the chosen units, shape (Q,), from gradients of shape (m, Q)."""
-    push = np.zeros_like(gradients[0])
+    push: Vector = np.zeros_like(gradients[0])
     layers = linear_layers(view, gradients[0])
     shifts = normalization_biases(view, layers)
     for shift in shifts:
