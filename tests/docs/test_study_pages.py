@@ -20,6 +20,7 @@ STUDIES = ROOT / "lab/studies"
         "bandwidth/links",
         "bandwidth/time-to-accuracy",
         "robustness",
+        "robustness/suite",
     ],
 )
 def test_shows_the_first_table_of_a_study(study: str) -> None:

@@ -1,8 +1,9 @@
 # Run with `make results-robustness`.
-# Duration: 15 minutes
+# Duration: 25 minutes
 # Environment: lab
 set -eu
 here=$(dirname "$0")
 
 comlad study "$here/robustness.toml" --out "$here"
 cp "$here/heatmap.png" docs/results/pictures/robustness.png
+comlad study "$here/suite.toml" --out "$here/suite"
