@@ -30,16 +30,16 @@ def test_shows_the_whole_file_of_the_custom_attack() -> None:
 
 
 def test_describes_the_picture_with_the_results_of_its_study() -> None:
-    methods = ["Low bandwidth", "Dense LAD (baseline)", "Com-LAD (paper)"]
+    methods = ["Low-bandwidth preset", "Dense LAD, tuned", "Com-LAD (paper)"]
     results = [frontier_result(method) for method in methods]
     (_, ours), (_, baseline), _ = results
     (setup,) = re.findall(
-        r"Digits, payload .* ([\d.]+) kB \|", read_page("docs/results/frontier.md")
+        r"Digits, softmax regression \| ([\d.]+) kB", read_page("docs/results/frontier.md")
     )
 
     for accuracy, kilobytes in results:
         assert f"{accuracy:.2f} with {kilobytes:.0f} kB" in README
-    assert number_before(" of the payload") == round(baseline / ours)
+    assert number_before(" of the payload") == int(baseline / ours)
     assert number_before("× if") == round((baseline + float(setup)) / (ours + float(setup)))
 
 

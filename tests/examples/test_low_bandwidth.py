@@ -81,13 +81,13 @@ def test_devices_that_miss_rounds_give_the_same_model_in_both_engines(tmp_path: 
 @pytest.mark.torch
 @pytest.mark.long
 def test_the_network_needs_250_times_fewer_bytes_than_float32(tmp_path: Path) -> None:
-    # The mask visits every coordinate once in 8 rounds, and only the first round differs.
+    # The mask visits every coordinate once in 17 rounds, and only the first round differs.
     first, later = (
         run_prepared(shortened(NETWORK, rounds), tmp_path / str(rounds), RunSettings()).to_json()
-        for rounds in (1, 9)
+        for rounds in (1, 18)
     )
 
-    per_round = (payload_per_device(later) - payload_per_device(first)) / 8
+    per_round = (payload_per_device(later) - payload_per_device(first)) / 17
     assert read_experiment_file(NETWORK).rounds == 200
     assert payload_per_device(first) + 199 * per_round <= 200 * 636_090 / 250
 

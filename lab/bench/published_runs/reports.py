@@ -35,7 +35,7 @@ from comlad_lab.study._workers import compute
 
 ROOT = Path(__file__).parents[3]
 
-_MEASURED_ON_LINKS = {"frontier/link.csv", "overlap/distilgpt2.csv"}
+_MEASURED_ON_LINKS = {"overlap/distilgpt2.csv"}
 # The directories in which a study caches runs or prepares its inputs. Git ignores them.
 _UNPUBLISHED = {"runs", "out"}
 

@@ -1,6 +1,6 @@
 """Run the frontier study in process, and append each finished run to a CSV file.
 
-Runs that the file already has are skipped. Tuning used only seeds from 100 on.
+Runs that the file already has are skipped. Tuning used only seeds below 200.
 """
 
 import argparse
@@ -16,22 +16,35 @@ from typing import NamedTuple
 import numpy as np
 
 import comlad
-from comlad.algorithms.attacks import ATTACKS
+from comlad.algorithms.attacks import standard_attacks
 from comlad.experiment import read_experiment_file
 from comlad.rounds import draw_tasks
 from comlad_server.setup import prepare
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parents[2] / "examples"
-SEEDS = range(5)
+SEEDS = range(1000, 1005)
 
-UNTARGETED = [kind for kind in ATTACKS.builtin if "backdoor" not in kind]
-UNTARGETED.remove("model-replacement")
-UNTARGETED.remove("filter")  # needs a program
-ATTACK_CHANGES = {kind: {"attack": {"kind": kind}} for kind in UNTARGETED}
-ATTACK_CHANGES["adaptive shift"] = {"attack": {"kind": "shift", "adapt": True}}
-ALL_ATTACKS = tuple(ATTACK_CHANGES)
-ATTACK_CHANGES["none"] = {"devices.byzantine": 0, "devices.tolerate": 3}
+SUITE = tuple(standard_attacks())
+# These attacks were the worst for some method before the suite existed.
+EARLIER = {
+    "lone": {"kind": "lone"},
+    "model-negation": {"kind": "model-negation"},
+    "ipm": {"kind": "ipm"},
+}
+ATTACKS = {
+    **standard_attacks(),
+    **EARLIER,
+    "pruning": {"kind": f"{HERE}/pruning.py:PruneAndOppose"},
+    "lookahead": {"kind": f"{HERE}/lookahead.py:Lookahead", "focus": 0.2},
+    "opt-backdoor": {"kind": "opt-backdoor"},
+}
+NO_ATTACK = "none"
+# Slow or secondary comparisons face only the attacks that do the most harm elsewhere.
+STRONGEST = ("oppose", "whitened-oppose", "pruning")
+STRONGEST_ON_NETWORKS = ("oppose", "pruning")
+FULL = (*SUITE, "pruning", NO_ATTACK)
+EXTENDED = (*FULL, *EARLIER)
 
 
 class Method(NamedTuple):
@@ -39,7 +52,8 @@ class Method(NamedTuple):
 
     file: Path
     changes: dict
-    attacks: tuple[str, ...] = ALL_ATTACKS
+    attacks: tuple[str, ...] = STRONGEST
+    seeds: range = SEEDS
 
 
 def trusted_device(batch_size, learning_rate):
@@ -55,20 +69,42 @@ def trusted_device(batch_size, learning_rate):
     }
 
 
+def network(model, data):
+    problem = {"kind": "torch", "model": model, "data": data, "split": "label"}
+    return {"problem": problem, "sampling.batch_size": 30}
+
+
 def cosine(learning_rate):
     return {"step": {"kind": "sgd", "learning_rate": learning_rate, "cosine": True}}
 
 
-DIGITS_DENSE = HERE / "digits-dense.toml"
-DIGITS_LOW = EXAMPLES / "digits/low-bandwidth.toml"
-COM_LAD = EXAMPLES / "digits/digits.toml"
-MLP_DENSE = HERE / "fashion-dense.toml"
-MLP_LOW = EXAMPLES / "neural-network/low-bandwidth.toml"
+def coding(load, tasks):
+    return {"coding.load": load, "coding.tasks": tasks}
 
+
+PRESET = EXAMPLES / "digits/low-bandwidth.toml"
+COM_LAD = EXAMPLES / "digits/digits.toml"
+DIGITS_DENSE = HERE / "digits-dense.toml"
+FASHION_DENSE = HERE / "fashion-dense.toml"
+NETS = EXAMPLES / "neural-network/nets.py"
+
+FASHION = network("mlp", "fashion-mnist") | {
+    "rounds": 200,
+    "preset.bits_per_parameter": 0.125,
+    "evaluation.samples": 10_000,
+}
+WIDE = network(f"{HERE}/wide.py:net", "fashion-mnist") | {
+    "rounds": 100,
+    "evaluation.samples": 10_000,
+}
+REGRESSION = {"problem": {"kind": "ridge-regression", "data": "diabetes"}}
 SHUFFLED = {"problem.split": "iid", "coding.tasks": "fixed"}
-SHUFFLED_MLP = SHUFFLED | {"coding.load": 1, "sampling.batch_size": 90}
+SHUFFLED_UNCODED = SHUFFLED | {"coding.load": 1, "sampling.batch_size": 90}
+PRIVATE = {"problem.split": "dirichlet", "problem.alpha": 0.1} | coding(1, "fixed")
+HALF_DOWNLINK = {"downlink.dtype": "float16"}
 BYZ_DM21 = {
-    "estimator": {"kind": "byz-dm21", "eta": 0.5},
+    "coding.tasks": "rotating",
+    "estimator": {"kind": "byz-dm21", "eta": 0.3},
     "compressor": {"kind": "top-k", "keep": 0.1},
 }
 DRACO = {
@@ -80,93 +116,83 @@ AUDITS = {"audit": {}, "aggregator": {"kind": "mean", "before": [{"kind": "arc"}
 
 METHODS = {
     "digits": {
-        "low-bandwidth": Method(DIGITS_LOW, {}, (*ALL_ATTACKS, "none")),
-        "dense": Method(DIGITS_DENSE, {}, (*ALL_ATTACKS, "none")),
-        "com-lad": Method(COM_LAD, cosine(8.0)),
-        "byz-dm21": Method(COM_LAD, BYZ_DM21 | cosine(4.0)),
-        "draco": Method(COM_LAD, DRACO | cosine(8.0)),
-        "audits": Method(COM_LAD, AUDITS | cosine(2.0)),
-        "shuffled": Method(DIGITS_LOW, SHUFFLED),
-        "stratified": Method(DIGITS_LOW, {"coding.load": 10, "sampling.batch_size": 43}),
-        "alone": Method(DIGITS_DENSE, trusted_device(431, 0.1), ("no attackers",)),
+        "preset": Method(PRESET, {}, (*EXTENDED, "lookahead", "opt-backdoor")),
+        "dense": Method(DIGITS_DENSE, {}, (*EXTENDED, "lookahead", "opt-backdoor")),
+        "adam": Method(HERE / "digits-adam.toml", {}, EXTENDED),
+        "com-lad": Method(COM_LAD, HALF_DOWNLINK | cosine(8.0), FULL),
+        "byz-dm21": Method(COM_LAD, HALF_DOWNLINK | BYZ_DM21 | cosine(2.0), EXTENDED),
+        "draco": Method(COM_LAD, HALF_DOWNLINK | DRACO | cosine(8.0), FULL),
+        "audits": Method(COM_LAD, HALF_DOWNLINK | AUDITS | cosine(2.0), EXTENDED),
+        "alone": Method(DIGITS_DENSE, trusted_device(431, 0.1), (NO_ATTACK,)),
     },
-    # A run of the MLP takes ten times as long, so the comparisons face fewer attacks.
-    "mlp": {
-        "low-bandwidth": Method(MLP_LOW, {}, (*ALL_ATTACKS, "none")),
-        "dense": Method(MLP_DENSE, {}, ("oppose", "sign-flip")),
-        "shuffled": Method(MLP_LOW, SHUFFLED_MLP, ("oppose",)),
-        "shuffled dense": Method(MLP_DENSE, SHUFFLED_MLP, ("oppose",)),
-        "alone": Method(MLP_DENSE, trusted_device(90, 0.02), ("no attackers",)),
+    "ablation": {
+        "vote": Method(PRESET, coding(1, "fixed")),
+        "redrawn": Method(PRESET, coding(1, "redrawn")),
+        "coding": Method(PRESET, coding(3, "redrawn")),
+        "rotation": Method(PRESET, coding(1, "rotating")),
+        "both": Method(PRESET, {}),
+    },
+    "variants": {
+        "mlp": Method(PRESET, network("mlp", "digits"), FULL),
+        "cnn": Method(PRESET, network(f"{NETS}:net", f"{NETS}:data"), FULL),
+        "short": Method(PRESET, {"rounds": 30}),
+        "private": Method(PRESET, PRIVATE),
+        "shuffled": Method(PRESET, SHUFFLED),
+        "stratified": Method(PRESET, {"coding.load": 10, "sampling.batch_size": 43}),
+    },
+    "regression": {
+        "preset": Method(PRESET, REGRESSION, (*STRONGEST, NO_ATTACK)),
+        "dense": Method(DIGITS_DENSE, REGRESSION, (*STRONGEST, NO_ATTACK)),
+    },
+    "fashion": {
+        "preset": Method(PRESET, FASHION, FULL),
+        "adam": Method(EXAMPLES / "neural-network/low-bandwidth.toml", {}),
+        "dense": Method(FASHION_DENSE, {}, STRONGEST_ON_NETWORKS, SEEDS[:3]),
+        "shuffled": Method(PRESET, FASHION | SHUFFLED_UNCODED, STRONGEST_ON_NETWORKS, SEEDS[:3]),
+        "alone": Method(FASHION_DENSE, trusted_device(90, 0.02), (NO_ATTACK,)),
+    },
+    # A run takes several minutes, so this is only a spot check.
+    "wide": {
+        "preset": Method(PRESET, WIDE, (*STRONGEST_ON_NETWORKS, NO_ATTACK), SEEDS[:1]),
+        "alone": Method(FASHION_DENSE, WIDE | trusted_device(90, 0.005), (NO_ATTACK,), SEEDS[:1]),
     },
 }
-# The targets compare these methods.
-MAIN_METHODS = ("low-bandwidth", "dense")
-# The number of rounds between two points of a curve.
-EVALUATION_EVERY = {"digits": 1, "mlp": 5}
-
-_OPPOSE = ATTACK_CHANGES["oppose"]
-_LOOKAHEAD = f"{HERE}/lookahead.py:Lookahead"
-# Variations of the low-bandwidth experiment on digits. Each runs with both kinds of tasks.
-ROTATION_SCENARIOS = {
-    "oppose": _OPPOSE,
-    "oppose, load 1": _OPPOSE | {"coding.load": 1},
-    "oppose, 12 devices with load 4": _OPPOSE | {"devices.count": 12, "coding.load": 4},
-    "oppose, new attackers in every round": _OPPOSE | {"devices.redraw": True},
-    "sign-flip": {},
-    "sign-flip, two random devices absent per round": {"devices.per_round": 8},
-    "lookahead, focus 0": {"attack": {"kind": _LOOKAHEAD, "focus": 0.0}},
-    "lookahead, focus 0.2": {"attack": {"kind": _LOOKAHEAD, "focus": 0.2}},
-    "lookahead, focus 1": {"attack": {"kind": _LOOKAHEAD, "focus": 1.0}},
-    "backdoor": {"attack": {"kind": "backdoor"}},
-    "opt-backdoor": {"attack": {"kind": "opt-backdoor"}},
-}
-TASK_MODES = ("redrawn", "rotating")
 
 
 class Run(NamedTuple):
-    """In the task "rotation", `method` is a task mode and `attack` is a scenario."""
-
     task: str
     method: str
     attack: str
     seed: int
 
-    @property
-    def has_curve(self):
-        """True if a target needs the accuracy during the run. Evaluating the MLP is slow."""
-        return self.method in MAIN_METHODS and (self.task == "digits" or self.attack == "sign-flip")
 
-
-COLUMNS = (*Run._fields, "accuracy", "backdoor", "influence", "rounds", "bytes", "curve")
+# The score is the test accuracy, or R² in a regression. The recall is that of the weakest class.
+COLUMNS = (*Run._fields, "score", "recall", "backdoor", "bytes")
 
 
 def all_runs():
     for task, methods in METHODS.items():
         for name, method in methods.items():
-            for attack, seed in product(method.attacks, SEEDS):
+            for attack, seed in product(method.attacks, method.seeds):
                 yield Run(task, name, attack, seed)
-    for mode, scenario, seed in product(TASK_MODES, ROTATION_SCENARIOS, SEEDS):
-        yield Run("rotation", mode, scenario, seed)
 
 
 def experiment_of(run):
     """The file of a run, and the keys that differ from it."""
-    changes = {"seed": run.seed, "evaluation.every": 1000}
-    if run.task == "rotation":
-        changes |= ROTATION_SCENARIOS[run.attack] | {"coding.tasks": run.method}
-        if run.attack.startswith("lookahead"):
-            changes["devices.byzantine"] = devices_with_first_tasks(run.seed)
-        return DIGITS_LOW, changes
-
     method = METHODS[run.task][run.method]
-    if run.has_curve:
-        changes["evaluation.every"] = EVALUATION_EVERY[run.task]
-    return method.file, changes | method.changes | ATTACK_CHANGES.get(run.attack, {})
+    changes = {"seed": run.seed, "evaluation.every": 1000} | method.changes
+    if run.attack == NO_ATTACK:
+        changes["devices.byzantine"] = 0
+    else:
+        changes["attack"] = ATTACKS[run.attack]
+    if run.attack == "lookahead":
+        changes["devices.byzantine"] = devices_with_first_tasks(run.seed)
+    return method.file, changes
 
 
 def devices_with_first_tasks(seed):
     """The devices with the tasks 0, 1 and 2 in round 0. Rotation keeps their tasks consecutive."""
-    method = prepare(read_experiment_file(DIGITS_LOW)).method
+    method = prepare(read_experiment_file(PRESET)).method
     tasks, _ = draw_tasks(method, seed, round=0)
     return sorted(tasks.argsort()[:3].tolist())
 
@@ -178,23 +204,18 @@ def compute(run):
 
     summary = finished.summary
     assert ("audit" in summary) == (run.method == "audits")
-    sites = summary["site_table"]
-    attackers = summary.get("configured_byzantine", [])  # missing if they are redrawn
+    attackers = summary.get("configured_byzantine", [])
     # Count only honest devices, so that silent or excluded attackers do not look like a saving.
     payloads = np.add(summary["devices"]["up"]["payload"], summary["devices"]["down"]["payload"])
-    row = run._asdict() | {
-        "accuracy": f"{finished.metrics['accuracy']:.4f}",
-        "rounds": summary["rounds"],
-        "bytes": round(np.delete(payloads, attackers).mean()),
-    }
-    if "attack_success_rate" in finished.metrics:
-        row["backdoor"] = f"{finished.metrics['attack_success_rate']:.4f}"
-    if run.method in MAIN_METHODS:
-        influences = [sites[device]["influence"] or 0 for device in attackers]
-        row["influence"] = f"{sum(influences):.3f}"
-    if run.has_curve:
-        accuracies = finished.rounds["accuracy"].dropna()
-        row["curve"] = " ".join(f"{1000 * accuracy:.0f}" for accuracy in accuracies)
+    row = run._asdict() | {"bytes": round(np.delete(payloads, attackers).mean())}
+
+    metrics = finished.metrics
+    if run.task == "regression":
+        return row | {"score": f"{metrics['r2']:.4f}"}
+    row["score"] = f"{metrics['accuracy']:.4f}"
+    row["recall"] = f"{min(summary['recall'].values()):.4f}"
+    if "attack_success_rate" in metrics:
+        row["backdoor"] = f"{metrics['attack_success_rate']:.4f}"
     return row
 
 
@@ -208,7 +229,7 @@ def read_rows(file):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    tasks = [*METHODS, "rotation"]
+    tasks = list(METHODS)
     parser.add_argument("--tasks", nargs="+", choices=tasks, default=tasks)
     parser.add_argument("--jobs", type=int, default=os.cpu_count())
     parser.add_argument("--out", type=Path, default=Path("out/frontier/results.csv"))
@@ -225,7 +246,7 @@ def main():
         writer = csv.DictWriter(file, COLUMNS, lineterminator="\n")
         for count, row in enumerate(pool.map(compute, runs), start=1):
             writer.writerow(row)
-            print(f"{count}/{len(runs)}", *list(row.values())[:5], flush=True)
+            print(f"{count}/{len(runs)}", *row.values(), flush=True)
 
 
 if __name__ == "__main__":
