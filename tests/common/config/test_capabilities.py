@@ -41,6 +41,7 @@ REQUIRED = {
     "learning_rate": 1e-4,
     "levels": 4,
     "limit": 1.0,
+    "strike_round": 0,
     "load": 3,
     "radius": 1.0,
     "tolerate": 1,

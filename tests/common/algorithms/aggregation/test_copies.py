@@ -70,7 +70,8 @@ def test_if_all_agree_that_is_the_result(dtype: type[np.floating[Any]]) -> None:
     for tables, weights in ((RULES + WEIGHTED, None), (WEIGHTED, [20] * 7 + [80] * 4)):
         for table in tables:
             result = aggregate(vectors, table, 2, weights=weights)
-            assert result == pytest.approx(vectors[0], rel=8 * float(np.finfo(dtype).eps)), table
+            expected = np.sign(vectors[0]) if table["kind"] == "majority-vote" else vectors[0]
+            assert result == pytest.approx(expected, rel=8 * float(np.finfo(dtype).eps)), table
 
 
 @pytest.mark.parametrize("kind", ["trimmed-mean", "median", "meamed"])

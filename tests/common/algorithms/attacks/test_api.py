@@ -44,7 +44,7 @@ def test_sends_what_it_sends_in_a_run(kind: str) -> None:
 @pytest.mark.parametrize("kind", sorted(NEED_A_RUN))
 def test_refuses_what_needs_a_run(kind: str) -> None:
     with raises("conflict"):
-        table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median"})
+        table = ATTACKS.with_defaults({"kind": kind}, {"aggregator": "median", "strike_round": 0})
         attack(HONEST, table, f=2, state=AttackState())
 
 
