@@ -73,7 +73,8 @@ def test_identical_vectors_are_their_own_aggregate(weights: str) -> None:
 
         state, _ = close(prepared, [0.96] * 11, (20,) * 7 + (80,) * 4)
 
-        assert state.model == pytest.approx(np.full(SIZE, 0.96), rel=1e-14), rule
+        expected = 1.0 if rule["kind"] == "majority-vote" else 0.96  # a vote keeps only the sign
+        assert state.model == pytest.approx(np.full(SIZE, expected), rel=1e-14), rule
 
 
 @pytest.mark.parametrize(
