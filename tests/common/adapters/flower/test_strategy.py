@@ -159,7 +159,8 @@ def test_if_all_agree_that_is_the_result(weights: Any) -> None:
 
         update, _ = train(strategy, 11, lambda node: reply(-0.96, 20 if node > 4 else 80))
 
-        assert update == pytest.approx([-0.96] * 2), table
+        expected = -1.0 if table["kind"] == "majority-vote" else -0.96
+        assert update == pytest.approx([expected] * 2), table
 
 
 @pytest.mark.parametrize("bound", [{"samples": {1: 10, 2: 20, 3: 30}}, {"cap": 0.5}])
