@@ -102,7 +102,7 @@ def test_dead_units_switches_off_the_units_of_a_clipped_network() -> None:
     images = prepare(experiment).data.train["features"].reshape(-1, 64)
 
     def active_share(kind: str) -> float:
-        """How often the first half of the 100 hidden units is above zero."""
+        """The fraction of positive activations in the first 50 of the 100 hidden units."""
         model = attacked(kind, **settings).model
         outputs = images @ model[:6400].reshape(100, 64).T + model[6400:6500]
         return float((outputs[:, :50] > 0).mean())

@@ -108,7 +108,8 @@ def _possible_biases(weight: TensorSpan, tensors: list[TensorSpan]) -> list[Tens
 
 
 def _is_bias(tensor: TensorSpan) -> bool:
-    return _BIAS.search(tensor.name.lower()) is not None
+    is_vector = tensor.size == max(tensor.shape, default=1)  # unlike a matrix named "lora_B"
+    return is_vector and _BIAS.search(tensor.name.lower()) is not None
 
 
 def _layer_name(tensor: TensorSpan) -> str:

@@ -14,6 +14,7 @@ from comlad.algorithms.attacks import View
 from comlad.algorithms.attacks._honest_vectors import unit
 from comlad.algorithms.attacks._layers import linear_layers
 from comlad.algorithms.attacks._whitened import whitening_basis
+from comlad.problems import ObjectiveCapabilities
 
 Tensors = dict[str, NDArray[Any]]
 
@@ -118,6 +119,26 @@ def test_dead_units_lowers_batch_norm_instead_of_the_layer_before_it() -> None:
 
     assert np.sign(sent[-4:]).tolist() == [0, 1, 1, 0]
     assert not sent[:-4].any()
+
+
+def test_dead_units_does_not_trust_the_order_of_the_tensors_of_a_script() -> None:
+    class ScriptGradients(ShapedGradients):
+        capabilities = ObjectiveCapabilities(runs_scripts=True)
+        layout = None
+        validation_loss = None
+
+    by_name = {"classifier.weight": np.ones((2, 4)), "features.weight": np.ones((4, 3))}
+    objective = ScriptGradients([by_name])
+
+    sent: Any = attack_of({"kind": "dead-units"})(view_of(objective.rows, objective=objective))
+
+    assert np.sign(sent[8:]).tolist() == [1] * 6 + [0] * 6  # two of the four hidden units
+
+
+def test_a_matrix_with_the_name_of_a_bias_is_a_layer() -> None:
+    view = view_with([{"lora_A": np.ones((2, 5)), "lora_B": np.ones((8, 2))}])
+
+    assert [layer.units for layer in linear_layers(view, view.honest)] == [2, 8]
 
 
 def test_a_kernel_without_a_bias_has_its_units_last() -> None:
