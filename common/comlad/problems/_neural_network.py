@@ -26,8 +26,9 @@ class NeuralNetwork(SampleData):
         all_cores: Use all cores for each gradient, which suits a host with a single device.
             Floating-point rounding then depends on the number of cores.
         micro_batch: The maximum number of samples per forward pass, in training and evaluation
-            (default: 128, or fewer if the activations would exceed 2^26 values). It affects only
-            rounding and dropout masks. Batches are not split if samples interact, as in BatchNorm.
+            (default: 128; up to 2,048 for a small model, and fewer if the activations would exceed
+            2^26 values). It affects only speed, memory, rounding and dropout masks. Batches are not
+            split if samples interact, as in BatchNorm.
         metric: A custom metric, FILE.py:FUNCTION. It takes the outputs and labels of all evaluated
             held-out samples at once, and returns a number or a dictionary of named numbers, which
             replace built-in metrics of the same name. Only the server needs it.

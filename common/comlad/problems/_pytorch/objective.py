@@ -48,8 +48,12 @@ logger = logging.getLogger("comlad.evaluation")
 
 # A module is tested on a batch of this size. It could mistake a single sample for unbatched input.
 EXAMPLE_SAMPLES = 2
-# By default, a chunk has at most this many samples.
-_MAX_CHUNK_SIZE = 128
+# By default, a chunk has this many samples, unless the model is very small or very large.
+_USUAL_CHUNK_SIZE = 128
+# A small model gets chunks with this many values, so that the overhead of a pass is negligible.
+_EFFICIENT_VALUES = 2**22
+# Only the outputs of layers are counted, so a model may need more memory than it appears to.
+_MAX_CHUNK_SIZE = 2048
 # By default, a chunk produces at most this many activations, summed over all layers.
 _MAX_ACTIVATIONS = 2**26
 # Evaluation logs its progress after this many activations, about 30 seconds on one core.
@@ -123,9 +127,9 @@ class TorchObjective(SampleObjective):
 
         per_example_sample = network.activation_count / EXAMPLE_SAMPLES
         self._activations_per_sample: float = max(per_example_sample * length_ratio, 1)
-        samples_that_fit = int(_MAX_ACTIVATIONS / self._activations_per_sample)
-        default_size = max(min(_MAX_CHUNK_SIZE, samples_that_fit), self._MIN_CHUNK_SIZE)
-        self._chunk_size = problem.micro_batch or default_size
+        inputs_per_sample = math.prod(shape[1:]) * length_ratio
+        default_size = _default_chunk_size(inputs_per_sample, self._activations_per_sample)
+        self._chunk_size = problem.micro_batch or max(default_size, self._MIN_CHUNK_SIZE)
 
         cores = available_cores() if network.device.type == "cpu" else 1
         # Either many gradients run at once with one thread each, or one gradient uses all cores.
@@ -392,6 +396,16 @@ class TorchObjective(SampleObjective):
         if training:
             return self._trains_on_whole_batches or bool(self._network.buffers.names)
         return self._evaluates_whole_batches
+
+
+def _default_chunk_size(inputs: float, activations: float) -> int:
+    """The samples per chunk, given the numbers of input values and activations of one sample.
+
+    The chunks affect rounding, so their size must not depend on the host's memory or speed.
+    """
+    efficient_size = int(_EFFICIENT_VALUES / (inputs + activations))
+    size_that_fits = int(_MAX_ACTIVATIONS / activations)
+    return min(max(efficient_size, _USUAL_CHUNK_SIZE), size_that_fits, _MAX_CHUNK_SIZE)
 
 
 def even_slices(count: int, limit: int) -> list[slice]:
