@@ -165,6 +165,7 @@ class FlatModule:
         parameters = _trainable(module)
         return np.concatenate([tensor.detach().float().numpy().ravel() for tensor in parameters])
 
+    @np.errstate(over="ignore")  # if the model diverges
     def unflatten(self, vector: Vector) -> Tensors:
         """Copy a vector of shape (Q,) into one new tensor for each trainable parameter."""
         values = []
@@ -172,9 +173,8 @@ class FlatModule:
         for part, placeholder in zip(parts, self._empty_values, strict=True):
             # Copy, because an unaligned view can change floating-point rounding.
             value = _empty_aligned(part.shape)
-            with np.errstate(over="ignore"):  # if the model diverges
-                value.numpy()[...] = part
-            values.append(value.to(device=placeholder.device, dtype=placeholder.dtype))
+            value[...] = part
+            values.append(torch.from_numpy(value).to(placeholder))
         return values
 
     @contextmanager
@@ -471,14 +471,14 @@ def _device(name: str) -> Any:
     return torch.device(name)
 
 
-def _empty_aligned(shape: tuple[int, ...]) -> Any:
-    """Like `torch.empty`, but allocated by numpy, whose huge pages cause fewer page faults."""
+def _empty_aligned(shape: tuple[int, ...]) -> Vector:
+    """A float32 array that is aligned like a tensor. numpy's huge pages cause fewer page faults."""
     length = math.prod(shape)
     memory = np.empty(length + _ALIGNMENT // _FLOAT32_BYTES, np.float32)
     address = memory.ctypes.data
     bytes_to_boundary = (_ALIGNMENT - address % _ALIGNMENT) % _ALIGNMENT
     start = bytes_to_boundary // _FLOAT32_BYTES
-    return torch.from_numpy(memory[start : start + length].reshape(shape))
+    return memory[start : start + length].reshape(shape)
 
 
 def parameter_checksum(parameters: Tensors) -> int:

@@ -252,6 +252,7 @@ class TorchObjective(SampleObjective):
             return
 
         parts = torch.from_numpy(row).split(self._network.lengths)
+        zero = parts[0].new_zeros(())
         # The ratio of subset size to batch size makes the minibatch gradient unbiased.
         scale = float(self.scales[subset]) * int(self.sizes[subset]) / len(minibatch)
         terms_per_sample = self._terms_per_sample(subset)
@@ -268,7 +269,7 @@ class TorchObjective(SampleObjective):
             is_first_chunk = chunk.start == 0  # then `row` is still uninitialized
             for part, parameter in zip(parts, module_copy.parameters, strict=True):
                 gradient = torch.zeros_like(part) if parameter.grad is None else parameter.grad
-                previous_sum = part.new_zeros(()) if is_first_chunk else part
+                previous_sum = zero if is_first_chunk else part
                 parameter.grad = None
                 torch.add(previous_sum, gradient.flatten().cpu().float(), alpha=factor, out=part)
 
