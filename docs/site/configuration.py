@@ -23,7 +23,7 @@ from pydantic.json_schema import GenerateJsonSchema
 
 from comlad.algorithms.aggregation import PREAGGREGATORS, Aggregation
 from comlad.algorithms.attacks import Schedule
-from comlad.algorithms.optimizers._local_optimizers import _KINDS, Optimizer
+from comlad.algorithms.optimizers import OPTIMIZERS, Optimizer
 from comlad.config import key_fields
 from comlad.experiment import ExternalAttack
 from comlad.experiment._defense import robust_aggregator
@@ -43,7 +43,7 @@ DIRECTORY = Path(__file__).parents[1] / "reference"
 FAMILIES: dict[str, tuple[Mapping[str, type], str | None]] = {
     **{name: (registry.builtin, default) for name, (registry, default) in _COMPONENTS.items()},
     "aggregator.before": (PREAGGREGATORS.builtin, None),
-    "local.optimizer": (_KINDS, "adamw"),
+    "local.optimizer": (OPTIMIZERS.builtin, "adamw"),
 }
 # The tables with fixed keys.
 PLAIN: dict[str, type] = {
@@ -218,9 +218,7 @@ def _family(name: str) -> dict[str, Schema]:
         table["properties"] = {"kind": {"const": kind}, **table["properties"], **shared}
         tables[f"{name}.{kind}"] = table
 
-    selector: Schema = {"type": "string", "anyOf": _kinds(name)}
-    if name != "local.optimizer":  # the only family that does not accept custom classes
-        selector["anyOf"].append(_CUSTOM)
+    selector: Schema = {"type": "string", "anyOf": [*_kinds(name), _CUSTOM]}
     if default:
         selector["default"] = default
 

@@ -35,10 +35,14 @@ class Registry(Generic[T]):
             the entry point group "comlad.aggregators".
         protocol: The interface that every class of the family must implement.
         builtin: Maps each built-in kind to its class.
+        table: The table that configures a component (default: the singular of `family`).
     """
 
-    def __init__(self, family: str, protocol: type[Any], builtin: Mapping[str, type[T]]) -> None:
+    def __init__(
+        self, family: str, protocol: type[Any], builtin: Mapping[str, type[T]], table: str = ""
+    ) -> None:
         self.family = family
+        self.table = table or family.removesuffix("s")
         self.group = f"comlad.{family}"
         self.protocol = protocol
         self.builtin = dict(builtin)
@@ -100,10 +104,9 @@ class Registry(Generic[T]):
 
         parameters = {key: value for key, value in table.items() if key != "kind"}
         component = self.lookup(kind)
-        table_name = self.family.removesuffix("s")
         with error_context(f"(kind {kind!r})"):
             try:
-                return read_fields(component, parameters, also=["kind", *also], name=table_name)
+                return read_fields(component, parameters, also=["kind", *also], name=self.table)
             except ValueError as error:  # a plug-in may raise this instead of ConfigError
                 raise ConfigError(str(error)) from error
 
@@ -209,9 +212,13 @@ def _check_methods(component: type[Any], protocol: type[Any]) -> None:
     # The error names the public module: "comlad.problems" for "comlad.problems._interface".
     public_module, _, _ = protocol.__module__.partition("._")
     interface = f"{public_module}.{protocol.__name__}"
+    if is_dataclass(protocol) and not issubclass(component, protocol):
+        raise ConfigError(f"the class must inherit from {interface}", code="wrong-type")
+
     members = {field.name for field in fields(component)}
     for base in component.__mro__:
         members.update(vars(base))
+    members.difference_update(getattr(component, "__abstractmethods__", ()))
 
     for name, required in vars(protocol).items():
         if name.startswith("_") and name != "__call__":

@@ -163,6 +163,7 @@ class DiLoCo:
 
     Args:
         bits: Bits per value. Below 16 bits, devices use `ef14` error feedback with into = "model".
+            With a stateless optimizer, they do so only below 4 bits.
         downlink_bits: Bits per value on the downlink; 32 sends the exact model (default: `bits`,
             and at least 8 if the server uses momentum).
     """
@@ -181,6 +182,10 @@ class DiLoCo:
         else:
             estimator = {"kind": "plain"}
             compressor = {"kind": "identity", "dtype": _dtype(self.bits)}
+
+        optimizer = settings.local.optimizer
+        if optimizer is not None and optimizer.stateless and self.bits in (4, 8):
+            estimator = {"kind": "plain", "biased": True}  # error feedback would be state
 
         method = {"estimator": estimator, "compressor": compressor, "step": _outer_step(settings)}
         return _with_common_defaults(self, settings, method)

@@ -18,7 +18,9 @@ from numpy.typing import NDArray
 from threadpoolctl import threadpool_info
 
 from comlad.algorithms.coding import possible_subsets
-from comlad.algorithms.optimizers import Optimizer
+from comlad.algorithms.optimizers import LocalStep, Optimizer
+from comlad.arrays.named_tensors import NamedTensors
+from comlad.config import fresh_copy, plugins_in
 from comlad.problems import (
     Arrays,
     FiniteSumObjective,
@@ -29,7 +31,7 @@ from comlad.problems import (
 )
 from comlad.problems.datasets import described_encoding, evaluation_data, is_on_devices
 from comlad.rng import keyed_numbers
-from comlad.rounds.stages import LocalUpdate
+from comlad.rounds.stages import LocalUpdate, optimizer_tensors
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +72,7 @@ class ArithmeticProbe:
                 gradient = self._gradient(subset)
                 optimizer = self.local.settings.optimizer
                 if optimizer is not None:
-                    gradient = np.append(gradient, _two_steps(optimizer, gradient.dtype))
+                    gradient = np.append(gradient, _two_steps(optimizer, self.local.objective))
         except Exception:  # a custom problem need not accept every model
             logger.debug("could not compute the arithmetic fingerprint", exc_info=True)
             return b""
@@ -141,14 +143,19 @@ def _fixed_model(objective: Objective) -> NDArray[Any]:
     return np.resize(values.astype(objective.dtype, copy=False), objective.dimension)
 
 
-def _two_steps(optimizer: Optimizer, dtype: np.dtype[Any]) -> NDArray[Any]:
+def _two_steps(template: Optimizer, objective: Objective) -> NDArray[Any]:
     """A fixed model after two steps with fixed gradients."""
-    rows = _fixed_numbers(3 * _PROBED_COORDINATES).astype(dtype).reshape(3, -1)
-    model = rows[0]
-    gradients = rows[1:]
+    optimizer = fresh_copy(template)
+    if plugins_in(optimizer):  # it may treat matrices differently from vectors
+        tensors = optimizer_tensors(objective)
+    else:
+        tensors = NamedTensors.of({"model": (_PROBED_COORDINATES,)})
+
+    numbers = _fixed_numbers(3 * _PROBED_COORDINATES).astype(objective.dtype)
+    model, *gradients = (np.resize(row, tensors.size) for row in numbers.reshape(3, -1))
     moments = [np.zeros_like(model) for _ in optimizer.moment_names]
-    for steps_done, gradient in enumerate(gradients):
-        optimizer.step(model, gradient, moments, steps_done)
+    for done, gradient in enumerate(gradients):
+        optimizer.step(LocalStep(model, gradient, moments, done, optimizer.learning_rate, tensors))
     return np.concatenate([model, *moments])
 
 

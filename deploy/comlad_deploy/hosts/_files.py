@@ -192,9 +192,10 @@ def _modules_in(nodes: Iterable[ast.AST]) -> list[str]:
 def _device_plugins(prepared: PreparedRun) -> list[Path]:
     """The Python files that the server announces to every device."""
     welcome = shared_welcome(prepared)
-    announced: set[tuple[str, bytes]] = set()
+    files = list(welcome.local_steps.optimizer_files)
     for component in (welcome.problem, welcome.coding, welcome.estimator, *welcome.compressors):
-        announced.update((Path(file.name).name, file.sha256) for file in component.files)
+        files.extend(component.files)
+    announced = {(Path(file.name).name, file.sha256) for file in files}
 
     digests = python_files(prepared.experiment)
     return [path for path, digest in digests.items() if (path.name, digest) in announced]

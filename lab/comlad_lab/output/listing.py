@@ -16,7 +16,7 @@ from comlad.algorithms.attacks import ATTACKS
 from comlad.algorithms.coding import CODINGS
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.algorithms.optimizers import STEPS
+from comlad.algorithms.optimizers import OPTIMIZERS, STEPS
 from comlad.config import Registry, unknown_name_error
 from comlad.errors import ConfigError
 from comlad.experiment import PRESETS
@@ -34,6 +34,7 @@ REGISTRIES: dict[str, Registry[Any]] = {
     for registry in (
         PROBLEMS,
         CODINGS,
+        OPTIMIZERS,
         ESTIMATORS,
         COMPRESSORS,
         ATTACKS,

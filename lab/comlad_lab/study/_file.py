@@ -469,7 +469,7 @@ def _read_labels(axis: str, labels: Any) -> Mapping[str, Tables]:
     expanded: dict[str, Any] = {}
     family = labels.get("every")
     if isinstance(family, str):
-        families = [name for name in REGISTRIES if name != "preaggregators"]
+        families = [name for name in REGISTRIES if name not in ("preaggregators", "optimizers")]
         require_known(f"[axis.{axis}] every", family, [*families, _STANDARD_SUITE])
         expanded = _labels_of(family)
         labels = {label: change for label, change in labels.items() if label != "every"}

@@ -56,7 +56,7 @@ def why_honest_hosts_may_fail(method: Method) -> str | None:
     Returns None if such a reply always stays within the tolerance.
     """
     objective = method.local.objective
-    if method.state.has_optimizer:
+    if method.local.settings.optimizer is not None:
         return "a local optimizer amplifies rounding errors"
     if getattr(objective, "draws_randomly", False):
         return "the network draws random numbers, which may differ between builds"

@@ -98,7 +98,7 @@ class Verifier:
     def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
         self._method = method
         self._rounding = method.local.rounding
-        self._is_exact = method.state.has_optimizer
+        self._is_exact = method.local.settings.optimizer is not None
         devices = range(method.device_count)
         self._heterogeneous = devices if heterogeneous is None else heterogeneous
         self._groups: list[DeviceGroup] = []  # a group of one for each device

@@ -117,7 +117,7 @@ def _short_run_warnings(experiment: Experiment, method: Method) -> Iterator[Noti
 
 def _local_momentum_warnings(experiment: Experiment) -> Iterator[Notice]:
     local = experiment.local
-    if local.optimizer is None or not local.optimizer.moment_names:
+    if local.optimizer is None or local.optimizer.stateless or not local.optimizer.moment_names:
         return
     if experiment.estimator.has_momentum and local.steps < _MIN_STEPS_WITH_MOMENTUM:
         yield Notice(

@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from comlad.algorithms.optimizers import ENDED_SCHEDULE
+from comlad.algorithms.optimizers import ENDED_DECAY, ENDED_SCHEDULE
 from comlad.config import check_resumable, read_saved_tables, with_current_names
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment, describe_default_defense, fixed_settings, python_files
@@ -410,6 +410,9 @@ def _changed_setting_hint(key: str, old: Any, experiment: Experiment) -> str:
         return f"its default is the last round, so set attack.strike_round = {old} to continue"
     if key == "step.cosine" and old:
         return f"this run cannot go beyond rounds = {old}, because {ENDED_SCHEDULE}"
+    decay_rounds = old.get("linear_decay", 0) if key == "local.optimizer" and old else 0
+    if 0 < decay_rounds < experiment.rounds:
+        return f"this run cannot go beyond rounds = {decay_rounds}, because {ENDED_DECAY}"
     return (
         "a resumed run may change only name, rounds, [script], [evaluation], [network], "
         "count, retired, deadline_s, final_model, final_wait_s, min_bytes_per_s, "

@@ -12,7 +12,13 @@ from comlad.algorithms.optimizers._interface import (
     StepCapabilities,
     StepState,
 )
-from comlad.algorithms.optimizers._local_optimizers import Optimizer
+from comlad.algorithms.optimizers._local_optimizers import (
+    ENDED_DECAY,
+    OPTIMIZERS,
+    LocalAdamW,
+    LocalStep,
+    Optimizer,
+)
 from comlad.algorithms.optimizers._server_optimizers import (
     ENDED_SCHEDULE,
     Adam,
@@ -24,12 +30,16 @@ from comlad.algorithms.optimizers._server_optimizers import (
 from comlad.config import Registry
 
 __all__ = [
+    "ENDED_DECAY",
     "ENDED_SCHEDULE",
+    "OPTIMIZERS",
     "STEPS",
     "Adam",
     "DependsOnRounds",
     "FedAdam",
     "FedYogi",
+    "LocalAdamW",
+    "LocalStep",
     "Optimizer",
     "ScheduledStep",
     "Sgd",

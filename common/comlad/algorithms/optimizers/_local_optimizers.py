@@ -6,36 +6,71 @@ from step to step, such as Adam's two moving averages. The caller stores the mom
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib import import_module
 from math import sqrt
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple, Self
+
+import numpy as np
 
 from comlad.algorithms.optimizers._interface import Vector
 from comlad.arrays.blocks import blocks
+from comlad.arrays.named_tensors import NamedTensors
 from comlad.config import (
     MomentumFactor,
     NonNegativeFloat,
     NonNegativeInt,
     PositiveFloat,
+    Registry,
     Validated,
     install_advice,
-    read_fields,
-    unknown_name_error,
-    write_fields,
+    require,
 )
 from comlad.errors import ConfigError
+
+# The hint in errors about a run that would continue after its local learning rate has decayed.
+ENDED_DECAY = (
+    "the local learning rate is almost 0 once its decay ends; to train a finished run's model for "
+    "longer, start a new run with linear_decay = true, --start-from RUN_DIRECTORY and a different "
+    "--out"
+)
+
+
+class LocalStep(NamedTuple):
+    """The inputs of one step of a local optimizer, which modifies the vectors in place.
+
+    Attributes:
+        model: The parameters, shape (Q,).
+        gradient: The gradient of the minibatch's mean loss, shape (Q,).
+        moments: One vector of shape (Q,) for each of the optimizer's `moment_names`.
+        done: The number of steps that the moments have seen.
+        rate: The learning rate, after warmup and decay.
+        tensors: The tensors of these vectors. A problem that names none has one, called "model".
+    """
+
+    model: Vector
+    gradient: Vector
+    moments: Sequence[Vector]
+    done: int
+    rate: float
+    tensors: NamedTensors
 
 
 @dataclass(frozen=True, slots=True)
 class Optimizer(Validated, ABC):
     """A local optimizer, which the setting `local.optimizer` configures.
 
+    A subclass defines `moment_names` and `update`. Only the moments last beyond a round.
+
     Args:
         learning_rate: γ, the learning rate. The loss is the mean over a minibatch.
         warmup: The number of initial steps in which the rate rises linearly from γ / warmup to γ.
         clip: The maximum gradient norm; 0 turns clipping off.
         weight_decay: λ, the weight decay, which applies to all parameters.
+        linear_decay: The number of rounds over which the rate falls linearly to 0; true means the
+            whole run. Rounds that a rollback has discarded do not count.
+        stateless: Restart the moments in every round, so that audits need not upload them. The
+            warmup still happens only once. Use at least ten local steps.
     """
 
     MODULES: ClassVar[tuple[str, ...]] = ()  # the optional packages that devices import
@@ -44,6 +79,14 @@ class Optimizer(Validated, ABC):
     warmup: NonNegativeInt = 0
     clip: NonNegativeFloat = 0.0
     weight_decay: NonNegativeFloat = 0.0
+    linear_decay: bool | int = False
+    stateless: bool = False
+
+    def __post_init__(self) -> None:
+        Validated.__post_init__(self)
+        is_valid = self.linear_decay is False or 1 <= self.linear_decay < 2**32
+        requirement = "must be true, false or a positive number of rounds"
+        require(is_valid, "linear_decay", self.linear_decay, requirement)
 
     @classmethod
     def from_table(cls, table: Mapping[str, object]) -> "Optimizer":
@@ -52,26 +95,57 @@ class Optimizer(Validated, ABC):
         Raises:
             ConfigError: The kind or a parameter is unknown, or a value is invalid.
         """
-        parameters = dict(table)
-        kind = str(parameters.pop("kind", "adamw"))
-        if kind not in _KINDS:
-            raise unknown_name_error("kind", kind, _KINDS)
-        return read_fields(_KINDS[kind], parameters, also=["kind"], name="local.optimizer")
+        return OPTIMIZERS.read({"kind": "adamw", **table})
 
     def to_table(self) -> dict[str, Any]:
         """The table that `from_table` reads."""
-        kind_by_class = {cls: kind for kind, cls in _KINDS.items()}
-        return {"kind": kind_by_class[type(self)], **write_fields(self)}
+        table = OPTIMIZERS.write(self)
+        # A run of version 0.3.0 lacks these keys, and can only resume with identical settings.
+        for key in ("linear_decay", "stateless"):
+            if table[key] is False:
+                del table[key]
+        return table
 
-    def step(self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int) -> None:
-        """Take one step. The model, the gradient and the moments are modified in place.
+    def resolved(self, rounds: int) -> Self:
+        """Return the optimizer with `linear_decay = true` replaced by the rounds of the run.
+
+        Raises:
+            ConfigError: The decay ends before the run does.
+        """
+        decay = self.linear_decay
+        if decay is True:
+            return replace(self, linear_decay=rounds or False)  # an evaluation has no rounds
+
+        ends_early = 0 < decay < rounds
+        requirement = f"must be at least rounds ({rounds})"
+        require(not ends_early, "linear_decay", decay, requirement, ENDED_DECAY, code="conflict")
+        return self
+
+    @property
+    def follows_rounds(self) -> bool:
+        """True if the learning rate depends on the number of rounds that the model contains."""
+        return bool(self.linear_decay or (self.stateless and self.warmup))
+
+    def rate(self, done: int, position: int, steps_per_round: int) -> float:
+        """Return the learning rate of a step. After the decay, its last rate continues to apply.
 
         Args:
-            model: The parameters, shape (Q,).
-            gradient: The gradient of the minibatch, shape (Q,).
-            moments: One vector of shape (Q,) for each of the `moment_names`, initially zero.
-            done: The number of steps taken so far.
+            done: The number of steps that the moments have seen. The warmup follows it, and thus
+                repeats after a device has lost its state.
+            position: The number of steps before this one in the run's kept rounds. The decay
+                follows it, and so does the warmup of a stateless optimizer.
+            steps_per_round: K, the number of local steps.
         """
+        warmed_steps = position if self.stateless else done
+        rate = self.learning_rate * min((warmed_steps + 1) / max(self.warmup, 1), 1)
+        if self.linear_decay:
+            total_steps = self.linear_decay * steps_per_round
+            rate *= max(total_steps - position, 1) / total_steps
+        return rate
+
+    def step(self, step: LocalStep) -> None:
+        """Clip the gradient, and take one step."""
+        gradient = step.gradient
         if self.clip:
             # Sum by blocks, because one long float32 sum loses precision.
             parts = (gradient[block] for block in blocks(len(gradient)))
@@ -79,8 +153,7 @@ class Optimizer(Validated, ABC):
             if norm > self.clip:
                 gradient *= self.clip / norm
 
-        warmup_factor = min((done + 1) / max(self.warmup, 1), 1)
-        self._update(model, gradient, moments, done=done, rate=self.learning_rate * warmup_factor)
+        self.update(step)
 
     def load(self) -> None:
         """Import the library that the optimizer needs; by default, there is none.
@@ -96,18 +169,19 @@ class Optimizer(Validated, ABC):
     @property
     @abstractmethod
     def moment_names(self) -> tuple[str, ...]:
-        """The names of the vectors that are kept between steps."""
+        """The names of the vectors that are kept between steps. They start at zero."""
 
     @abstractmethod
-    def _update(
-        self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int, rate: float
-    ) -> None:
-        """Update the model and the moments in place, with the clipped gradient and this rate."""
+    def update(self, step: LocalStep) -> None:
+        """Update the model and the moments in place. The gradient is already clipped."""
 
 
 @dataclass(frozen=True, slots=True)
 class LocalAdamW(Optimizer):
     """PyTorch's AdamW, with its defaults (Loshchilov and Hutter, ICLR 2019, arXiv 1711.05101).
+
+    With `stateless`, the second moment of each tensor starts at the mean square of its first
+    gradient in the round, with the weight of one step.
 
     Args:
         beta1: β₁, the decay rate of the first moment.
@@ -131,31 +205,40 @@ class LocalAdamW(Optimizer):
             message = f'the local optimizer "adamw" requires PyTorch; {advice}'
             raise ConfigError(message, key="local.optimizer", code="not-installed") from error
 
-    def _update(
-        self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int, rate: float
-    ) -> None:
+    def update(self, step: LocalStep) -> None:
         import torch
 
         # Use the functional form, because the class `AdamW` would import PyTorch's compiler.
         from torch.optim.adamw import adamw
 
-        first_moment, second_moment = moments
+        if self.stateless and step.done == 0:
+            self._start_second_moment(step)
+
+        first_moment, second_moment = step.moments
         adamw(
-            params=[torch.from_numpy(model)],
-            grads=[torch.from_numpy(gradient)],
+            params=[torch.from_numpy(step.model)],
+            grads=[torch.from_numpy(step.gradient)],
             exp_avgs=[torch.from_numpy(first_moment)],
             exp_avg_sqs=[torch.from_numpy(second_moment)],
             max_exp_avg_sqs=[],
-            state_steps=[torch.tensor(float(done))],
+            state_steps=[torch.tensor(float(step.done))],
             fused=True,  # one pass without temporaries; the result is independent of thread count
             amsgrad=False,
             beta1=self.beta1,
             beta2=self.beta2,
-            lr=rate,
+            lr=step.rate,
             weight_decay=self.weight_decay,
             eps=self.epsilon,
             maximize=False,
         )
+
+    def _start_second_moment(self, step: LocalStep) -> None:
+        # From zero, Adam takes a full step even on a tiny gradient, such as that of a rare token.
+        _, second_moment = step.moments
+        for tensor in step.tensors.values():
+            gradient = step.gradient[tensor.slice]
+            squared_norm = np.einsum("i,i", gradient, gradient, dtype=np.float64)
+            second_moment[tensor.slice] = (1 - self.beta2) * squared_norm / tensor.size
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,16 +256,17 @@ class LocalSgd(Optimizer):
     def moment_names(self) -> tuple[str, ...]:
         return ("first_moment",) if self.momentum else ()
 
-    def _update(
-        self, model: Vector, gradient: Vector, moments: Sequence[Vector], done: int, rate: float
-    ) -> None:
+    def update(self, step: LocalStep) -> None:
+        model = step.model
         for block in blocks(len(model)):
-            step = gradient[block] + self.weight_decay * model[block]
-            if moments:
-                velocity = moments[0]
-                step = self.momentum * velocity[block] + step
-                velocity[block] = step
-            model[block] -= rate * step
+            direction = step.gradient[block] + self.weight_decay * model[block]
+            if step.moments:
+                velocity = step.moments[0]
+                direction = self.momentum * velocity[block] + direction
+                velocity[block] = direction
+            model[block] -= step.rate * direction
 
 
-_KINDS: dict[str, type[Optimizer]] = {"adamw": LocalAdamW, "sgd": LocalSgd}
+OPTIMIZERS: Registry[Optimizer] = Registry(
+    "optimizers", Optimizer, {"adamw": LocalAdamW, "sgd": LocalSgd}, table="local.optimizer"
+)

@@ -17,7 +17,7 @@ from comlad.rounds.stages._downlink import (
     model_checksum,
 )
 from comlad.rounds.stages._failure import Failure, FailureReason
-from comlad.rounds.stages._local_steps import COUNTER_NAMES, Local
+from comlad.rounds.stages._local_steps import COUNTER_NAMES, Local, optimizer_tensors
 from comlad.rounds.stages._local_update import (
     LocalResult,
     LocalUpdate,
@@ -66,6 +66,7 @@ __all__ = [
     "device_method",
     "is_distinctive",
     "model_checksum",
+    "optimizer_tensors",
     "rows_share_mask",
     "split_keys",
 ]

@@ -10,9 +10,10 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import StateVectors, Vector
-from comlad.algorithms.optimizers import Optimizer
+from comlad.algorithms.optimizers import LocalStep, Optimizer
+from comlad.arrays.named_tensors import NamedTensors
 from comlad.arrays.tensors import Shapes
-from comlad.config import PositiveFloat, PositiveInt32, Validated, require
+from comlad.config import PositiveFloat, PositiveInt32, Validated, fresh_copy, require
 from comlad.problems import FiniteSumObjective, Objective
 from comlad.rounds.stages._tasks import Samples, Steps
 
@@ -36,8 +37,8 @@ class Local(Validated):
             sum of the K gradients, which is also called a pseudo-gradient.
         learning_rate: γ, the constant learning rate of plain SGD steps. It defaults to the base
             rate of the server's SGD, so that a run with the mean aggregator equals FedAvg.
-        optimizer: An optimizer that replaces plain SGD, and keeps its state between rounds. A
-            device then sends its starting model minus its final model.
+        optimizer: An optimizer that replaces plain SGD. A device then sends its starting model
+            minus its final model.
         budget_s: The number of seconds that a device process may spend on the steps of a round. A
             slow device stops after k < K steps (at least one), and multiplies its update by K / k.
     """
@@ -66,6 +67,11 @@ class Local(Validated):
     def trains(self) -> bool:
         """True if a device trains locally, and False if it only computes a gradient."""
         return self.steps > 1 or self.optimizer is not None
+
+    @property
+    def follows_rounds(self) -> bool:
+        """True if devices must know how many rounds rollbacks have discarded."""
+        return self.optimizer is not None and self.optimizer.follows_rounds
 
     def steps_in_budget(self, step_seconds: float) -> int:
         """Return how many steps fit into the time budget if each takes `step_seconds`.
@@ -98,12 +104,15 @@ class LocalTraining(Objective):
 
     A device that runs out of time multiplies its update by K / (steps taken), so that the model
     does not favor the data of fast devices (FedNova; Wang et al., NeurIPS 2020, arXiv 2007.07481).
+
+    `kept_rounds` is the number of rounds that the model contains, which sets an optimizer's rate.
     """
 
-    def __init__(self, objective: Objective, local: Local) -> None:
+    def __init__(self, objective: Objective, local: Local, kept_rounds: int = 0) -> None:
         self.dtype = objective.dtype
         self.base = objective
         self._local = local
+        self._first_position = kept_rounds * local.steps
         self._all_steps = range(local.steps)
         self._sizes: NDArray[np.intp] | None = getattr(objective, "sizes", None)
         self._scales: NDArray[np.float64] | None = getattr(objective, "scales", None)
@@ -193,11 +202,13 @@ class LocalTraining(Objective):
         `model` is updated in place, but `state` is not, because the reply may be rejected. Each of
         the `steps` (default: all K) uses the mean gradient of the device's d `subsets`.
         """
-        optimizer = self._local.optimizer
-        assert optimizer is not None
+        assert self._local.optimizer is not None
+        # A plug-in's attributes must not pass from one device or round to another.
+        optimizer = fresh_copy(self._local.optimizer)
+        tensors = optimizer_tensors(self.base)
         full_steps = self._local.steps
 
-        if TRAINED_ROUNDS in state:
+        if TRAINED_ROUNDS in state and not optimizer.stateless:
             moments = [np.array(state[name]) for name in optimizer.moment_names]
             trained_rounds = state[TRAINED_ROUNDS]
         else:
@@ -219,7 +230,9 @@ class LocalTraining(Objective):
             if (divisors != 1).any():
                 gradients /= divisors
             gradient = gradients[0] if len(gradients) == 1 else gradients.sum(axis=0)
-            optimizer.step(model, gradient, moments, steps_done + step)
+            done = steps_done + step
+            rate = optimizer.rate(done, self._first_position + step, full_steps)
+            optimizer.step(LocalStep(model, gradient, moments, done, rate, tensors))
             del gradient, gradients  # the next gradient can reuse their memory
 
         if len(steps) < full_steps:  # scale the change in the model by K / k
@@ -227,6 +240,8 @@ class LocalTraining(Objective):
             model *= full_steps / len(steps)
             model += start
 
+        if optimizer.stateless:
+            return {}
         new_state = dict(zip(optimizer.moment_names, moments, strict=True))
         new_state[TRAINED_ROUNDS] = trained_rounds + 1
         skipped_steps = skipped_steps + (full_steps - len(steps))
@@ -260,6 +275,14 @@ class LocalTraining(Objective):
         total_samples = np.rint(count / self._scales[subset])
         mean_size = total_samples / count
         return float(self._sizes[subset] / mean_size)
+
+
+def optimizer_tensors(objective: Objective) -> NamedTensors:
+    """The tensors of `LocalStep`."""
+    tensors = NamedTensors.of(objective.parameter_shapes())
+    if tensors.size == objective.dimension:
+        return tensors
+    return NamedTensors.of({"model": (objective.dimension,)})
 
 
 def _steps_done(rounds: Vector, skipped: Vector, steps_per_round: int) -> int:

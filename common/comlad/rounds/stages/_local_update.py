@@ -93,6 +93,10 @@ class LocalUpdate:
         """The objective whose `gradients` method returns each subset's update in this stage."""
         return self.objective
 
+    def objective_after(self, kept_rounds: int) -> Objective:
+        """`update_objective` with the learning rates that apply after this many kept rounds."""
+        return self.update_objective
+
     @property
     def rounding(self) -> float:
         """A bound on the relative rounding error between the gradients of different hosts."""
@@ -263,10 +267,15 @@ class ModelChanges(PseudoGradients):
     This is the inner loop of DiLoCo (Douillard et al., arXiv 2311.08105, Algorithm 1).
     """
 
+    def objective_after(self, kept_rounds: int) -> LocalTraining:
+        return LocalTraining(self.objective, self.settings, kept_rounds)
+
     def _updates(self, batch: TaskBatch, states: Sequence[StateVectors]) -> LocalResult:
+        training = self.objective_after(batch.kept_rounds)
+
         def train(row: int) -> tuple[LocalGradient, StateVectors]:
             local_model = batch.estimators[row].start_model(batch.model, states[row])
-            optimizer_state = self.update_objective.optimize(
+            optimizer_state = training.optimize(
                 local_model,
                 subsets=batch.subsets[row],
                 samples=batch.samples_of(row),

@@ -53,8 +53,8 @@ class StateLayout(NamedTuple):
 
     @property
     def has_optimizer(self) -> bool:
-        """True if devices run a local optimizer, whose moments are part of their state."""
-        return self.optimizer is not None
+        """True if devices run a local optimizer whose moments are part of their state."""
+        return self.optimizer is not None and not self.optimizer.stateless
 
     @property
     def has_training_state(self) -> bool:
@@ -64,7 +64,7 @@ class StateLayout(NamedTuple):
     @property
     def vector_count(self) -> int:
         """The number of model-sized vectors in the state of one device."""
-        moments = () if self.optimizer is None else self.optimizer.moment_names
+        moments = self.optimizer.moment_names if self.optimizer and self.has_optimizer else ()
         return self.estimator.state_size.device + len(moments) + int(self.overlaps)
 
     @property

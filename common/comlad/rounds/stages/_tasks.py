@@ -88,6 +88,7 @@ class TaskBatch:
     buffers: Vector = field(default_factory=lambda: NO_BUFFERS)
     # The start of each device; None if all train from `model` and `buffers`.
     starts: Sequence[Start] | None = None
+    kept_rounds: int = 0
 
     def of_device(self, row: int) -> "TaskBatch":
         """The batch of one device, whose `model` and `buffers` are the device's start."""

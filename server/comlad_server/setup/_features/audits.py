@@ -74,7 +74,7 @@ class Audits(Feature):
                 'problem.weights = "samples" and downlink.permutation = "own"',
             )
 
-        if method.state.has_optimizer:
+        if experiment.local.optimizer is not None:
             yield from self._upload_warnings(method)
         elif self.settings.heterogeneous and not has_negligible_tolerance(method):
             yield Notice(
@@ -99,8 +99,8 @@ class Audits(Feature):
                 "audit-uploads-large",
                 f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
                 f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
-                "as all updates; on slow links, reduce per_round, alert and closing, or use a "
-                "robust aggregator instead",
+                "as all updates; on slow links, reduce per_round, alert and closing, or set "
+                'local.optimizer.stateless = true with preset = { kind = "diloco", bits = 4 }',
             )
 
     def adapt(self, method: Method) -> Method:

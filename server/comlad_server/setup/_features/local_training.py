@@ -12,6 +12,7 @@ from comlad.algorithms.estimators import (
     learns_from_messages,
 )
 from comlad.algorithms.optimizers import Sgd, StepCapabilities
+from comlad.config import error_context
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad_server.setup._loaded import Feature
@@ -25,7 +26,11 @@ class LocalSteps(Feature):
         local = self.experiment.local
         step = _sgd_step(self.experiment)
         local.import_optimizer()
-        if sends_model_changes(self.experiment) or local.learning_rate:
+        if local.optimizer is not None:
+            with error_context("[local] optimizer"):
+                optimizer = local.optimizer.resolved(self.experiment.rounds)
+            return {"local": replace(local, optimizer=optimizer)}
+        if self.experiment.uses_scripts or local.learning_rate:
             return {}
         if step is None:
             message = "set [local] learning_rate; it has a default only if [step] kind is sgd"
