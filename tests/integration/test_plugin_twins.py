@@ -104,7 +104,8 @@ def behavior(experiment: dict[str, Any], out: Path) -> dict[str, Any]:
 
 
 def test_covers_every_family_that_plugins_can_extend() -> None:
-    assert set(_CONTEXTS) == set(REGISTRIES) - {"presets"}
+    # A custom optimizer inherits its schedule; test_local_schedule.py compares one with "sgd".
+    assert set(_CONTEXTS) == set(REGISTRIES) - {"presets", "optimizers"}
 
 
 @pytest.mark.parametrize(("family", "kind"), [case for case in _CASES if case[1] not in _NEED_MORE])

@@ -297,3 +297,14 @@ def test_own_loss() -> None:
     smoothed = objective(loss="smoothed")
 
     assert smoothed.loss(start(plain)) != plain.loss(start(plain))
+
+
+@pytest.mark.parametrize(
+    ("inputs", "activations", "size"),
+    [(8, 700, 2048), (96, 4000, 1024), (784, 2**16, 128), (2**17, 10, 128), (128, 2**24, 4)],
+)
+def test_gives_a_small_model_large_micro_batches(inputs: int, activations: int, size: int) -> None:
+    """A pass has a fixed cost, which made a small model three times as slow with 128 samples."""
+    from comlad.problems._pytorch.objective import _default_chunk_size
+
+    assert _default_chunk_size(inputs, activations) == size

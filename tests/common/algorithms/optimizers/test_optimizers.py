@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from support.samples import fresh_rng
 
-from comlad.algorithms.optimizers import Optimizer
+from comlad.algorithms.optimizers import LocalStep, Optimizer
+from comlad.arrays.named_tensors import NamedTensors
 
 torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.torch
@@ -16,8 +17,10 @@ def trained(table: dict[str, Any], gradients: Any) -> Any:
     optimizer = Optimizer.from_table({"learning_rate": 0.1, **table})
     model = np.ones_like(gradients[0])
     moments = [np.zeros_like(model) for _ in optimizer.moment_names]
+    tensors = NamedTensors.of({"first": (2,), "second": (len(model) - 2,)})
     for done, gradient in enumerate(gradients):
-        optimizer.step(model, gradient.copy(), moments, done)
+        rate = optimizer.rate(done, position=done, steps_per_round=1)
+        optimizer.step(LocalStep(model, gradient.copy(), moments, done, rate, tensors))
     return model
 
 
@@ -49,3 +52,12 @@ def test_adamw_has_the_same_bits_with_any_number_of_threads() -> None:
         models.add(trained({}, gradients).tobytes())
 
     assert len(models) == 1
+
+
+def test_stateless_adam_scales_its_first_step_within_each_tensor() -> None:
+    """The first step is γ g / √(g² + β₂ mean g²). From zero moments, it would always be γ."""
+    gradient = np.array([1.0, 7.0, 100.0, 700.0])
+
+    model = trained({"stateless": True, "weight_decay": 0.0}, [gradient])
+
+    assert 1 - model == pytest.approx([0.1 / 26**0.5, 0.7 / 74**0.5] * 2, rel=1e-3)
