@@ -6,6 +6,9 @@ a gradient; in the run with a straggler, one needs 1 s. The times may differ by 
 `deadlines` runs random schedules with deadlines on fast links. Both engines must close the same
 rounds with the same devices, and their times may differ by 20%.
 
+`server` runs rounds of 3 s in which the server aggregates slowly, audits, fetches states or rolls
+back. The times may differ by 10%.
+
 The exit status is 1 if a comparison fails.
 """
 
@@ -32,6 +35,27 @@ _METHODS: dict[str, dict[str, Any]] = {
     "Com-LAD, load 2, 4-bit downlink": {"coding.load": 2, "downlink.bits": 4, "compressor": _KEEP},
     "grace period, one straggler": {"devices.grace": 1.5, "network.groups": _SLOW},
 }
+_SERVER_WORK: dict[str, dict[str, Any]] = {
+    "none": {},
+    "aggregation of 1 s": {"network.server.aggregate_s": 1},
+    "audits in idle time": {"audit.closing": 1},
+    "two audits per round": {"audit.closing": 0, "audit.per_round": 2},
+    "audits with state uploads, on cable": {
+        "audit.closing": 0,
+        "audit.per_round": 1,
+        "local.optimizer.stateless": False,
+        "network.profile": "cable",
+    },
+    # Only the last round is audited, so that both engines catch the attacker in the same round.
+    "a search and a rollback": {
+        "audit.closing": 1,
+        "audit.per_round": 1e-9,
+        "devices.byzantine": 1,
+        "attack.kind": "sign-flip",
+        "attack.schedule.first": 6,
+    },
+}
+_MAX_SERVER_ERROR = 0.1
 _MAX_LINK_ERROR = 0.3
 _MAX_DEADLINE_ERROR = 0.2
 # A schedule is used only if its outcome stays the same when replies take up to this much longer.
@@ -73,13 +97,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("comparison", nargs="?", choices=("links", "deadlines"), default="links")
+    parser.add_argument(
+        "comparison", nargs="?", choices=("links", "deadlines", "server"), default="links"
+    )
     parser.add_argument("--parameters", type=int, default=1000, metavar="Q", help="for links")
     parser.add_argument("--schedules", type=int, default=8, metavar="N", help="for deadlines")
     options = parser.parse_args()
 
     if options.comparison == "links":
         agree = compare_links(options.parameters)
+    elif options.comparison == "server":
+        agree = compare_server()
     else:
         agree = compare_deadlines(options.schedules)
     return 0 if agree else 1
@@ -98,16 +126,35 @@ def compare_links(parameters: int) -> bool:
             "network": {"profile": profile, "compute_s": 0.1},
         }
         for name, changes in _METHODS.items():
-            emulation = comlad.run(tables, changes, engine="processes", progress=False)
-            simulation = comlad.run(tables, changes, engine="inprocess", progress=False)
-            measured = emulation.summary["wall_seconds"]
-            simulated = simulation.summary["simulated_seconds"]
-            error = simulated / measured - 1
-            errors.append(abs(error))
-
-            times = f"{measured:.2f} s | {simulated:.2f} s | {error:+.0%}"
-            print(f"| {profile} | {name} | {times} |", flush=True)
+            errors.append(_compare(f"{profile} | {name}", tables, changes))
     return bool(max(errors) <= _MAX_LINK_ERROR)
+
+
+def compare_server() -> bool:
+    """Print the times with each kind of server work, and return True if the engines agree."""
+    optimizer = {"kind": "sgd", "learning_rate": 0.02, "momentum": 0.5, "stateless": True}
+    tables = {
+        "rounds": 8,
+        "preset": {"kind": "diloco", "bits": 4, "downlink_bits": 4},
+        "devices": {"count": 5, "tolerate": 1},
+        "problem": {"kind": "quadratic", "dimension": 30_000},
+        "local": {"steps": 10, "optimizer": optimizer},
+        "network": {"profile": "lte", "compute_s": 0.3},
+    }
+    print("| the server's work | emulated | simulated | difference |\n|---|--:|--:|--:|")
+    errors = [_compare(name, tables, changes) for name, changes in _SERVER_WORK.items()]
+    return max(errors) <= _MAX_SERVER_ERROR
+
+
+def _compare(label: str, tables: dict[str, Any], changes: dict[str, Any]) -> float:
+    """Print a row with the time of a run in both engines, and return the relative difference."""
+    emulation = comlad.run(tables, changes, engine="processes", progress=False)
+    simulation = comlad.run(tables, changes, engine="inprocess", progress=False)
+    measured: float = emulation.summary["wall_seconds"]
+    simulated: float = simulation.summary["simulated_seconds"]
+    error = simulated / measured - 1
+    print(f"| {label} | {measured:.2f} s | {simulated:.2f} s | {error:+.0%} |", flush=True)
+    return abs(error)
 
 
 def compare_deadlines(random_count: int) -> bool:

@@ -42,7 +42,7 @@ def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]
     draws = [None, _with_data_file, _with_preset, _with_compressor, _with_different_aggregator]
     (draw,) = rng.choices(draws, weights=[38, 12, 22, 15, 13])
     if draw is None:
-        return tables, dimension
+        return _with_stateless_audits(rng, tables), dimension
 
     new_dimension = dimension
     if draw is not _with_different_aggregator:
@@ -88,6 +88,15 @@ def prepare_in(directory: Path, tables: Tables, dimension: int) -> PreparedRun:
             features = rng.normal(size=(_SAMPLES, dimension // _CLASSES - 1))
             np.savez(directory / name, x=features, y=np.arange(_SAMPLES) % _CLASSES)
     return prepare(read_experiment(tables | {"problem": problem}))
+
+
+def _with_stateless_audits(rng: Random, tables: Tables) -> Tables:
+    """Audit in the server's idle time, with a local schedule that must follow the rollbacks."""
+    if "audit" not in tables or tables["estimator"]["kind"] != "plain":
+        return tables
+    audit = _without(tables["audit"], "per_round") | rng.choice([{}, {"search_rounds": 2}])
+    optimizer = {"kind": "sgd", "learning_rate": 1e-4, "stateless": True, "linear_decay": 1000}
+    return tables | {"audit": audit, "local": {"steps": 2, "optimizer": optimizer}}
 
 
 def _with_data_file(_: Random, tables: Tables) -> Iterator[Tables]:

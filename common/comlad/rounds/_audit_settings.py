@@ -1,9 +1,9 @@
 """The [audit] table and its defaults. `comlad_server.audit` performs the audits."""
 
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
-from comlad.config import NonNegativeFloat, NonNegativeInt, Validated, require
+from comlad.config import NonNegativeFloat, NonNegativeInt, PositiveInt, Validated, require
 from comlad.errors import ConfigError
 from comlad.rounds.stages import StateLayout
 
@@ -11,8 +11,6 @@ from comlad.rounds.stages import StateLayout
 COMMITMENT_BYTES = 64
 # Relative to the largest gradient coordinate. A larger undetected shift would cost accuracy.
 MAX_TOLERANCE = 1e-2
-# With one audit per round, attackers too often survive a burst that is long enough to harm.
-_DEFAULT_PER_ROUND = 2
 # The defaults if each audit requires a device to upload its private state.
 _PER_ROUND_WITH_UPLOADS = 0.1
 _ALERT_WITH_UPLOADS = 20
@@ -23,8 +21,10 @@ class Audit(Validated):
     """The [audit] table: the server recomputes random replies, and bans devices that cheat.
 
     Args:
-        per_round: The average number of audits per round. The default is 2, or 0.1 if devices have
-            private state, such as a momentum, that they must upload for each audit.
+        per_round: The average number of audits per round, or "idle". "idle" audits one update, and
+            more if they fit into half of the time for which the server waits for replies. After a
+            failed audit, it also audits similar updates until one passes. The default is "idle", or
+            0.1 if devices have private state, such as a momentum, to upload for each audit.
         alert: At least one reply per round is audited for this many rounds after the start and
             after each failed audit (default: 20 if `per_round` defaults to 0.1, otherwise 0).
         heterogeneous: The ids of the devices whose floating-point results may differ from the
@@ -35,6 +35,9 @@ class Audit(Validated):
             least this many rounds. 0 disables the extra audits and this extension.
         rollback: When a device is banned, restore the model from before its first wrong update, and
             repeat the rounds since then.
+        search_rounds: End the search for that update once the device's updates of this many
+            earlier rounds are correct (default: check all rounds). This saves time, but older wrong
+            updates of a banned device stay in the model. Requires devices without state.
         history_mb: The memory, in MB, for the models that a rollback can restore. Once it is full,
             later models are not stored. With 0, a rollback returns to the initial model.
         lookback: If a reply's distance from the aggregate is at least this multiple of the median
@@ -46,11 +49,12 @@ class Audit(Validated):
         keep_replies: Write all replies to disk, so that `comlad verify --rounds` can check them.
     """
 
-    per_round: int | float | None = None
+    per_round: int | float | Literal["idle"] | None = None
     alert: NonNegativeInt | None = None
     heterogeneous: tuple[int, ...] | None = None
     closing: NonNegativeInt = 10
     rollback: bool = True
+    search_rounds: PositiveInt | None = None
     history_mb: int | NonNegativeFloat = 256
     lookback: NonNegativeFloat = 2.0
     reassign: bool = True
@@ -59,8 +63,21 @@ class Audit(Validated):
 
     def __post_init__(self) -> None:
         Validated.__post_init__(self)
-        if self.per_round is not None:
-            require(self.per_round > 0, "per_round", self.per_round, "must be above 0")
+        require(self.min_per_round > 0, "per_round", self.per_round, "must be above 0")
+        if self.search_rounds is not None:
+            requirement = "must not be set with rollback = false"
+            require(
+                self.rollback, "search_rounds", self.search_rounds, requirement, code="conflict"
+            )
+
+    @property
+    def uses_idle_time(self) -> bool:
+        return self.per_round == "idle"
+
+    @property
+    def min_per_round(self) -> float:
+        """The average number of audits per round on a server without idle time."""
+        return self.per_round if isinstance(self.per_round, int | float) else 1
 
     @property
     def added_rounds(self) -> int:
@@ -70,18 +87,18 @@ class Audit(Validated):
     def check(self, participants: int) -> None:
         """Raise ConfigError if a round has fewer updates than are to be audited."""
         requirement = f"must be at most {participants}, the number of devices per round"
-        require((self.per_round or 1) <= participants, "per_round", self.per_round, requirement)
+        require(self.min_per_round <= participants, "per_round", self.per_round, requirement)
 
     def expected_count(self, rounds: int, participants: int) -> float:
         """The expected number of audits if none fails, including `alert` and `closing`."""
-        assert self.per_round is not None  # resolved
+        per_round = self.min_per_round
         alert_rounds = min(self.alert or 0, rounds)
-        extra_per_alert_round = max(1 - self.per_round, 0)
-        count = self.per_round * rounds + extra_per_alert_round * alert_rounds
+        extra_per_alert_round = max(1 - per_round, 0)
+        count = per_round * rounds + extra_per_alert_round * alert_rounds
 
         for rounds_left in range(min(self.closing, rounds)):
             round = rounds - 1 - rounds_left
-            drawn = max(self.per_round, 1) if round < alert_rounds else self.per_round
+            drawn = max(per_round, 1) if round < alert_rounds else per_round
             not_drawn = participants - drawn
             if rounds_left == 0:
                 count += not_drawn
@@ -89,16 +106,16 @@ class Audit(Validated):
                 count += not_drawn / self.closing
         return count
 
-    def resolved(self, state: StateLayout, rounding: float, participants: int) -> "Audit":
+    def resolved(self, state: StateLayout, rounding: float) -> "Audit":
         """Return the table with the defaults of `per_round` and `alert`.
 
         Args:
             state: The layout of the devices' state, which determines whether audits need uploads.
             rounding: The problem's bound on rounding errors, relative to the largest gradient.
-            participants: The number of devices per round.
 
         Raises:
-            ConfigError: Rounding errors are so large that they could hide an attack.
+            ConfigError: Rounding errors are so large that they could hide an attack, or a key
+                does not work with the devices' state.
         """
         if rounding > MAX_TOLERANCE:
             message = (
@@ -107,14 +124,26 @@ class Audit(Validated):
             )
             raise ConfigError(message, key="audit", code="conflict")
 
+        self._check_state(state)
+
         if self.per_round is None and needs_commitments(state):
-            per_round = _PER_ROUND_WITH_UPLOADS
-            default_alert = _ALERT_WITH_UPLOADS
-        else:
-            per_round = self.per_round or min(_DEFAULT_PER_ROUND, participants)
-            default_alert = 0
-        alert = default_alert if self.alert is None else self.alert
-        return replace(self, per_round=per_round, alert=alert)
+            alert = _ALERT_WITH_UPLOADS if self.alert is None else self.alert
+            return replace(self, per_round=_PER_ROUND_WITH_UPLOADS, alert=alert)
+        return replace(self, per_round=self.per_round or "idle", alert=self.alert or 0)
+
+    def _check_state(self, state: StateLayout) -> None:
+        if self.uses_idle_time and needs_commitments(state):
+            message = (
+                '[audit] per_round = "idle" cannot be used, because each audit makes a device '
+                "upload its private state; set audit.per_round = 1"
+            )
+            raise ConfigError(message, key="audit.per_round", code="conflict")
+        if self.search_rounds is not None and state.on_devices:
+            message = (
+                "[audit] search_rounds cannot be used, because the devices' state makes each "
+                "update depend on all earlier ones; remove audit.search_rounds"
+            )
+            raise ConfigError(message, key="audit.search_rounds", code="conflict")
 
 
 def with_audit_defaults(

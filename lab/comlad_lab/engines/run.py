@@ -25,7 +25,7 @@ from comlad_lab.engines.device_states import (
     state_directory,
     warn_of_lost_states,
 )
-from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
@@ -347,6 +347,7 @@ def run_inprocess(
         del snapshot  # it would keep its models in memory
         session = simulation.session
         notices.report(session.records.membership_notices())
+        setup_s = setup_seconds(prepared, simulation)
         started = time.perf_counter() - earlier_seconds
 
         def save_checkpoint(at_the_end: bool = False) -> None:
@@ -377,7 +378,12 @@ def run_inprocess(
             raise
         finally:
             save_checkpoint(at_the_end=True)
-            facts = EngineFacts(engine="inprocess", wall_seconds=time.perf_counter() - started)
+            facts = EngineFacts(
+                engine="inprocess",
+                wall_seconds=time.perf_counter() - started,
+                simulated_setup_seconds=setup_s,
+                warnings=aggregation_warnings(prepared, simulation),
+            )
             summary = recorder.finish(session, facts)
 
     if session.failure is not None and not summary.has_judged_model:

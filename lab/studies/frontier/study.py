@@ -112,7 +112,7 @@ DRACO = {
     "compressor": {"kind": "identity"},
     "aggregator": {"kind": "mean"},
 }
-AUDITS = {"audit": {}, "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]}}
+AUDITS = {"audit": {"per_round": 2}, "aggregator": {"kind": "mean", "before": [{"kind": "arc"}]}}
 
 METHODS = {
     "digits": {

@@ -64,6 +64,7 @@ class Confirmation:
         self._probe = probe
         # A resumed run may be on a different machine, so neither value comes from a checkpoint.
         self._references = _reference_gradients(probe)
+        verifier.workload.gradients += probe.local.device_count + 1
         self._stops_at = miscomputations + _MAX_MISCOMPUTATIONS
 
     def verify(self, case: Case, scale: float) -> Verdict:
@@ -89,6 +90,7 @@ class Confirmation:
         """Raise RoundError unless the server reproduces the reference gradients of the subsets."""
         for subset in sorted(self._references.keys() & subsets):
             reference = self._references[subset]
+            self._verifier.workload.gradients += 1
             if self._probe.fingerprint(subset) == reference:
                 continue
             if self._probe.fingerprint(subset) != reference:

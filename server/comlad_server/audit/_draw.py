@@ -1,6 +1,7 @@
-"""The random draw of the replies to audit."""
+"""Choose the replies to audit: their number, a random draw, and the suspects after a failure."""
 
 import math
+import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
@@ -12,6 +13,34 @@ from comlad.rounds import Audit
 # The fraction of audits that select a reply with a probability proportional to its squared distance
 # from the aggregate. The others select uniformly, because an attack can be near the aggregate.
 _SHARE_BY_DISTANCE = 0.5
+# The fraction of the server's idle time that audits may fill. The rest is for its other work, and
+# for rounds that are shorter than the previous one.
+_IDLE_SHARE = 0.5
+
+
+def idle_count(reply_s: float, audit_s: float, replies: int) -> int:
+    """Return the number of audits that fit into the idle time of a round, but at least one.
+
+    Args:
+        reply_s: The median time of a reply, which a minority of the devices cannot control.
+        audit_s: The duration of one audit.
+        replies: The number of replies.
+    """
+    budget_s = _IDLE_SHARE * reply_s
+    count = replies if replies * audit_s <= budget_s else int(budget_s / audit_s)
+    return max(count, 1)
+
+
+def likely_accomplices(
+    culprit: int, devices: Iterable[int], distances: Mapping[int, float]
+) -> list[int]:
+    """Sort devices by how close their distance from the aggregate is to that of the culprit."""
+
+    def distance(device: int) -> float:
+        value = distances.get(device, math.inf)
+        return value if math.isfinite(value) else sys.float_info.max
+
+    return sorted(sorted(devices), key=lambda device: abs(distance(device) - distance(culprit)))
 
 
 class Draw:
@@ -22,9 +51,8 @@ class Draw:
     """
 
     def __init__(self, table: Audit, rounds_left: int, rng: Generator) -> None:
-        assert table.per_round is not None  # resolved
-        count = int(table.per_round)
-        if rng.random() < table.per_round % 1:
+        count = int(table.min_per_round)
+        if rng.random() < table.min_per_round % 1:
             count += 1
 
         # For each audit, whether its reply is drawn by distance rather than uniformly.

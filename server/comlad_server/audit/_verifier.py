@@ -34,6 +34,7 @@ from comlad.errors import ConfigError, MessageError
 from comlad.rng import RandomStream, device_key, server_generator
 from comlad.rounds import (
     MAX_TOLERANCE,
+    Assignment,
     DeviceGroup,
     DeviceRound,
     ServerState,
@@ -43,7 +44,7 @@ from comlad.rounds import (
 )
 from comlad_server.audit._comparison import to_dense
 from comlad_server.audit._evidence import Case, SentReply
-from comlad_server.rounds import plan_round
+from comlad_server.rounds import Workload, plan_round
 from comlad_server.stages import Method
 
 # The trial for hidden state first computes a reply at a model that is this far away per parameter.
@@ -70,6 +71,7 @@ class Verdict(NamedTuple):
     tolerance: float = 0.0  # the difference that was allowed in a coordinate, if one was needed
     expected: Vector | None = None  # the honest reply, decoded, if the audit failed; shape (width,)
     needs_after: bool = False  # the audit must be repeated with the state after the reply
+    is_exact: bool = False  # the reply passed the first test
 
 
 class _Recomputation(NamedTuple):
@@ -97,6 +99,7 @@ class Verifier:
 
     def __init__(self, method: Method, heterogeneous: Container[int] | None = None) -> None:
         self._method = method
+        self.workload = Workload()
         self._rounding = method.local.rounding
         self._is_exact = method.local.settings.optimizer is not None
         devices = range(method.device_count)
@@ -123,7 +126,7 @@ class Verifier:
         if _has_bytes(honest.payload, case.sent):
             committed = case.sent.after  # empty if the method has no private state
             if not committed or state_digest(honest.state_after(honest.payload)) == committed:
-                return Verdict(scale)
+                return Verdict(scale, is_exact=True)
 
         expected = to_dense(honest.payload, like=honest.residual)
         # An exact comparison applies even to huge vectors, which a forged state can cause.
@@ -273,6 +276,7 @@ class Verifier:
             tolerance = max(tolerance, rounding_tolerance + _MARGIN * min(change, scale))
 
     def _compute(self, case: Case) -> _Recomputation:
+        self.workload.gradients += gradient_count(self._method, case.assignment)
         run = run_devices(self._groups[case.device], case.assignment, [_state_before(case)])
         return _Recomputation(
             run=run,
@@ -303,6 +307,13 @@ class Verifier:
         assignment = case.assignment
         (template,) = self._method.compressors(assignment.full_round, assignment.starts_fresh())
         return self._groups[case.device].copies.of("compressor", template, case.device)
+
+
+def gradient_count(method: Method, assignment: Assignment) -> int:
+    """The number of subset gradients in the reply of an assignment's first device."""
+    steps = len(assignment.steps[0]) if assignment.steps else method.local.settings.steps
+    models = 2 if method.estimator.uses_last_model else 1
+    return steps * models * int(assignment.task_subsets(method.coding).shape[1])
 
 
 def _has_bytes(payload: Payload, sent: SentReply) -> bool:

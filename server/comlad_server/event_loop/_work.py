@@ -11,7 +11,8 @@ from comlad.rounds import StateRequest
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.uploads import StateUploads
 from comlad_server.coordinator import SILENCE_S
-from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work
+from comlad_server.event_loop.emulated_speed import EmulatedSpeed
+from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work, Workload
 from comlad_server.session import ClosedRound, Session
 
 # A computation runs in a thread if the previous one took longer than this.
@@ -21,7 +22,8 @@ _LONG_COMPUTATION_S = 0.005
 class HookWorker:
     """Performs the `Work` items of hooks. Only the round loop calls it, so work never overlaps."""
 
-    def __init__(self, session: Session, connections: Connections) -> None:
+    def __init__(self, session: Session, connections: Connections, speed: EmulatedSpeed) -> None:
+        self._speed = speed
         self._session = session
         self._connections = connections
         self._uploads = StateUploads(
@@ -51,7 +53,7 @@ class HookWorker:
         if self._is_stopped:
             return
         for hook in self._session.hooks:
-            await self._perform(hook.work_while_waiting())
+            await self._perform(hook, hook.work_while_waiting())
 
     async def before_close(self) -> None:
         """Do the work that precedes the step of the open round.
@@ -61,7 +63,7 @@ class HookWorker:
         """
         for hook in self._session.hooks:
             for item in hook.work_before_close():
-                await self._perform([item])
+                await self._perform(hook, [item])
                 self._connections.raise_if_stopped()
 
     def closed(self, closed: ClosedRound) -> None:
@@ -84,7 +86,7 @@ class HookWorker:
         is_last_round = closed.state.round == self._session.rounds
         may_upload = bool(self._wanted_states())
         for hook in self._session.hooks:
-            await self._perform(hook.work_after_close())
+            await self._perform(hook, hook.work_after_close())
         if may_upload and is_last_round:  # no open round would count this traffic
             self._connections.count_traffic(closed.opened.byte_count)
 
@@ -99,26 +101,32 @@ class HookWorker:
     def _wanted_states(self) -> list[StateRequest]:
         return [request for hook in self._session.hooks for request in hook.wanted_states()]
 
-    async def _perform(self, work: Iterable[Work]) -> None:
+    async def _perform(self, hook: RoundHook, work: Iterable[Work]) -> None:
         for item in work:
             match item:
                 case FetchStates():
                     await self._fetch(item)
                 case Compute():
-                    await self._compute(item)
+                    await self._compute(item, hook.workload)
                 case Announce(event, fields):
                     self._connections.emit(event, **fields)
 
-    async def _compute(self, computation: Compute) -> None:
-        def timed() -> None:
+    async def _compute(self, computation: Compute, workload: Workload | None) -> None:
+        def timed() -> int:
             started = time.perf_counter()
-            computation.function()
+            gradients = computation.run(workload)
             self._computation_s = time.perf_counter() - started
+            return gradients
 
+        started = time.perf_counter()
         if computation.is_long or self._computation_s > _LONG_COMPUTATION_S:
-            await asyncio.to_thread(timed)
+            gradients = await asyncio.to_thread(timed)
         else:
-            timed()
+            gradients = timed()
+
+        if workload is not None and gradients:
+            await self._speed.finish_gradients(started, gradients)
+            workload.gradient_s = (time.perf_counter() - started) / gradients
 
     async def _fetch(self, fetch: FetchStates) -> None:
         self._uploads.request(fetch.requests)

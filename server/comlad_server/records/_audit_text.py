@@ -63,7 +63,8 @@ def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -
 
     unchecked = {finding.device for finding in findings if finding.is_ban}
     for rollback in rollbacks:
-        unchecked.difference_update(rollback.devices)
+        if not rollback.unchecked_rounds:
+            unchecked.difference_update(rollback.devices)
     if unchecked:
         sentences.append(
             f"the model may contain wrong updates from devices {format_ids(unchecked)}"

@@ -218,7 +218,7 @@ class TestTheTable:
         written = write_experiment(prepared.experiment)
 
         assert written["aggregator"] == {"kind": "mean", "before": [{"kind": "arc"}]}
-        assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", 2)
+        assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", "idle")
         assert read_experiment(written) == prepared.experiment
         assert not prepared.warnings
 

@@ -21,6 +21,7 @@ from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.audit import Auditor, Verdict, Verifier
 from comlad_server.audit._confirmation import Confirmation, blames_server, excess_warnings
 from comlad_server.records import Finding, standing_bans
+from comlad_server.rounds import Workload
 from comlad_server.setup import PreparedRun
 
 RESUMING = RunSettings(checkpoint_every=100, resume=True)
@@ -259,7 +260,9 @@ def test_warns_beyond_f_bans_without_counting_shared_keys(caught: int, warns: bo
 def test_each_server_process_stops_at_its_own_third_miscomputation(before_resume: int) -> None:
     prepared = audited()
     probe = ArithmeticProbe(prepared.experiment.problem, prepared.method.local)
-    confirmation = Confirmation(Mock(Verifier), probe, miscomputations=before_resume)
+    confirmation = Confirmation(
+        Mock(Verifier, workload=Workload()), probe, miscomputations=before_resume
+    )
 
     for _ in range(2):
         confirmation.note_miscomputation()

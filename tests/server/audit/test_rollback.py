@@ -19,7 +19,7 @@ from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
-from comlad_server.audit._rollback import History
+from comlad_server.audit._history import History
 from comlad_server.records import (
     Participation,
     RollbackRecord,
@@ -40,6 +40,9 @@ METHODS = {
     "own subsets": ["coding.load=2", "downlink.permutation=own"],
     "centered clipping": ["aggregator.kind=centered-clipping"],
     "local optimizer": ['local={steps=2, optimizer={kind="sgd", learning_rate=0.1, momentum=0.9}}'],
+    "local decay": [
+        'local={steps=2, optimizer={kind="sgd", learning_rate=0.1, linear_decay=true}}'
+    ],
 }
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import median
 
 from comlad.experiment.network._table import Computer, Network
 from comlad.rng import RandomStream, server_generator
@@ -16,6 +17,20 @@ class Fleet:
     seed: int
     gradients: int  # the number of subset gradients in one local step
     steps: int  # the local steps in a round
+
+    @property
+    def server_gradient_s(self) -> float:
+        """The server's time for one gradient of one subset."""
+        server = self.network.server
+        if server is None or server.compute_s is None:
+            return median(computer.seconds for computer in self.computers)
+        return server.compute_s
+
+    @property
+    def aggregate_s(self) -> float | None:
+        """The server's time for the aggregation and the step of a round; None if it is unknown."""
+        server = self.network.server
+        return None if server is None else server.aggregate_s
 
     def step_seconds(self, round: int) -> list[float]:
         """Each device's time for a local step in a round."""

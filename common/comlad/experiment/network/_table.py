@@ -1,6 +1,7 @@
-"""The `[network]` table: the links of the devices and of the server, and the speeds of the devices.
+"""The `[network]` table: the links and the speeds of the devices and of the server.
 
-The table only affects timing. It changes the model only if it makes a device miss a round.
+The table only affects timing. It changes the model only if it makes a device miss a round, or gives
+the server time for more audits.
 """
 
 import math
@@ -28,6 +29,7 @@ T = TypeVar("T")
 _MIN_QUEUE_MS = 100.0
 _MIN_QUEUE_PACKETS = 20
 _Milliseconds = Annotated[float, lambda ms: 0 <= ms <= 60_000, "must be between 0 and 60,000"]
+_Seconds = Annotated[float, lambda s: 0 <= s <= 10**6, "must be between 0 and 1,000,000"]
 
 
 class Profile(NamedTuple):
@@ -154,20 +156,26 @@ class _Group(_LinkKeys):
 
 
 @dataclass(frozen=True, slots=True)
-class _ServerKeys:
-    """The server's own link, which all devices share.
+class _ServerKeys(Validated):
+    """The server's speed, and its own link, which all devices share.
 
     Args:
         egress: The rate at which the server sends (default: "unlimited").
         ingress: The rate at which the server receives (default: "unlimited").
         outages: Periods in which the link drops all packets.
+        compute_s: Seconds per gradient of one subset in an audit (default: the devices' median).
+        aggregate_s: Seconds to aggregate a round's updates and to step the model, including any
+            validation losses (default: 0).
     """
 
     egress: str | None = None
     ingress: str | None = None
     outages: tuple[Outage, ...] | None = None
+    compute_s: _Seconds | None = None
+    aggregate_s: _Seconds | None = None
 
     def __post_init__(self) -> None:
+        Validated.__post_init__(self)
         _check_rates(egress=self.egress, ingress=self.ingress)
         _check_outages("outages", self.outages)
 
@@ -184,7 +192,7 @@ class Network(_LinkKeys):
     [network], the profile of the device's group, and the keys of that group.
 
     Args:
-        server: The server's own link.
+        server: The server's speed and its own link.
         congestion: The hosts' default TCP congestion control (default: that of this machine).
         attackers: When Byzantine devices reply in the in-process engine: "first", "last", or
             "honest" for the same timing as honest devices (default: "honest").

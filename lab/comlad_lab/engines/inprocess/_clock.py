@@ -2,6 +2,9 @@
 
 The coordinator alone decides when rounds open and close. This module produces the events that a
 server would see: replies, signs of progress, and devices that leave or return.
+
+The server does one thing at a time. It audits a round while the devices compute the next one, which
+cannot close before those audits end.
 """
 
 import math
@@ -17,6 +20,7 @@ from comlad_lab.engines.inprocess._processes import SimulatedProcesses
 from comlad_lab.engines.inprocess._timeline import Delivery, Timeline
 from comlad_server.coordinator import SILENCE_S, Coordinator, Process, events
 from comlad_server.records import Participation
+from comlad_server.rounds import Workload
 
 # A reply that is due when the round closes must not miss it because of a rounding error.
 _MARGIN_S = 1e-9
@@ -39,6 +43,7 @@ class SimulatedClock(ArrivalSource):
         self._local = local
         self._timeline = Timeline(fleet)
         self._processes = list(processes)
+        self._server_busy_until = 0.0
         self._has_begun = False
         self._absent: set[Process] = set()
         self._next_absence_change = 0.0  # the time at which a process next leaves or returns
@@ -79,6 +84,28 @@ class SimulatedClock(ArrivalSource):
         coordinator.handle(events.Replied(self._withholding), self.now)
         self._withholding = []
 
+    def charge_gradients(self, count: int, workload: Workload) -> None:
+        gradient_s = self._fleet.server_gradient_s
+        self._server_busy_until = self._server_free_at + count * gradient_s
+        # Without compute_s, the speed is unknown. Free audits would overstate the protection.
+        workload.gradient_s = gradient_s or math.inf
+
+    def charge_uploads(self, sizes: Mapping[Process, int]) -> None:
+        self._server_busy_until = self._timeline.upload_states(sizes, self._server_free_at)
+
+    def charge_aggregation(self) -> None:
+        self._server_busy_until = self._server_free_at + (self._fleet.aggregate_s or 0.0)
+        self.wait_for_server()
+
+    def wait_for_server(self) -> None:
+        if self._server_busy_until > self.now:
+            self.now = self._server_busy_until
+            self._timeline.hold_replies(until=self.now)
+
+    @property
+    def _server_free_at(self) -> float:
+        return max(self.now, self._server_busy_until)
+
     def local_steps(self, round: int) -> Mapping[int, int]:
         local = self._local
         if local.budget_s is None:
@@ -89,6 +116,7 @@ class SimulatedClock(ArrivalSource):
     def state(self) -> Mapping[str, Any]:
         return {
             "now": self.now,
+            "server_busy_until": self._server_busy_until,
             "absent": sorted(self._absent),
             "rounds_ahead": list(self._rounds_ahead.items()),
             **self._timeline.state(),
@@ -96,6 +124,7 @@ class SimulatedClock(ArrivalSource):
 
     def restore(self, state: Mapping[str, Any]) -> None:
         self.now = state["now"]
+        self._server_busy_until = state.get("server_busy_until", 0.0)
         self._absent = {tuple(process) for process in state["absent"]}
         self._rounds_ahead = {tuple(ids): round for ids, round in state["rounds_ahead"]}
         self._timeline.restore(state)

@@ -2,8 +2,8 @@
 
 A message crosses the process's own link and the server's link at the same time, and arrives one
 propagation delay after the slower of the two has carried it. Concurrent messages get equal shares
-of the server's link. Packet loss, queueing, TCP slow start and the server's own computation are not
-simulated, so the times are a lower bound for real links.
+of the server's link. Packet loss, queueing and TCP slow start are not simulated, so the times are a
+lower bound for real links.
 """
 
 import math
@@ -77,6 +77,7 @@ class Timeline:
 
         self.exchanges: dict[Process, Delivery] = {}
         self.replied_at: dict[Process, float] = {}  # the start of each process's latest upload
+        self._state_sent_at: dict[Process, float] = {}  # the end of its latest upload for an audit
         self._shared = (_SharedChannel(server.down), _SharedChannel(server.up))
         self._events: list[_StageStart] = []  # a heap
 
@@ -120,6 +121,33 @@ class Timeline:
                 del self.exchanges[process]
                 arrived.append(process)
                 until = now  # collect only the replies that arrive at the same time
+
+    def hold_replies(self, until: float) -> None:
+        """Run up to a time before which the server takes no reply."""
+        exchanges = dict(self.exchanges)
+        held: list[Process] = []
+        while arrived := self.next_replies(until)[1]:
+            held += arrived
+        for process in held:
+            self.exchanges[process] = exchanges[process]
+            heappush(self._events, _StageStart(until, process, _ARRIVED))
+
+    def upload_states(self, sizes: Mapping[Process, int], now: float) -> float:
+        """Request states of these sizes in bytes, and return the time at which all have arrived.
+
+        A process's next reply waits for its state. On the server's link, the states compete only
+        with each other. A link that has failed for good is not waited for.
+        """
+        total_size = packet_bytes(sum(sizes.values()))
+        arrivals = [now, self._shared[_UP].channel.departure(now, total_size)]
+        for process, size in sizes.items():
+            uplink = self._channel(process, _UP)
+            requested_at = now + self._channel(process, _DOWN).delay_s
+            sent_at = uplink.departure(requested_at, packet_bytes(size))
+            if sent_at < math.inf:
+                self._state_sent_at[process] = sent_at
+            arrivals.append(sent_at + uplink.delay_s)
+        return max(arrival for arrival in arrivals if arrival < math.inf)
 
     def activities(self, now: float) -> dict[Process, Activity]:
         """Return the progress of all exchanges. Call `next_replies` up to `now` first."""
@@ -176,6 +204,7 @@ class Timeline:
         return {
             "exchanges": list(self.exchanges.items()),
             "replied_at": list(self.replied_at.items()),
+            "state_sent_at": list(self._state_sent_at.items()),
             "events": list(self._events),
             "shared": [[shared.time, shared.served, list(shared.flows)] for shared in self._shared],
         }
@@ -184,6 +213,7 @@ class Timeline:
         """Continue from a result of `state`, in which JSON may have turned tuples into lists."""
         self.exchanges = {tuple(ids): Delivery(*values) for ids, values in state["exchanges"]}
         self.replied_at = {tuple(ids): time for ids, time in state["replied_at"]}
+        self._state_sent_at = {tuple(ids): time for ids, time in state.get("state_sent_at", ())}
         self._events = [
             _StageStart(time, tuple(ids), stage) for time, ids, stage in state["events"]
         ]
@@ -199,7 +229,8 @@ class Timeline:
 
     def _transfer(self, process: Process, direction: int, now: float, message_bytes: int) -> None:
         size = packet_bytes(message_bytes + _FRAMING_BYTES)
-        device_link_end = self._channel(process, direction).departure(now, size)
+        start = max(now, self._state_sent_at.get(process, now)) if direction == _UP else now
+        device_link_end = self._channel(process, direction).departure(start, size)
         shared = self._shared[direction]
         if shared.channel.capacity.bytes_per_s == math.inf:
             self._end_transfer(process, direction, device_link_end)

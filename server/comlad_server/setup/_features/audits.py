@@ -49,7 +49,7 @@ class Audits(Feature):
             require(are_valid, "heterogeneous", ids, requirement)
 
         rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
-        audit = self.settings.resolved(experiment.device_state, rounding, devices.participants)
+        audit = self.settings.resolved(experiment.device_state, rounding)
         return {"audit": audit}
 
     def method_warnings(self, method: Method) -> Iterator[Notice]:

@@ -14,7 +14,7 @@ from comlad.config import with_assignments
 from comlad.errors import ConfigError, Notice, RoundError
 from comlad.experiment import read_experiment
 from comlad.experiment.network._link import packet_bytes
-from comlad_lab.engines.inprocess import Simulation
+from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
 from comlad_server.records import RoundRecord, model_sha256
 from comlad_server.setup import PreparedRun, prepare
 
@@ -356,3 +356,73 @@ def test_warns_about_a_straggler_whose_replies_arrive_after_the_grace_period() -
 
     assert (warning.code, warning.devices) == ("updates-mostly-stale", (4,))
     assert not straggler_warnings(grace=4)  # the straggler needs three times the median
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        (["network.server.aggregate_s=0.5"], [1.5, 3, 4.5, 6]),
+        # An audit overlaps with the next round, so only that of the last round adds time.
+        (["audit={per_round=1, closing=0}"], [1, 2, 3, 5]),
+        (["audit={per_round=2, closing=0}"], [1, 3, 5, 9]),
+        (["audit={per_round=2, closing=0}", "network.server.compute_s=0.25"], [1, 2, 3, 4.5]),
+        (["audit={per_round=1, closing=1}"], [1, 2, 3, 9]),
+        (["audit={per_round=1, closing=0}", "coding.load=2", "local.steps=3"], [6, 12, 18, 30]),
+    ],
+    ids=str,
+)
+def test_charges_for_the_work_of_the_server(settings: list[str], expected: list[float]) -> None:
+    assert times(run("network.compute_s=1", *settings)) == pytest.approx(expected)
+
+
+def test_charges_for_the_state_uploads_of_audits() -> None:
+    """A momentum has 8,000 bytes, which take a second. Devices have none before round 0."""
+    settings = 'network.uplink="64kbit"', "estimator.kind=momentum", SPARSE
+
+    without_audits = run(*settings)[-1].simulated_seconds
+    with_audits = run(*settings, "audit={per_round=1, closing=0}")[-1].simulated_seconds
+
+    assert without_audits is not None
+    assert with_audits == pytest.approx(without_audits + 3, rel=0.08)  # packet headers
+
+
+def test_a_late_reply_waits_while_the_server_aggregates() -> None:
+    """The straggler's reply arrives at 3 s, in the middle of the first aggregation."""
+    network = 'network={compute_s=[1, 1, 1, 1, 3], server={aggregate_s=5, ingress="1gbit"}}'
+
+    found = run(network, "devices.grace=1.5")
+
+    assert [record.participation.missing for record in found] == [{4}] * 4
+    assert times(found) == pytest.approx([6.5, 13, 19.5, 26], rel=0.01)
+
+
+def test_resumes_while_the_server_is_busy() -> None:
+    prepared = experiment("network.compute_s=1", "audit={per_round=3, closing=0}")
+    whole = Simulation(prepared)
+    records(whole, 2)
+
+    resumed = Simulation(prepared, snapshot=whole.snapshot())
+
+    assert times(records(resumed)) == times(records(whole))
+
+
+def test_the_setup_takes_five_round_trips_the_download_and_one_gradient() -> None:
+    prepared = experiment('network={downlink="8kbit", rtt_ms=200, compute_s=2}')
+    samples = prepared.training_data(prepared.subsets_for([0]))
+    download_s = sum(array.nbytes for array in samples.values()) / 1000  # they hardly compress
+
+    seconds = setup_seconds(prepared, Simulation(prepared))
+
+    assert seconds == pytest.approx(1 + download_s + 2, rel=0.06)
+
+
+@pytest.mark.parametrize(("server", "count"), [("{}", 1), ("{aggregate_s=0.3}", 0)])
+def test_warns_about_a_slow_aggregation_that_costs_nothing(server: str, count: int) -> None:
+    prepared = experiment("network.compute_s=1", f"network.server={server}")
+    simulation = Simulation(prepared)
+    records(simulation)
+    simulation.aggregation_seconds.extend([0.3] * 9)
+
+    warnings = aggregation_warnings(prepared, simulation)
+
+    assert [notice.code for notice in warnings] == ["aggregation-not-simulated"] * count

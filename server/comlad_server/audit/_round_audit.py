@@ -1,0 +1,151 @@
+"""The audits of one closed round: fetch the states that they need, and verify the replies."""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from comlad.rounds import (
+    RoundPlan,
+    StateRequest,
+    array_digest,
+)
+from comlad_server.audit._confirmation import (
+    Confirmation,
+)
+from comlad_server.audit._draw import likely_accomplices
+from comlad_server.audit._evidence import Case, SentReply
+from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.records import (
+    AuditRecord,
+)
+from comlad_server.rounds import Compute, FetchStates, Work
+
+
+@dataclass(eq=False)
+class RoundAudit:
+    """The audits of a closed round.
+
+    Attributes:
+        confirmation: Recomputes the replies.
+        plan: The plan of the round.
+        sent: All replies of the round, by device id.
+        pending: The replies that were sampled, and have no verdict yet.
+        scale: The largest gradient coordinate that the server has computed. The tolerance for
+            rounding errors is proportional to it.
+        distances: The distance of each update from the aggregate, if these were measured.
+        witnesses: Maps the sender of each reply that was not sampled to a function that returns it.
+        failed_witnesses: The senders of those replies, if no reply of the round is correct.
+        verdicts: Each audited reply with its verdict, by device id.
+        undelivered: Each reply whose state did not arrive, with the reason.
+        lookbacks: Maps a device id to a search for the round of its first wrong earlier reply.
+        first_wrong_round: Maps a device id to that round, if its search has found a wrong reply.
+        state_bytes: The total size of the uploaded states.
+        record: Set once the auditor has concluded the audits.
+    """
+
+    confirmation: Confirmation
+    plan: RoundPlan
+    sent: Mapping[int, SentReply]
+    pending: list[Case]
+    scale: float
+    distances: Mapping[int, float]
+    witnesses: dict[int, Callable[[], Case]]
+
+    def __post_init__(self) -> None:
+        self.failed_witnesses: set[int] = set()
+        self.verdicts: dict[int, tuple[Case, Verdict]] = {}
+        self.undelivered: list[tuple[Case, str]] = []
+        self.lookbacks: dict[int, Callable[[], int | None]] = {}
+        self.first_wrong_round: dict[int, int] = {}
+        self.state_bytes = 0
+        self.record: AuditRecord | None = None
+
+    def wanted_states(self) -> list[StateRequest]:
+        """The states that the pending replies need next."""
+        requests = [case.next_request() for case in self.pending]
+        return [request for request in requests if request is not None]
+
+    def verification_work(self) -> Iterator[Work]:
+        """Fetch states and verify replies until no reply is pending."""
+        while self.pending or self.lookbacks:
+            fetch = FetchStates(self.wanted_states())
+            if fetch.requests:
+                yield fetch
+            yield Compute(partial(self._compute, fetch), is_long=bool(self.lookbacks))
+
+    def follow_up_work(self) -> Iterator[Work]:
+        """After a failed audit, audit similar replies until one passes.
+
+        Attackers who are caught together cause one rollback, instead of one each.
+        """
+        culprits = [device for device, (_, verdict) in self.verdicts.items() if verdict.reason]
+        if not culprits:
+            return
+        for device in likely_accomplices(culprits[0], self.witnesses, self.distances):
+            witness = self.witnesses.pop(device)
+            self.pending.append(witness())
+            yield from self.verification_work()
+            _, verdict = self.verdicts[device]
+            if not verdict.reason:
+                return
+
+    def _compute(self, fetched: FetchStates) -> None:
+        """Run the lookbacks and verify the pending replies. This may run in a thread.
+
+        A reply stays pending if its audit also needs the device's state after the round.
+        """
+        cases = self.pending
+        self.pending = []
+
+        for device in sorted(self.lookbacks):
+            search = self.lookbacks.pop(device)
+            wrong_round = search()
+            if wrong_round is not None:
+                self.first_wrong_round[device] = wrong_round
+
+        for case in cases:
+            device = case.device
+            if case.next_request() is None:
+                self._verify(case.with_next_state({}))
+            elif device in fetched.states:
+                state = fetched.states[device]
+                self.state_bytes += sum(vector.nbytes for vector in state.values())
+                self._verify(case.with_next_state(state))
+            elif device in fetched.failures:
+                self.undelivered.append((case, fetched.failures[device]))
+            # Otherwise the engine does not blame the device, so the audit is dropped.
+
+    def _verify(self, case: Case) -> None:
+        verdict = self.confirmation.verify(case, self.scale)
+        self.scale = verdict.scale
+        if verdict.needs_after:
+            self.pending.append(case)
+        else:
+            self.verdicts[case.device] = case, verdict
+
+    @property
+    def has_only_failures(self) -> bool:
+        """True if replies were audited, and all of them failed."""
+        return bool(self.verdicts) and all(verdict.reason for _, verdict in self.verdicts.values())
+
+    def verify_witnesses(self, verifier: Verifier) -> None:
+        """Verify further replies until one passes. This may run in a thread.
+
+        The result is evidence about the server only, and bans nobody.
+        """
+        failed = set()
+        for witness in self.witnesses.values():
+            case = witness()
+            if case.next_request() is not None:  # an upload would cost the device too much
+                continue
+            if not verifier.verify(case.with_next_state({}), self.scale).reason:
+                return
+            failed.add(case.device)
+        self.failed_witnesses = failed
+
+    def digests(self) -> tuple[str, tuple[str, ...]]:
+        """The SHA-256 of the model and of each reply, as in `AuditRecord`."""
+        reply_digests = [""] * len(self.plan.tasks)
+        for device, reply in self.sent.items():
+            reply_digests[device] = reply.digest()
+        return array_digest(self.plan.model).hex(), tuple(reply_digests)

@@ -1,0 +1,137 @@
+"""The time that audits take on the simulated clock, where a device needs one second per round."""
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from scripts.marker_attack import MARKED, marked
+from support.expected_errors import raises
+from support.samples import small
+from support.summaries import session_summary
+
+from comlad.config import with_assignments
+from comlad.experiment import read_experiment
+from comlad_lab.engines.inprocess import Simulation
+from comlad_server.records import AuditRecord, RoundRecord, Summary, describe_audits
+from comlad_server.setup import prepare
+
+
+def audited(*assignments: str, **options: Any) -> Simulation:
+    prepared = small(
+        *assignments,
+        devices={"count": 10, "tolerate": 3},
+        aggregator={"kind": "mean"},
+        coding=None,
+        compressor=None,
+        audit={},
+        network={"compute_s": 1},
+    )
+    return Simulation(prepared, **options)
+
+
+def with_marks(rounds: list[int], *assignments: str) -> Simulation:
+    tables = with_assignments(marked(*rounds), assignments)
+    return Simulation(prepare(read_experiment(tables)))
+
+
+def finish(simulation: Simulation) -> list[RoundRecord]:
+    records = []
+    while not simulation.session.is_over:
+        records.append(simulation.record(simulation.run_round()))
+    return records
+
+
+def audits(records: list[RoundRecord]) -> list[AuditRecord]:
+    return [record.participation.audit for record in records if record.participation.audit]
+
+
+def test_default_audits_add_at_most_a_quarter_to_100_rounds() -> None:
+    """Only the closing audits take extra time: ten in the last round, and about eight before."""
+    seconds = finish(audited("rounds=100"))[-1].simulated_seconds
+
+    assert seconds is not None
+    assert 110 <= seconds <= 125
+
+
+@pytest.mark.parametrize(
+    ("setting", "count"),
+    [
+        ("network.server.compute_s=5", 1),
+        ("network.server.compute_s=0.15", 3),
+        ("network.server.compute_s=0.01", 10),
+        ("network.rtt_ms=4000", 2),
+        ("network={rtt_ms=4000}", 1),  # the server's speed is unknown
+        ("network.compute_s=[1, 1, 1, 1, 1, 1, 1, 9, 9, 9]", 1),  # a minority sets no budget
+    ],
+)
+def test_fills_half_of_the_idle_time_but_always_audits_once(setting: str, count: int) -> None:
+    records = finish(audited("audit.closing=0", setting))
+
+    # The first audit measures the server's speed.
+    assert [len(audit.audited) for audit in audits(records)] == [1, count, count]
+
+
+def test_catches_accomplices_with_one_rollback_and_replays_that() -> None:
+    settings = "rounds=20", "devices.byzantine=[2, 5, 8]", "attack.kind=alie", "audit.closing=0"
+    simulation = audited(*settings)
+
+    records = finish(simulation)
+
+    (failed,) = [audit for audit in audits(records) if audit.findings]
+    assert len(failed.audited) == 3 + 1  # the first honest update ends the follow-up
+    (rollback,) = simulation.session.totals.rollbacks
+    assert (rollback.devices, rollback.restored) == ([2, 5, 8], 0)
+    replay = audited(*settings, participation=[record.participation for record in records])
+    assert audits(finish(replay)) == audits(records)
+
+
+def test_recomputes_each_earlier_update_of_a_late_attacker_once() -> None:
+    simulation = with_marks([11], "network.compute_s=1")
+
+    records = finish(simulation)
+
+    # The search takes 11 s, after the second in which the devices compute the discarded round.
+    caught_at, restored_at = (record.simulated_seconds or 0 for record in records[11:13])
+    assert restored_at - caught_at == 1 + 11
+    assert not simulation.session.state.model[MARKED].any()
+
+
+def test_skips_audited_updates_in_the_search_even_after_a_restart() -> None:
+    settings = "rounds=6", "audit.per_round=10", "devices.byzantine=1", "attack.schedule.first=4"
+    first = audited(*settings)
+    for _ in range(3):
+        first.record(first.run_round())
+    snapshot = first.snapshot()
+    snapshot = replace(snapshot, values=json.loads(json.dumps(snapshot.values)))
+    resumed = audited(*settings, snapshot=snapshot)
+
+    finish(resumed)
+
+    (rollback,) = resumed.session.totals.rollbacks
+    assert (rollback.restored, rollback.recomputed) == (4, 0)
+
+
+@pytest.mark.parametrize(
+    ("wrong_rounds", "restored", "escapes"),
+    [([11], 11, False), ([5, 8, 11], 5, False), ([7, 11], 11, True), ([2, 5, 8, 11], 2, False)],
+)
+def test_a_bounded_search_ends_after_that_many_correct_updates_and_says_so(
+    wrong_rounds: list[int], restored: int, escapes: bool
+) -> None:
+    simulation = with_marks(wrong_rounds, "audit.search_rounds=3")
+
+    finish(simulation)
+
+    (rollback,) = simulation.session.totals.rollbacks
+    assert rollback.restored == restored
+    assert rollback.unchecked_rounds == max(restored - 3, 0)
+    assert simulation.session.state.model[MARKED].any() == escapes
+    lines = describe_audits(Summary.from_json(session_summary(simulation.session)))
+    assert ("may contain wrong updates" in lines[-1]) == (restored > 3)
+
+
+@pytest.mark.parametrize(("key", "value"), [("per_round", "idle"), ("search_rounds", 3)])
+def test_refuses_the_keys_for_stateless_devices_if_they_have_state(key: str, value: object) -> None:
+    with raises("conflict", f"audit.{key}"):
+        audited("estimator.kind=momentum", f"audit.{key}={value}")
