@@ -1,7 +1,10 @@
 """The simulator draws the cases that it claims to cover."""
 
+from typing import Any
+
 import pytest
 
+from comlad.algorithms.aggregation import Context
 from comlad.algorithms.compression import COMPRESSORS
 from comlad.experiment._presets import PRESETS
 from simulator.endings import may_crash_after_last_round
@@ -80,3 +83,24 @@ def _stage_of_last_crash(trace: list[str]) -> str:
             return "delivery" if is_delivering else "summary"
         return "model" if "model.npy" in line else "no results"
     return ""
+
+
+def test_draws_runs_in_which_validated_weights_veto_an_update(
+    scenarios: list[Scenario], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    has_veto = []
+    combine = Context.combine
+
+    def recording_combine(context: Context, coefficients: Any, vectors: Any) -> Any:
+        has_veto.append(coefficients.any() and not coefficients.all())
+        return combine(context, coefficients, vectors)
+
+    monkeypatch.setattr(Context, "combine", recording_combine)
+    seeds = [
+        seed
+        for seed, each in zip(_SEEDS, scenarios, strict=True)
+        if each.tables.get("aggregator") == {"kind": "validated-weights"}
+    ]
+
+    assert [simulate(seed).violation for seed in seeds[:10]] == [None] * 10
+    assert any(has_veto)

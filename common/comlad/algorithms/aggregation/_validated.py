@@ -1,9 +1,11 @@
 """Validated weights: a weighted mean whose weights follow the loss on the server's own samples.
 
 Device i has a *score* z_i, which starts at 0 and persists between rounds. Its share of the mean is
-proportional to exp(z_i), times its sample count if the vectors are weighted.
+proportional to exp(z_i), times its sample count if the vectors are weighted. A *veto* sets that
+share to 0 for one round, and does not change the score.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
@@ -41,12 +43,17 @@ class ValidatedWeights(NeedsHonestMajority):
     limit then applies to samples, so several small devices can lose their weight instead of one
     large device.
 
-    Requires n > 2f and `problem.validation`. A round computes n + 2 validation losses. The offset
-    and the scale of the loss do not matter.
+    Weights change slowly, so a veto handles sudden attacks. It drops up to f of the most harmful
+    vectors from the current round, if that lowers the validation loss. These need not be the f
+    vectors with the lowest weights.
 
-    The rule has no robustness proof, and does not stop backdoors. An attacker who has the
-    validation samples can defeat it. A low weight is not evidence of an attack: honest devices lose
-    weight if the validation samples do not represent their data.
+    Requires n > 2f and `problem.validation`. A round computes at most n + f + 2 validation losses,
+    or 1.5 n + 2 with sample counts. The offset and the scale of the loss do not matter.
+
+    Use the rule only for non-IID data. It has no robustness proof, and does not stop backdoors or
+    reliably prevent dead units. An attacker who has the validation samples can defeat it. A low
+    weight or a veto is not evidence of an attack: both also affect honest devices, especially if
+    the validation samples do not represent their data.
 
     Args:
         rate: The change of a score in a round in which the device's effect on the loss differs
@@ -72,14 +79,39 @@ class ValidatedWeights(NeedsHonestMajority):
         saved = [context.states.get(device, 0.0) for device in context.devices]
         old = self.memory * np.array(saved)
 
-        changes = self.rate * _standardized(mixture.leave_one_out_losses(old))
+        benefits = _standardized(mixture.leave_one_out_losses(old))
+        changes = self.rate * benefits
         new = _bounded(old + np.clip(changes, -_MAX_CHANGE, _MAX_CHANGE), context)
         # After long local training, the full change can overshoot and make the weights oscillate.
         halfway = _bounded((old + new) / 2, context)
-        scores = min(new, halfway, key=mixture.loss)
+        scores, loss = mixture.best_of([new, halfway])
 
-        aggregate = context.combine(mixture.coefficients(scores), vectors)
+        # Colluders can mask each other, so a veto that does not help must not end the search.
+        round_scores = scores
+        for vetoed in self._vetoes(scores, benefits, context):
+            vetoed_loss = mixture.loss(vetoed)
+            if vetoed_loss < loss:
+                round_scores = vetoed
+                loss = vetoed_loss
+
+        aggregate = context.combine(mixture.coefficients(round_scores), vectors)
         return aggregate, dict(zip(context.devices, scores, strict=True))
+
+    def _vetoes(self, scores: Floats, benefits: Floats, context: Context) -> Iterator[Floats]:
+        """Yield the scores with −∞ for the most harmful vector, then for the worst two, and so on.
+
+        A vector is harmful if its benefit is negative, which means below the median.
+        """
+        sample_counts = as_factors(context.weights, len(scores))
+        # A vector that has already lost its weight does little harm, and must not use up f.
+        harms = -benefits * np.exp(scores)
+        budget = float(context.f)
+        for row in np.argsort(-harms, kind="stable"):
+            if harms[row] > 0 and sample_counts[row] <= budget:
+                budget -= sample_counts[row]
+                scores = scores.copy()
+                scores[row] = -np.inf
+                yield scores
 
 
 class _Mixture:
@@ -106,6 +138,11 @@ class _Mixture:
     def loss(self, scores: Floats) -> float:
         mean = weighted_sum(self.coefficients(scores), self._vectors)
         return self._context.validation_loss(mean)
+
+    def best_of(self, candidates: list[Floats]) -> tuple[Floats, float]:
+        """The first scores with the lowest loss, and that loss."""
+        losses = [self.loss(scores) for scores in candidates]
+        return candidates[int(np.argmin(losses))], min(losses)
 
     def leave_one_out_losses(self, scores: Floats) -> Floats:
         """The loss after the mean has moved away from each vector by 1/n of their difference.

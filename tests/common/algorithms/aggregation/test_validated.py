@@ -35,7 +35,8 @@ def test_follows_an_example_computed_by_hand() -> None:
     # median by (0, 1, −3) / 3, so the unit is 1/3, and the scores change by 0.2 · (0, 1, −3).
     result, states = after_rounds([[1.0], [2.0], [-8.0]], rounds=1, loss=lambda a: -float(a[0]))
 
-    weights = np.exp([0, 0.2, -0.6])
+    # The veto drops the last vector, but does not change its score.
+    weights = np.exp([0, 0.2, -np.inf])
     assert list(states.values()) == pytest.approx([0, 0.2, -0.6])
     assert result == pytest.approx([weights @ [1, 2, -2] / weights.sum()])
 
@@ -89,16 +90,17 @@ def test_keeps_the_score_of_an_absent_device() -> None:
     assert states.keys() == {0, 1, 2, 4, 9}
 
 
-def test_computes_n_plus_2_losses() -> None:
+@pytest.mark.parametrize("f", [0, 1])
+def test_computes_n_plus_f_plus_2_losses(f: int) -> None:
     candidates = []
 
     def loss(candidate: Any) -> float:
         candidates.append(candidate)
         return squared_error(candidate)
 
-    after_rounds(HONEST, rounds=1, loss=loss)
+    after_rounds(HONEST, rounds=1, loss=loss, f=f)
 
-    assert len(candidates) == len(HONEST) + 2
+    assert len(candidates) == len(HONEST) + f + 2
 
 
 def test_returns_the_common_vector_if_all_are_equal() -> None:
@@ -144,6 +146,65 @@ def test_drops_devices_with_at_most_the_byzantine_weight() -> None:
     _, states = after_rounds([*HONEST, [-1.0, 0.0], [0.0, 1.0]], f=10, weights=weights)
 
     assert [device for device, score in states.items() if score < -0.7] == [4]
+
+
+def vetoed_rows(costs: list[float], **inputs: Any) -> list[int]:
+    """Aggregate the unit vectors, so that the result lists their shares. The loss is linear."""
+    inputs.setdefault("loss", lambda shares: float(shares @ costs))
+    shares, _ = after_rounds(np.eye(len(costs)), rounds=1, **inputs)
+    assert shares.sum() == pytest.approx(1)
+    return [row for row, share in enumerate(shares) if share == 0]
+
+
+class TestVeto:
+    def test_stops_a_strike_by_the_device_with_the_highest_score(self) -> None:
+        states = {4: np.float64(0.7)}
+
+        result, _ = after_rounds([*HONEST, -TARGET], rounds=1, states=states)
+
+        assert result[0] >= 0.9  # as in every honest vector
+
+    @pytest.mark.parametrize(("f", "expected"), [(0, []), (1, [5]), (2, [5, 6])])
+    def test_drops_the_f_most_harmful_vectors(self, f: int, expected: list[int]) -> None:
+        assert vetoed_rows([0, 0, 0, 3, 4, 6, 5], f=f) == expected
+
+    def test_keeps_all_vectors_if_each_is_needed(self) -> None:
+        def loss(shares: Any) -> float:
+            return float(np.sum((shares - [0.18, 0.19, 0.2, 0.21, 0.22]) ** 2))
+
+        assert vetoed_rows([0] * 5, loss=loss, f=2) == []
+
+    def test_keeps_a_vector_if_dropping_it_gives_the_same_loss(self) -> None:
+        # The lower score already brings the share below 0.19.
+        assert vetoed_rows([0] * 5, loss=lambda shares: max(shares[4], 0.19)) == []
+
+    def test_drops_colluders_although_dropping_only_one_raises_the_loss(self) -> None:
+        def loss(shares: Any) -> float:
+            imbalance = abs(shares[3] - shares[4])
+            return float(shares[3] + shares[4] + ((shares == 0).any() and 10 * imbalance))
+
+        assert vetoed_rows([0] * 5, loss=loss, f=2) == [3, 4]
+
+    def test_skips_a_device_with_more_than_f_samples(self) -> None:
+        weights = np.array([10, 10, 10, 6, 11])
+
+        assert vetoed_rows([0, 0, 3, 5, 6], weights=weights, f=10) == [3]
+
+    def test_is_not_spent_on_a_device_that_has_lost_its_weight(self) -> None:
+        devices = (0, 1, 2, 7, 9)
+
+        assert vetoed_rows([0, 0, 3, 5, 6], devices=devices, states={9: np.float64(-5)}) == [3]
+
+    def test_is_not_applied_if_it_makes_the_loss_infinite(self) -> None:
+        assert vetoed_rows([0] * 5, loss=lambda shares: shares[4] or np.inf) == []
+
+    def test_is_reported_as_a_coefficient_of_zero(self) -> None:
+        reports: list[Any] = []
+
+        vetoed_rows([0, 0, 1], reports=reports)
+
+        (report,) = reports
+        assert report.coefficients == pytest.approx([0.5, 0.5, 0])
 
 
 def test_is_read_back_as_written() -> None:
