@@ -16,7 +16,7 @@ from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
 from comlad_lab.engines.replay import replay_run
 from comlad_server.audit import Rollback
-from comlad_server.audit._rollback import RecomputedReply
+from comlad_server.audit._stateless_search import RecomputedReply
 from comlad_server.records import RunReader, Summary, describe_audits
 from comlad_server.setup import prepare
 

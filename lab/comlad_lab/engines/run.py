@@ -343,6 +343,7 @@ def run_inprocess(
             per_process=settings.per_process,
             participation=settings.participation,
             snapshot=snapshot,
+            cpu_time=time.process_time,
         )
         del snapshot  # it would keep its models in memory
         session = simulation.session

@@ -22,8 +22,10 @@ _LONG_COMPUTATION_S = 0.005
 class HookWorker:
     """Performs the `Work` items of hooks. Only the round loop calls it, so work never overlaps."""
 
-    def __init__(self, session: Session, connections: Connections, speed: EmulatedSpeed) -> None:
-        self._speed = speed
+    def __init__(
+        self, session: Session, connections: Connections, speed: EmulatedSpeed | None = None
+    ) -> None:
+        self._speed = speed or EmulatedSpeed()
         self._session = session
         self._connections = connections
         self._uploads = StateUploads(

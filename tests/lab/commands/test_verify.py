@@ -17,7 +17,7 @@ from comlad.rounds import DeviceState, device_messages
 from comlad_lab.cli import main
 from comlad_lab.commands.verify import VerificationError, verify
 from comlad_server.audit import Rollback, Verdict, Verifier
-from comlad_server.audit._rollback import RecomputedReply
+from comlad_server.audit._stateless_search import RecomputedReply
 from comlad_server.setup import prepare
 
 

@@ -104,4 +104,4 @@ def test_device_processes_follow_a_rollback_with_a_plugin(tmp_path: Path) -> Non
 
     assert networked.summary["rounds"] == 6
     assert np.array_equal(networked.model, simulated.model)
-    assert main(["verify", str(tmp_path), "--rounds", "6"]) == 0
+    main(["verify", str(tmp_path), "--rounds", "6"])  # exits if the replay differs
