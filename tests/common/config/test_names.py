@@ -11,7 +11,6 @@ from support.command_lines import PROGRAMS
 from support.expected_errors import raises
 
 import comlad.config
-from comlad.algorithms.optimizers import Optimizer
 from comlad.config import read_toml, unknown_name_error, with_assignments
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.experiment.network import Network
@@ -41,10 +40,9 @@ def all_keys() -> Iterator[str]:
         for each in (Audit, Devices, Downlink, Evaluation, Local, Network, Sampling)
     ]
     tables.append(("network.server", _ServerKeys))
-    tables += [("local.optimizer", each) for each in Optimizer.__subclasses__()]
     for family, registry in REGISTRIES.items():
-        yield f"{family[:-1]}.kind"
-        tables += [(family[:-1], each) for each in registry.builtin.values()]
+        yield f"{registry.table}.kind"
+        tables += [(registry.table, each) for each in registry.builtin.values()]
     yield from (f"{name}.{field.name}" for name, cls in tables for field in fields(cls))
 
 
@@ -87,7 +85,7 @@ def test_does_not_suggest_a_key_with_a_different_meaning(wrong: str, expected: s
 @pytest.mark.parametrize("family", REGISTRIES)
 def test_suggests_only_kinds_and_settings_that_work(family: str) -> None:
     registry = REGISTRIES[family]
-    for row in ALIASES[family[:-1]]:
+    for row in ALIASES.get(family[:-1], ()):
         if "set" in row:
             read("aggregator.kind=mean", *row["set"].split(" and "))
         else:
