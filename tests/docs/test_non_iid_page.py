@@ -39,9 +39,17 @@ def test_the_table_shows_the_gaps_to_the_oracle(rule: str) -> None:
     for task in TASKS:
         oracle = mean_accuracies(task, "oracle")
         accuracies = mean_accuracies(task, rule)
-        del accuracies["leaked"]
-        clean_gaps.append(accuracies.pop("none") - oracle["none"])
-        worst_gaps.append(min(accuracies.values()) - oracle["absent"])
+        common_attacks = mean_accuracies(task, "nnm").keys() - {"none", "leaked"}
+        worst = min(accuracies[attack] for attack in common_attacks)
+        clean_gaps.append(accuracies["none"] - oracle["none"])
+        worst_gaps.append(worst - oracle["absent"])
 
     row = f"| {LABELS[rule]} | {as_range(clean_gaps)} | {as_range(worst_gaps)} |"
     assert row in read_page("docs/results/non-iid.md")
+
+
+def test_the_table_of_strikes_is_that_of_the_study() -> None:
+    blocks = RESULTS.with_name("tables.md").read_text("utf-8").split("\n\n")
+    heading = blocks.index("## Validated weights minus the oracle: accuracy")
+
+    assert blocks[heading + 1] in read_page("docs/results/non-iid.md").replace("−", "-")

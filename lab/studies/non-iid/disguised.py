@@ -39,7 +39,7 @@ class Disguised:
         return view.honest_vectors.cached(self, lambda: self._vector(view))
 
     def _vector(self, view):
-        attacker = _Attacker(view)
+        attacker = Attacker(view)
         norm = NORM_FACTOR * np.median(np.linalg.norm(attacker.honest, axis=1))
         harm = self._harm(attacker)
         if self.cover == "none":
@@ -63,7 +63,7 @@ class Disguised:
         return attacker.gradient(CLASSES - 1 - attacker.data.attacker.labels)
 
 
-class _Attacker:
+class Attacker:
     """The knowledge of the attackers in one round."""
 
     def __init__(self, view):

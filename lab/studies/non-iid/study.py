@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import train
-from tasks import RUN_VARIABLE, TASKS, Run, federation
+from tasks import MAIN_TASKS, RUN_VARIABLE, TASKS, VETO_TASKS, Run, federation
 
 import comlad
 from bench import fork_server
@@ -26,6 +26,10 @@ AGGREGATORS = {
     "clipping": {"kind": "mean", "before": [{"kind": "clipping", "limit": "median"}]},
     "fltrust": {"kind": "fltrust"},
     "validated": {"kind": "validated-weights"},
+}
+VETO_RULES = {
+    "no-veto": {"kind": f"{HERE}/ablation.py:WithoutVeto"},
+    "validated": AGGREGATORS["validated"],
 }
 # The epochs per round on the server's samples. With 5, they take about as many steps as a site.
 TRUSTED_EPOCHS = {"fltrust": 5, "fltrust-1": 1, "fltrust-25": 25, "server-only": 5}
@@ -41,13 +45,20 @@ ATTACKS = {
     "vs-validated": {"kind": _DISGUISED, "harm": "reverse", "cover": "gradient", "share": 0.3},
     "leaked": {"kind": _DISGUISED, "harm": "undo", "cover": "leaked", "share": 0.5},
 }
+# Only validated weights face these attacks.
+VETO_ATTACKS = {
+    "strike": {"kind": f"{HERE}/strikes.py:Strike"},
+    "vs-veto": {"kind": f"{HERE}/strikes.py:SimulatedStrike"},
+    "dead-units": {"kind": "dead-units"},
+    "disguised-dead-units": {"kind": f"{HERE}/strikes.py:DisguisedDeadUnits"},
+}
 SCENARIOS = ("missing-classes", "odd-site", "robust-fine-tuning")
 SCENARIO_ATTACK = "vs-validated"
 
 
 def runs_of(seed):
     """The oracle's attack "absent" means that it trains without the attackers' sites."""
-    for task in TASKS:
+    for task in MAIN_TASKS:
         for rule, attack in product(AGGREGATORS, ["none", *ATTACKS]):
             yield Run(task, "plain", rule, attack, seed)
         for rule in ("oracle", "server-only", "fltrust-1", "fltrust-25"):
@@ -58,6 +69,18 @@ def runs_of(seed):
             yield Run("mlp", scenario, rule, attack, seed)
         for attack in ("none", "absent"):
             yield Run("mlp", scenario, "oracle", attack, seed)
+    yield from _veto_runs(seed)
+
+
+def _veto_runs(seed):
+    for rule, attack in [("oracle", "none"), ("oracle", "absent"), ("validated", "none")]:
+        yield Run("mlp-10", "plain", rule, attack, seed)
+    for task in VETO_TASKS:
+        for attack in ("none", "strike"):
+            yield Run(task, "plain", "no-veto", attack, seed)
+        for attack in VETO_ATTACKS:
+            if task != "linear" or "dead-units" not in attack:
+                yield Run(task, "plain", "validated", attack, seed)
 
 
 def experiment_of(run, command, initial):
@@ -87,7 +110,7 @@ def experiment_of(run, command, initial):
     devices["tolerate"] = len(task.attackers)
     if run.attack != "none":
         devices["byzantine"] = task.attackers
-        experiment["attack"] = ATTACKS[run.attack]
+        experiment["attack"] = (ATTACKS | VETO_ATTACKS)[run.attack]
     if run.rule in TRUSTED_EPOCHS:
         trusted = task.sites
         devices |= {"count": task.sites + 1, "always_await": [trusted]}
@@ -96,8 +119,9 @@ def experiment_of(run, command, initial):
             "aggregator": {"kind": "fltrust", "trusted": trusted},
             "script": script,
         }
-    if run.rule == "validated":
+    if run.rule in VETO_RULES:
         problem["validation"] = f"{HERE}/server.py:validation_loss"
+        return experiment | {"aggregator": VETO_RULES[run.rule]}
     return experiment | {"aggregator": AGGREGATORS[run.rule]}
 
 

@@ -1,11 +1,11 @@
 """The tasks of the study, and the samples of their sites, server and attackers.
 
 All sets of samples are disjoint. The honest sites share one pool with a Dirichlet split (α = 0.1).
-The last fifth of the sites, which attack in some runs, have equally skewed samples of their own.
+The last sites, which attack in some runs, have equally skewed samples of their own.
 """
 
 import os
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from typing import NamedTuple
 
@@ -55,10 +55,11 @@ class Task:
     learning_rate: float
     batch_size: int
     rounds: int
+    attacker_share: float = 0.2
 
     @property
     def attackers(self):
-        return list(range(self.sites - self.sites // 5, self.sites))
+        return list(range(self.sites - round(self.attacker_share * self.sites), self.sites))
 
     def train(self, network, samples, rng, epochs=1):
         batch_count = max(len(samples.labels) // self.batch_size, 1)
@@ -73,6 +74,10 @@ TASKS = {
     "linear": Task(Linear, sites=5, samples=8000, learning_rate=0.02, batch_size=100, rounds=30),
     "cnn": Task(Cnn, sites=5, samples=2400, learning_rate=0.1, batch_size=60, rounds=25),
 }
+MAIN_TASKS = tuple(TASKS)
+# Only the runs that test the veto use this task.
+TASKS["mlp-10"] = replace(TASKS["mlp-20"], sites=10, attacker_share=0.3)
+VETO_TASKS = ("mlp", "mlp-10", "linear", "cnn")
 
 
 class Federation(NamedTuple):
