@@ -23,7 +23,7 @@ class Validation(Feature):
             yield Notice(
                 "validation-unused",
                 "[problem] validation has no effect, because the aggregator does not use it; "
-                'set aggregator = { kind = "validated-weights" }',
+                'for non-IID data, set aggregator = { kind = "validated-weights" }',
             )
 
     def describe(self) -> Iterator[str]:
