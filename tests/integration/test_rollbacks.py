@@ -15,8 +15,7 @@ from comlad.experiment import read_experiment
 from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
 from comlad_lab.engines.replay import replay_run
-from comlad_server.audit import Rollback
-from comlad_server.audit._stateless_search import RecomputedReply
+from comlad_server.audit._stateless_search import StatelessSearch
 from comlad_server.records import RunReader, Summary, describe_audits
 from comlad_server.setup import prepare
 
@@ -88,9 +87,7 @@ def test_a_run_that_is_stopped_during_the_search_says_so_and_resumes(tmp_path: P
     tables = marked(4, 11, devices=DEVICES)
 
     with pytest.MonkeyPatch.context() as patch, loopback_server(tables, tmp_path) as server:
-        endless = repeat(RecomputedReply(0, 0, is_wrong=False))
-        patch.setattr(Rollback, "recompute", lambda *_, **__: endless)
-        patch.setattr(Rollback, "reproduces", lambda *_: False)  # the check before the ban
+        patch.setattr(StatelessSearch, "run", lambda *_: repeat(None))  # it never ends
         with server.devices([0, 2, 3, 4]):
             server.connect([1])
             wait_until(lambda: server.count("searching") > 0, "the search")

@@ -40,7 +40,7 @@ def all_keys() -> Iterator[str]:
         for each in (Audit, Devices, Downlink, Evaluation, Local, Network, Sampling)
     ]
     tables.append(("network.server", _ServerKeys))
-    for family, registry in REGISTRIES.items():
+    for registry in REGISTRIES.values():
         yield f"{registry.table}.kind"
         tables += [(registry.table, each) for each in registry.builtin.values()]
     yield from (f"{name}.{field.name}" for name, cls in tables for field in fields(cls))

@@ -17,7 +17,7 @@ from comlad.rounds import DeviceState, device_messages
 from comlad_lab.cli import main
 from comlad_lab.commands.verify import VerificationError, verify
 from comlad_server.audit import Rollback, Verdict, Verifier
-from comlad_server.audit._stateless_search import RecomputedReply
+from comlad_server.audit._stateless_search import SettledReplies
 from comlad_server.setup import prepare
 
 
@@ -195,7 +195,7 @@ def test_finds_a_rollback_that_left_a_wrong_update(tmp_path: Path, keeps: bool) 
     tables = marked(4, 11)
     tables["audit"]["keep_replies"] = keeps
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Rollback, "recompute", lambda *_, **__: [RecomputedReply(11, 11, True)])
+        patch.setattr(SettledReplies, "is_correct", lambda *_: True)  # overlooks round 4
         run_simulated(prepare(read_experiment(tables)), tmp_path)
 
     # Round 11 is audited, and the rollback takes place in the next round.
