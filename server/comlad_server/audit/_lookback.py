@@ -16,6 +16,7 @@ from functools import partial
 from statistics import median
 from typing import NamedTuple
 
+from comlad import __version__
 from comlad.rounds import Arithmetic, ServerState, describe_build
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
@@ -52,9 +53,11 @@ class Lookback(RoundHook):
         self._rollback = rollback
         build = describe_build()
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
-        saved_build = build if saved is None else saved.values["build"]
-        saved_arithmetic = Arithmetic(build=saved_build)
-        self._is_enabled = has_same_arithmetic(auditor.method, saved_arithmetic, build)
+        earlier = {"build": build, "version": __version__} if saved is None else saved.values
+        rounds_alike = has_same_arithmetic(
+            auditor.method, Arithmetic(build=earlier["build"]), build
+        )
+        self._is_enabled = rounds_alike and earlier.get("version") == __version__
         self._build = build if self._is_enabled else _MIXED_BUILDS
         self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
@@ -94,7 +97,7 @@ class Lookback(RoundHook):
             auditor.audit.lookbacks[device] = partial(self._look_back, device)
 
     def state(self) -> HookState:
-        return HookState({"build": self._build}, {})
+        return HookState({"build": self._build, "version": __version__}, {})
 
     def _look_back(self, device: int) -> int | None:
         """Return the first round in which a device's reply was wrong; None if all were correct.

@@ -67,6 +67,7 @@ class StatelessSearch:
     Args:
         devices: The ids of the devices.
         recompute: Recomputes a device's reply at a position; returns None if it has none there.
+        has_reply: Returns True if the round at a position has accepted a device's reply.
         settled: The results of the audits.
         confirmation: Checks the server after a mismatch.
     """
@@ -75,11 +76,13 @@ class StatelessSearch:
         self,
         devices: Sequence[int],
         recompute: Callable[[int, int], RecomputedReply | None],
+        has_reply: Callable[[int, int], bool],
         settled: SettledReplies,
         confirmation: Confirmation,
     ) -> None:
         self._devices = devices
         self._recompute = recompute
+        self._has_reply = has_reply
         self._settled = settled
         self._confirmation = confirmation
         self._count = 0
@@ -87,20 +90,33 @@ class StatelessSearch:
     def run(self, length: int, bound: int | None) -> Generator[None, None, SearchResult]:
         """Search a history of this length, and yield after each recomputation.
 
-        With a `bound`, the search ends once that many positions before a wrong reply are correct.
+        With a `bound`, the search ends once each device has that many correct replies before the
+        earliest wrong one.
 
         Raises:
             RoundError: The server is faulty.
         """
-        window = bound or length
         earliest = None
         end = length
-        start = max(end - window, 0)
+        start = self._window_start(end, bound)
         while (wrong := (yield from self._first_wrong(range(start, end)))) is not None:
             earliest = wrong
             end = start
-            start = max(wrong - window, 0)
+            start = self._window_start(wrong, bound)
         return SearchResult(earliest, self._count, start)
+
+    def _window_start(self, end: int, bound: int | None) -> int:
+        """The last position from which each device has `bound` replies before `end`, or 0."""
+        if bound is None:
+            return 0
+        # A round without a reply proves nothing, and an attacker can choose to be absent.
+        reply_counts = dict.fromkeys(self._devices, 0)
+        for position in reversed(range(end)):
+            for device in self._devices:
+                reply_counts[device] += self._has_reply(device, position)
+            if min(reply_counts.values()) >= bound:
+                return position
+        return 0
 
     def _first_wrong(self, positions: range) -> Generator[None, None, int | None]:
         for position in positions:

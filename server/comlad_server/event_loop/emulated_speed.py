@@ -25,7 +25,7 @@ class EmulatedSpeed:
     def of(cls, fleet: Fleet | None) -> Self:
         if fleet is None or not is_emulated():
             return cls()
-        return cls(fleet.server_gradient_s, fleet.aggregate_s or 0.0)
+        return cls(fleet.server_gradient_s or 0.0, fleet.aggregate_s or 0.0)
 
     async def finish_gradients(self, started: float, count: int) -> None:
         await _sleep_until(started + count * self.gradient_s)

@@ -60,6 +60,7 @@ def test_default_audits_add_at_most_a_quarter_to_100_rounds() -> None:
         ("network.server.compute_s=5", 1),
         ("network.server.compute_s=0.15", 3),
         ("network.server.compute_s=0.01", 10),
+        ("network.server.compute_s=0", 10),
         ("network.rtt_ms=4000", 2),
         ("network={rtt_ms=4000}", 1),  # the server's speed is unknown
         ("network.compute_s=[1, 1, 1, 1, 1, 1, 1, 9, 9, 9]", 1),  # a minority sets no budget
@@ -129,6 +130,17 @@ def test_a_bounded_search_ends_after_that_many_correct_updates_and_says_so(
     assert simulation.session.state.model[MARKED].any() == escapes
     lines = describe_audits(Summary.from_json(session_summary(simulation.session)))
     assert ("may contain wrong updates" in lines[-1]) == (restored > 3)
+
+
+def test_a_bounded_search_does_not_count_the_rounds_of_an_absence() -> None:
+    """The same gap arises if a restarted server repeats rounds without a banned device."""
+    absence = "network.groups.away={devices=[1], absences=[{from_s=3.5, for_s=6}]}"
+    simulation = with_marks([2, 11], "audit.search_rounds=3", "network.compute_s=1", absence)
+
+    records = finish(simulation)
+
+    assert all(1 in record.participation.missing for record in records[4:9])
+    assert not simulation.session.state.model[MARKED].any()
 
 
 @pytest.mark.parametrize(("key", "value"), [("per_round", "idle"), ("search_rounds", 3)])

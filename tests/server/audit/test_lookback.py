@@ -136,6 +136,16 @@ def test_looks_back_after_a_restart_only_with_the_same_build(
     assert caught(finish(Simulation(prepared, snapshot=first.snapshot()))) == expected
 
 
+def test_stays_off_after_an_upgrade_of_comlad(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A new version may round differently, so that honest devices would look like this forger."""
+    forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", -1000)
+    first = Simulation(prepared := unaudited("byz-dm21"))
+    first.record(first.run_round())
+    monkeypatch.setattr("comlad_server.audit._lookback.__version__", "99")
+
+    assert not caught(finish(Simulation(prepared, snapshot=first.snapshot())))
+
+
 def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.MonkeyPatch) -> None:
     forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", -1000)
     prepared = unaudited("byz-dm21")

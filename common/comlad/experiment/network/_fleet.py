@@ -19,11 +19,11 @@ class Fleet:
     steps: int  # the local steps in a round
 
     @property
-    def server_gradient_s(self) -> float:
-        """The server's time for one gradient of one subset."""
+    def server_gradient_s(self) -> float | None:
+        """The server's time for one gradient of one subset; None if it is unknown."""
         server = self.network.server
         if server is None or server.compute_s is None:
-            return median(computer.seconds for computer in self.computers)
+            return median(computer.seconds for computer in self.computers) or None
         return server.compute_s
 
     @property

@@ -86,9 +86,10 @@ class SimulatedClock(ArrivalSource):
 
     def charge_gradients(self, count: int, workload: Workload) -> None:
         gradient_s = self._fleet.server_gradient_s
+        if gradient_s is None:  # free audits would overstate the protection
+            return
         self._server_busy_until = self._server_free_at + count * gradient_s
-        # Without compute_s, the speed is unknown. Free audits would overstate the protection.
-        workload.gradient_s = gradient_s or math.inf
+        workload.gradient_s = gradient_s
 
     def charge_uploads(self, sizes: Mapping[Process, int]) -> None:
         self._server_busy_until = self._timeline.upload_states(sizes, self._server_free_at)

@@ -44,7 +44,7 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
         if bytes_per_s < math.inf:  # otherwise compressing the samples would be in vain
             seconds += dataset_bytes(prepared.subsets_for(process)) / bytes_per_s
         join_seconds.append(seconds + fleet.computers[process[0]].seconds)
-    return simulation.setup_gradients * fleet.server_gradient_s + max(join_seconds)
+    return simulation.setup_gradients * (fleet.server_gradient_s or 0.0) + max(join_seconds)
 
 
 def aggregation_warnings(prepared: PreparedRun, simulation: Simulation) -> list[Notice]:

@@ -100,7 +100,8 @@ class Audits(Feature):
                 f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
                 f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
                 "as all updates; on slow links, reduce per_round, alert and closing, or set "
-                'local.optimizer.stateless = true with preset = { kind = "diloco", bits = 4 }',
+                'local.optimizer.stateless = true with preset = { kind = "diloco", bits = 4 } '
+                "and no [estimator]",
             )
 
     def adapt(self, method: Method) -> Method:
@@ -150,7 +151,8 @@ class Audits(Feature):
         )
 
     def summary(self, summary: JobSummary, run: RunOutcome) -> JobSummary:
-        audit = run.totals.audit_summary(self.experiment.subsets_per_device)
+        experiment = self.experiment
+        audit = run.totals.audit_summary(experiment.subsets_per_device * experiment.local.steps)
         return structs.replace(summary, audit=audit)
 
 
