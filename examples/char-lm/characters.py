@@ -20,7 +20,7 @@ Tokens = dict[str, NDArray[np.uint8]]
 class Network(nn.Module):
     """An MLP over the last few characters (Bengio et al., JMLR 2003)."""
 
-    def __init__(self, width: int = 192, normalized: bool = True) -> None:
+    def __init__(self, width: int = 256, normalized: bool = True) -> None:
         super().__init__()
         normalization = nn.LayerNorm if normalized else nn.Identity
         self.embedding = nn.Embedding(SYMBOLS, EMBEDDING)

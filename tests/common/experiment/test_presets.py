@@ -64,7 +64,7 @@ class TestOneKeyChangesOneThing:
         experiment = small(audit={"alert": 3}).experiment
 
         assert describe_filled_in(experiment) == [
-            "[audit] sets audit.per_round = 2",
+            '[audit] sets audit.per_round = "idle"',
             'coding.load = 2 sets coding.tasks = "redrawn"',
         ]
 

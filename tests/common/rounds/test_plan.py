@@ -8,7 +8,17 @@ from comlad.rounds import Assignment
 def test_an_assignment_has_only_the_fields_of_the_protocol() -> None:
     """The wire format, audit evidence and the rollback history would drop any other field."""
     fixed_by_the_protocol = {
-        *("round", "plan_id", "model", "buffers", "permutation", "tasks", "subsets", "slots"),
+        *(
+            "round",
+            "plan_id",
+            "model",
+            "buffers",
+            "discarded",
+            "permutation",
+            "tasks",
+            "subsets",
+            "slots",
+        ),
         *("common_mask_key", "mask_keys", "full_round", "last_accepted", "steps"),
     }
 
