@@ -5,10 +5,12 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from support.document_text import code_blocks, read_page
 from support.simulated_rounds import simulate
 
+import comlad
 from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.study import Changes
 from comlad_server.setup import prepare
@@ -16,7 +18,8 @@ from comlad_server.setup import prepare
 COMPRESSION = read_page("docs/concepts/compression.md")
 ESTIMATOR, LOCAL, PRESET = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
 EXPERIMENT = tomllib.loads(code_blocks(read_page("docs/reference/experiment.md"), "toml")[0])
-DEFENSE = tomllib.loads(code_blocks(read_page("docs/concepts/choosing-a-defense.md"), "toml")[0])
+DEFENSES = read_page("docs/concepts/choosing-a-defense.md")
+AUDITED, IID, NON_IID, DEFENSE = map(tomllib.loads, code_blocks(DEFENSES, "toml"))
 
 
 def written(**tables: Any) -> dict[str, Any]:
@@ -62,3 +65,31 @@ def test_shows_a_valid_time_budget_and_study() -> None:
 
     assert all(read_experiment(each.tables) for each in Changes([]).read(file).variants())
     assert written(local=PRESET["local"] | budget["local"])["local"]["budget_s"] == 60
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [pytest.param(AUDITED, marks=pytest.mark.torch), IID, NON_IID],
+    ids=["audits", "iid", "non-iid"],
+)
+def test_the_three_situations_train_under_attack(
+    lines: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if lines is AUDITED:
+        pytest.importorskip("torch")
+    monkeypatch.chdir(tmp_path)
+    rng = np.random.default_rng(0)
+    for name in ("train.csv", "validation.csv"):
+        rows = [f"{x},{y},{int(x > y)}\n" for x, y in rng.normal(size=(300, 2))]
+        Path(name).write_text("x,y,label\n" + "".join(rows), "utf-8")
+    tables = {"rounds": 5, "step": {"learning_rate": 0.5}, "attack": {"kind": "sign-flip"}}
+    changes = {
+        "devices": {"count": 10, "byzantine": 3},
+        "problem.kind": "softmax-regression",
+        "problem.data": "train.csv",
+        "problem.split": "iid",
+    }
+
+    run = comlad.run(tables | lines, changes, engine="inprocess", progress=False)
+
+    assert run.summary["accuracy"] > 0.8

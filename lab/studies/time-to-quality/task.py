@@ -1,0 +1,37 @@
+"""The variants of the example's network, and the text that only this study uses."""
+
+import sys
+import tomllib
+from functools import partial
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+EXAMPLE = HERE.parents[2] / "examples/char-lm"
+sys.path.append(str(EXAMPLE))
+
+from characters import Network, Tokens, samples, test_text, training_text  # noqa: E402
+from muon import Muon  # noqa: E402
+
+__all__ = ["Muon", "Network", "test_text", "training_text"]
+
+SEEDS = (0, 1, 2)
+TUNING_SEED = 100  # its runs are evaluated on `tuning_text`
+
+plain = partial(Network, width=192, normalized=False)
+normalized = partial(Network, width=192, normalized=True)
+wide = partial(Network, width=256, normalized=True)
+
+
+def example_tables() -> dict:
+    """The example's experiment. Its files are named relative to this directory."""
+    text = (EXAMPLE / "experiment.toml").read_text()
+    return tomllib.loads(text.replace("characters.py:", "task.py:").replace("muon.py:", "task.py:"))
+
+
+def tuning_text() -> Tokens:
+    return {"input_ids": samples()[1000:2000]}
+
+
+def validation_text() -> Tokens:
+    """About 1,000 characters that only the server has."""
+    return {"input_ids": samples()[-16:]}
