@@ -259,13 +259,16 @@ def test_rounding_excuses_only_a_comparable_deviation(change: Row, is_excused: b
     assert is_within_noise(deviation, noise) is is_excused
 
 
+def listing_marks(report: Report) -> list[pytest.MarkDecorator]:
+    """Only a study file lists its runs without a new process or a calculation."""
+    if report.name == "time-to-quality":  # its scripts import PyTorch
+        return [pytest.mark.long, pytest.mark.torch]
+    return [] if isinstance(report, StudyReport) else [pytest.mark.long]
+
+
 @pytest.mark.parametrize(
     "report",
-    [
-        # The other reports need a new process or a calculation to list their runs.
-        pytest.param(report, marks=() if isinstance(report, StudyReport) else pytest.mark.long)
-        for report in PUBLISHED
-    ],
+    [pytest.param(report, marks=listing_marks(report)) for report in PUBLISHED],
     ids=lambda report: report.name,
 )
 def test_a_published_report_has_a_row_for_each_run(report: Report) -> None:
