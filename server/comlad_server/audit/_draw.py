@@ -40,7 +40,7 @@ def likely_accomplices(
         value = distances.get(device, math.inf)
         return value if math.isfinite(value) else sys.float_info.max
 
-    return sorted(sorted(devices), key=lambda device: abs(distance(device) - distance(culprit)))
+    return sorted(devices, key=lambda device: (abs(distance(device) - distance(culprit)), device))
 
 
 class Draw:

@@ -99,7 +99,10 @@ class StatelessSearch:
         earliest = None
         end = length
         start = self._window_start(end, bound)
-        while (wrong := (yield from self._first_wrong(range(start, end)))) is not None:
+        while True:
+            wrong = yield from self._first_wrong(range(start, end))
+            if wrong is None:
+                break
             earliest = wrong
             end = start
             start = self._window_start(wrong, bound)

@@ -31,6 +31,8 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
 
     @cache
     def dataset_bytes(subsets: Sequence[int]) -> float:
+        if prepared.experiment.has_device_data:  # their samples never cross the network
+            return 0
         return packet_bytes(encode_dataset(prepared.training_data(subsets)).digest().size)
 
     links = fleet.network.links(len(fleet.computers), fleet.seed)
