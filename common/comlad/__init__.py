@@ -32,7 +32,7 @@ __all__ = [
     "study",
 ]
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 # Maps each exported name to its module. The modules are imported on first use, so that a device
 # process does not load them. Nothing else in `comlad` imports `comlad_lab` or `comlad_device`.
