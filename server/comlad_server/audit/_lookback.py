@@ -11,17 +11,21 @@ A later lookback continues where the previous one ended. A device is banned only
 reply differs, and two more searches from the first round confirm that.
 """
 
+import logging
 from collections.abc import Mapping
 from functools import partial
 from importlib.metadata import version
 from statistics import median
 from typing import NamedTuple
 
+from comlad.errors import Notice, log_notice
 from comlad.rounds import Arithmetic, ServerState, describe_build
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
 from comlad_server.audit._rollback import HonestStates, Rollback, Search
 from comlad_server.rounds import HookState, RoundHook
+
+logger = logging.getLogger(__name__)
 
 # A build is a description of the numerical software; see `describe_build`. After an upgrade, the
 # checkpoints contain this value instead. It differs from every real build, so lookbacks stay off.
@@ -62,6 +66,9 @@ class Lookback(RoundHook):
         self._build = build if self._is_enabled else _MIXED_BUILDS
         self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
+        for notice in self.warnings():
+            log_notice(logger, notice)
+
     def closing(self) -> bool:
         """Return True if distances are needed to find outliers."""
         return self._is_enabled
@@ -99,6 +106,18 @@ class Lookback(RoundHook):
 
     def state(self) -> HookState:
         return HookState({"build": self._build, "version": self._version}, {})
+
+    def warnings(self) -> list[Notice]:
+        if self._is_enabled:
+            return []
+        return [
+            Notice(
+                "audit-lookback-off",
+                "audits can no longer detect a forged device state, because the run has resumed "
+                "with a different version of comlad or of its numerical libraries; for full "
+                "protection, start a new run with start_from set to this run's directory",
+            )
+        ]
 
     def _look_back(self, device: int) -> int | None:
         """Return the first round in which a device's reply was wrong; None if all were correct.

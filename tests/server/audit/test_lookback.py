@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.loopback import loopback_server
+from support.notices import codes
 from support.parity import run_simulated
 from support.samples import fresh_rng, small, with_estimator
 from support.summaries import session_summary
@@ -133,7 +134,10 @@ def test_looks_back_after_a_restart_only_with_the_same_build(
     if build:
         monkeypatch.setattr("comlad_server.audit._lookback.describe_build", lambda: build)
 
-    assert caught(finish(Simulation(prepared, snapshot=first.snapshot()))) == expected
+    summary = finish(Simulation(prepared, snapshot=first.snapshot()))
+
+    assert caught(summary) == expected
+    assert ("audit-lookback-off" in codes(summary)) == (build is not None)
 
 
 def test_stays_off_after_an_upgrade_of_comlad(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +147,10 @@ def test_stays_off_after_an_upgrade_of_comlad(monkeypatch: pytest.MonkeyPatch) -
     first.record(first.run_round())
     monkeypatch.setattr("comlad_server.audit._lookback.version", lambda _: "99")
 
-    assert not caught(finish(Simulation(prepared, snapshot=first.snapshot())))
+    summary = finish(Simulation(prepared, snapshot=first.snapshot()))
+
+    assert not caught(summary)
+    assert "audit-lookback-off" in codes(summary)
 
 
 def test_stays_off_after_rounds_with_a_different_build(monkeypatch: pytest.MonkeyPatch) -> None:
