@@ -43,6 +43,16 @@ def test_describes_the_picture_with_the_results_of_its_study() -> None:
     assert number_before("× if") == round((baseline + float(setup)) / (ours + float(setup)))
 
 
+def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
+    page = read_page("docs/results/time-to-quality.md")
+    rows = re.findall(r"(?m)^\| (?!low-bandwidth)[^|]+ \| (\S+) ± \S+ \| (\S+) ± ", page)
+    unattacked = [float(speed_up) for speed_up, _ in rows]
+    attacked = [float(speed_up) for _, speed_up in rows]
+
+    assert f"{min(unattacked):.1f} to {max(unattacked):.1f}× as fast" in README
+    assert f"at best {max(attacked):.1f}× as fast" in README
+
+
 @pytest.mark.long
 def test_states_the_accuracy_under_the_custom_attack() -> None:
     (kind,) = re.findall(r"--set attack\.kind=(\S+)", README)
