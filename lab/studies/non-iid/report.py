@@ -37,6 +37,8 @@ VETO_ROWS = [
     ("validated", "none"),
     ("no-veto", "strike"),
     *(("validated", attack) for attack in VETO_ATTACKS),
+    ("no-veto", "curvature"),
+    ("validated", "curvature"),
 ]
 GOAL_WITHOUT_ATTACK = -2
 GOAL_UNDER_ATTACK = -5

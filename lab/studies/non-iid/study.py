@@ -52,6 +52,8 @@ VETO_ATTACKS = {
     "dead-units": {"kind": "dead-units"},
     "disguised-dead-units": {"kind": f"{HERE}/strikes.py:DisguisedDeadUnits"},
 }
+# These attacks need the three attackers of "mlp-10".
+COLLUSIONS = {"curvature": {"kind": f"{HERE}/curvature.py:Curvature"}}
 SCENARIOS = ("missing-classes", "odd-site", "robust-fine-tuning")
 SCENARIO_ATTACK = "vs-validated"
 
@@ -81,6 +83,8 @@ def _veto_runs(seed):
         for attack in VETO_ATTACKS:
             if task != "linear" or "dead-units" not in attack:
                 yield Run(task, "plain", "validated", attack, seed)
+    for rule, attack in product(VETO_RULES, COLLUSIONS):
+        yield Run("mlp-10", "plain", rule, attack, seed)
 
 
 def experiment_of(run, command, initial):
@@ -110,7 +114,7 @@ def experiment_of(run, command, initial):
     devices["tolerate"] = len(task.attackers)
     if run.attack != "none":
         devices["byzantine"] = task.attackers
-        experiment["attack"] = (ATTACKS | VETO_ATTACKS)[run.attack]
+        experiment["attack"] = (ATTACKS | VETO_ATTACKS | COLLUSIONS)[run.attack]
     if run.rule in TRUSTED_EPOCHS:
         trusted = task.sites
         devices |= {"count": task.sites + 1, "always_await": [trusted]}
