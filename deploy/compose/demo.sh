@@ -13,7 +13,8 @@ main() {
   find_compose
   scratch=$(mktemp -d)
   trap 'rm -rf "$scratch"' EXIT
-  trap 'exit 130' INT TERM HUP
+  # Ignore further signals, which would interrupt the cleanup. make forwards SIGTERM a second time.
+  trap 'trap "" INT TERM HUP; exit 130' INT TERM HUP
 
   say "building the image $COMLAD_IMAGE, which takes a few minutes the first time"
   compose compose.yaml build setup \

@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -160,7 +161,11 @@ def test_runs_the_attack_command_of_an_experiment_after_an_interrupted_demo(tmp_
     with started_demo(tmp_path, EXPERIMENT=experiment, ROUNDS="1000000") as interrupted:
         wait_for_line(interrupted, tmp_path, "the dashboard is at")
         os.killpg(interrupted.pid, signal.SIGINT)
-        assert interrupted.wait() == 130
+        while interrupted.returncode is None:  # further signals must not interrupt the cleanup
+            interrupted.terminate()
+            with suppress(subprocess.TimeoutExpired):
+                interrupted.wait(timeout=0.1)
+        assert interrupted.returncode == 130
     assert remaining_objects() == []
     output = run_demo(tmp_path, EXPERIMENT=experiment)
 
