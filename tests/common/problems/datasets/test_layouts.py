@@ -287,3 +287,17 @@ class TestUnusedParts:
 
         assert data.train["targets"].shape == (3,)
         assert "array weights," in only_notice(data.warnings, UNUSED).text
+
+
+def test_a_validation_table_for_images_gets_advice_that_works() -> None:
+    Path("validation.csv").write_text("a,b,label\n1,2,0\n", "utf-8")
+    problem = SoftmaxRegression(data=saved(**OWN), validation="validation.csv")
+    data = problem.load(3, seed=0)
+
+    with raises("mismatch") as error:
+        with_validation_samples(problem, data)
+    advised_file = saved("validation.npz", features=X[:6], labels=Y[:6])
+    advised = SoftmaxRegression(data="data.npz", validation=advised_file)
+
+    assert ".npz file whose samples have shape (6, 6, 3)" in str(error.value)
+    assert len(with_validation_samples(advised, data).validation["labels"]) == 6
