@@ -82,7 +82,7 @@ def test_the_three_situations_train_under_attack(
     for name in ("train.csv", "validation.csv"):
         rows = [f"{x},{y},{int(x > y)}\n" for x, y in rng.normal(size=(300, 2))]
         Path(name).write_text("x,y,label\n" + "".join(rows), "utf-8")
-    tables = {"rounds": 5, "step": {"learning_rate": 0.5}, "attack": {"kind": "sign-flip"}}
+    tables = {"rounds": 5, "attack": {"kind": "sign-flip"}}
     changes = {
         "devices": {"count": 10, "byzantine": 3},
         "problem.kind": "softmax-regression",
@@ -93,3 +93,21 @@ def test_the_three_situations_train_under_attack(
     run = comlad.run(tables | lines, changes, engine="inprocess", progress=False)
 
     assert run.summary["accuracy"] > 0.8
+
+
+def test_the_local_optimizer_of_the_plugin_guide_trains(tmp_path: Path) -> None:
+    blocks = code_blocks(read_page("docs/guides/plugins.md"), "python")
+    [code] = (block for block in blocks if "LocalSignum" in block)
+    (tmp_path / "signum.py").write_text(code, "utf-8")
+    optimizer = {"kind": f"{tmp_path}/signum.py:LocalSignum", "learning_rate": 0.01}
+    tables = {
+        "rounds": 5,
+        "preset": "fedavg",
+        "devices": {"count": 3},
+        "problem": {"kind": "softmax-regression", "data": "digits", "split": "iid"},
+        "local": {"steps": 5, "optimizer": optimizer},
+    }
+
+    run = comlad.run(tables, engine="inprocess", progress=False)
+
+    assert run.summary["accuracy"] > 0.8  # chance is 0.1

@@ -50,7 +50,7 @@ def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
     attacked = [float(speed_up) for _, speed_up in rows]
 
     assert f"{min(unattacked):.1f} to {max(unattacked):.1f}× as fast" in README
-    assert f"at best {max(attacked):.1f}× as fast" in README
+    assert f"between {min(attacked):.1f} and {max(attacked):.1f}×" in README
 
 
 @pytest.mark.long
