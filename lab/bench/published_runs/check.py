@@ -3,24 +3,33 @@
 import math
 import os
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 from unittest.mock import patch
 
 from bench.harness import in_new_process
-from bench.published_runs.comparison import Row, deviations, is_within_noise
+from bench.published_runs.comparison import Deviation, Row, deviations, is_within_noise
 from bench.published_runs.reports import NotCheckableError, Report
 from comlad.errors import describe_exception
 
 Agreement = Literal["agrees", "inconclusive", "not checked", "differs"]
 
-# These variables select the kernels of an older x86-64 CPU, which round differently.
-_OLDER_CPU = {
-    "OPENBLAS_CORETYPE": "Nehalem",
-    "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4",
-    "ATEN_CPU_CAPABILITY": "default",
-}
+# These variables select the kernels of older x86-64 CPUs, which round differently. One control run
+# is not enough: a quantizer absorbs most rounding errors completely, and amplifies the others.
+_OLDER_CPUS = (
+    {
+        "NPY_DISABLE_CPU_FEATURES": "X86_V4",
+        "ATEN_CPU_CAPABILITY": "avx2",
+        "MKL_ENABLE_INSTRUCTIONS": "AVX2",
+    },
+    {
+        "OPENBLAS_CORETYPE": "Nehalem",
+        "NPY_DISABLE_CPU_FEATURES": "X86_V3 X86_V4",
+        "ATEN_CPU_CAPABILITY": "default",
+        "MKL_CBWR": "COMPATIBLE",
+    },
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +91,11 @@ def _check_run(report: Report, name: str, run: Row, published: Row) -> CheckResu
         details = [str(deviation) for deviation in found]
         if row.get("failure") and not published.get("failure"):
             return CheckResult("differs", f"{name} now fails: {row['failure']}")
-        noise = deviations(row, _control_run(report, run, row))
+        noise: list[Deviation] = []
+        for kernels in _OLDER_CPUS:
+            noise += deviations(row, _control_run(report, run, row, kernels))
+            if _explains(noise, found):
+                break
     except NotCheckableError as error:
         return CheckResult("not checked", f"{name}: {error}")
     except Exception as error:  # a script may raise anything
@@ -90,8 +103,11 @@ def _check_run(report: Report, name: str, run: Row, published: Row) -> CheckResu
 
     effect = f"changes {max(noise, key=lambda each: each.size)}" if noise else "changes nothing"
     details.append(f"different rounding {effect}")
-    is_noise = all(is_within_noise(deviation, noise) for deviation in found)
-    return CheckResult("inconclusive" if is_noise else "differs", name, details)
+    return CheckResult("inconclusive" if _explains(noise, found) else "differs", name, details)
+
+
+def _explains(noise: Sequence[Deviation], found: Sequence[Deviation]) -> bool:
+    return all(is_within_noise(deviation, noise) for deviation in found)
 
 
 def _closest_rerun(report: Report, run: Row, target: Row) -> Row:
@@ -108,9 +124,9 @@ def _closest_rerun(report: Report, run: Row, target: Row) -> Row:
     return min(rows, key=distance)
 
 
-def _control_run(report: Report, run: Row, target: Row) -> Row:
+def _control_run(report: Report, run: Row, target: Row, kernels: Mapping[str, str]) -> Row:
     """Repeat a run with different rounding. The libraries select their kernels when they load."""
-    with patch.dict(os.environ, _OLDER_CPU):
+    with patch.dict(os.environ, kernels):
         row: Row = in_new_process(_closest_rerun, report, run, target)
     return row
 

@@ -28,7 +28,7 @@ _AVERAGED_COUNTS = {
 _EARLIER_AVERAGE_TOLERANCE = 0.005
 # A smaller metric is rounding noise, such as the loss at an exact optimum.
 _NEGLIGIBLE = 1e-12
-# A single control run gives only the order of magnitude of the effect of rounding.
+# A control run gives only the order of magnitude of the effect of rounding.
 _NOISE_FACTOR = 10
 _MESSAGES = ("failure", "warning")  # their wording may change, so only their presence is compared
 _MAX_SHOWN_CHARACTERS = 100

@@ -50,7 +50,7 @@ def topic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (directory / "results.csv").write_text(to_csv(results_rows(finished)))
 
     # A control run needs a new process, which would take most of a test's time.
-    monkeypatch.setattr(check, "_control_run", lambda report, run, target: target)
+    monkeypatch.setattr(check, "_control_run", lambda report, run, target, kernels: target)
     return directory
 
 
@@ -125,8 +125,12 @@ def test_a_run_that_is_sensitive_to_rounding_is_inconclusive(
     def with_larger_loss(row: Row) -> Row:
         return {**row, "loss": str(1.01 * float(row["loss"]))}
 
+    def control_run(report: object, run: Row, row: Row, kernels: object) -> Row:
+        """Only the last CPU's rounding has an effect, as can happen with a quantizer."""
+        return with_larger_loss(row) if kernels == check._OLDER_CPUS[-1] else row
+
     (topic / "results.csv").write_text(to_csv(map(with_larger_loss, rows_in(topic))))
-    monkeypatch.setattr(check, "_control_run", lambda report, run, row: with_larger_loss(row))
+    monkeypatch.setattr(check, "_control_run", control_run)
 
     assert check_all(topic) == 0
 
@@ -187,7 +191,7 @@ def test_a_stable_run_matches_its_control(topic: Path, monkeypatch: pytest.Monke
     run = {"step": "large", "seed": "0"}
     (row,) = report.rerun(run)
 
-    control = check._control_run(report, run, row)
+    control = check._control_run(report, run, row, check._OLDER_CPUS[-1])
 
     assert deviations(row, control) == []
 
