@@ -222,6 +222,8 @@ def test_kills_change_no_model_of_an_experiment_a_study_and_an_evaluation(tmp_pa
         with sites.study() as server:
             for name in VARIANTS:
                 sites.disturb(name, server)
+            # On a loaded machine, the restart and the plots can exceed a single wait's time limit.
+            wait_until((directory / "study/results.csv").exists, "the results of the study")
             wait_until(server.has_succeeded.is_set, "the end of the study")
 
         evaluation = ["--set=name=evaluation", "--set=rounds=0", "--start-from=experiment"]
