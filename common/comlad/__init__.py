@@ -18,6 +18,8 @@ Examples:
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from comlad.version import __version__ as __version__
+
 __all__ = [
     "FinishedRun",
     "FinishedStudy",
@@ -31,8 +33,6 @@ __all__ = [
     "save_initial",
     "study",
 ]
-
-__version__ = "0.4.0"
 
 # Maps each exported name to its module. The modules are imported on first use, so that a device
 # process does not load them. Nothing else in `comlad` imports `comlad_lab` or `comlad_device`.

@@ -14,12 +14,12 @@ reply differs, and two more searches from the first round confirm that.
 import logging
 from collections.abc import Mapping
 from functools import partial
-from importlib.metadata import version
 from statistics import median
 from typing import NamedTuple
 
 from comlad.errors import Notice, log_notice
 from comlad.rounds import Arithmetic, ServerState, describe_build
+from comlad.version import __version__
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
 from comlad_server.audit._rollback import HonestStates, Rollback, Search
@@ -56,13 +56,12 @@ class Lookback(RoundHook):
         self._auditor = auditor
         self._rollback = rollback
         build = describe_build()
-        self._version = version("comlad")
         # After an upgrade, the server could not reproduce the earlier replies of honest devices.
-        earlier = {"build": build, "version": self._version} if saved is None else saved.values
+        earlier = {"build": build, "version": __version__} if saved is None else saved.values
         rounds_alike = has_same_arithmetic(
             auditor.method, Arithmetic(build=earlier["build"]), build
         )
-        self._is_enabled = rounds_alike and earlier.get("version") == self._version
+        self._is_enabled = rounds_alike and earlier.get("version") == __version__
         self._build = build if self._is_enabled else _MIXED_BUILDS
         self._verified: dict[int, _VerifiedPrefix] = {}  # by device id
 
@@ -105,7 +104,7 @@ class Lookback(RoundHook):
             auditor.audit.lookbacks[device] = partial(self._look_back, device)
 
     def state(self) -> HookState:
-        return HookState({"build": self._build, "version": self._version}, {})
+        return HookState({"build": self._build, "version": __version__}, {})
 
     def warnings(self) -> list[Notice]:
         if self._is_enabled:

@@ -14,7 +14,6 @@ import zipfile
 from collections import deque
 from collections.abc import Iterable, Mapping
 from hashlib import sha256
-from importlib.metadata import version
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,6 +27,7 @@ from comlad.rng import device_key
 from comlad.rounds import describe_build
 from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
+from comlad.version import __version__
 from comlad_server.audit import Auditor, Case, Debt, SentReply, Verdict
 from comlad_server.records import (
     Finding,
@@ -266,7 +266,7 @@ def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> d
         "scale": verdict.scale,
         "tolerance": verdict.tolerance,
         "sha256": sha256((folder / "case.npz").read_bytes()).hexdigest(),
-        "versions": {"comlad": version("comlad"), "build": describe_build()},
+        "versions": {"comlad": __version__, "build": describe_build()},
     }
 
 

@@ -145,7 +145,7 @@ def test_stays_off_after_an_upgrade_of_comlad(monkeypatch: pytest.MonkeyPatch) -
     forge(monkeypatch, "comlad_lab.engines.inprocess._simulated_devices", -1000)
     first = Simulation(prepared := unaudited("byz-dm21"))
     first.record(first.run_round())
-    monkeypatch.setattr("comlad_server.audit._lookback.version", lambda _: "99")
+    monkeypatch.setattr("comlad_server.audit._lookback.__version__", "99")
 
     summary = finish(Simulation(prepared, snapshot=first.snapshot()))
 
