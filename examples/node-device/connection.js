@@ -12,6 +12,8 @@ const PROTOCOL = 6;
 // The name in the server's certificate, regardless of the server's address.
 const SERVER_NAME = 'comlad-server';
 const CHUNK_BYTES = 2 ** 20;
+// The server can send this much per round trip. The default of 64 KiB is too small for distant links.
+const WINDOW_BYTES = 2 ** 24;
 const FIRST_DELAY_S = 0.2;
 const MAX_DELAY_S = 4;
 const TEMPORARY = ['UNAVAILABLE', 'CANCELLED', 'INTERNAL', 'ALREADY_EXISTS'].map((name) => grpc.status[name]);
@@ -72,6 +74,7 @@ class Stream {
       'grpc.keepalive_time_ms': 20_000, // detects a server that has vanished without closing
       'grpc.keepalive_timeout_ms': 120_000,
       'grpc.use_local_subchannel_pool': 1, // do not inherit the backoff of an earlier connection
+      'grpc-node.flow_control_window': WINDOW_BYTES,
     };
     if (keys) options['grpc.ssl_target_name_override'] = SERVER_NAME;
     const credentials = keys ? readCredentials(keys) : grpc.credentials.createInsecure();

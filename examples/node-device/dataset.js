@@ -22,6 +22,7 @@ function decodeDataset({ arrays }) {
       : expandRuns(readNumbers(type, array.data), array.run_lengths);
   }
 
+  dataset.features = new Float64Array(dataset.features);
   const features = arrays.find(({ name }) => name === 'features');
   if (features.element_type === 'ELEMENT_TYPE_UINT8') {
     dataset.features = dataset.features.map((value) => value / 255);

@@ -2,7 +2,7 @@
 // The honest update: the gradients of the subsets, local steps, and the cyclic code.
 // The letters are those of the protocol: N subsets, P features, K classes and Q parameters.
 
-const { range, readNumbers, sum } = require('./arrays');
+const { dot, mean, range, readNumbers, readVector, sum } = require('./arrays');
 
 // Each problem gives the gradient of f_k at x, and the weight w_k of subset k.
 const PROBLEMS = {
@@ -13,14 +13,14 @@ const PROBLEMS = {
 // Returns the uncompressed update of each participating device.
 function honestUpdates(round, welcome, dataset) {
   const x = round.model === 'model_float32'
-    ? readNumbers(Float32Array, round.model_float32)
-    : readNumbers(Float64Array, round.model_float64);
+    ? readVector(Float32Array, round.model_float32)
+    : readVector(Float64Array, round.model_float64);
   const problem = PROBLEMS[welcome.problem.kind](dataset, welcome.device_count, x.length);
   const steps = welcome.local_steps ?? { count: 1 };
 
   return subsetsOfTasks(round, welcome).map((subsets) => {
     const gradients = subsets.map((k) => sumOverSteps(problem, steps, x, k));
-    return x.map((_, q) => sum(gradients.map((gradient) => gradient[q])) / subsets.length);
+    return mean(gradients);
   });
 }
 
@@ -54,7 +54,7 @@ function linearRegression({ features, targets, sizes }, N, Q) {
   function gradient(x, k) {
     const row = sizes ? sum(sizes.slice(0, k)) : k;
     const z = features.slice(row * Q, (row + 1) * Q);
-    const residual = sum(z.map((value, q) => value * x[q])) - targets[row];
+    const residual = dot(z, x) - targets[row];
     return z.map((value) => residual * value);
   }
   return { gradient, weight: () => 1 };

@@ -3,6 +3,8 @@
 import os
 import re
 import shutil
+import socket
+import struct
 import subprocess
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -144,6 +146,41 @@ def test_leads_to_the_same_model(program: Path, tmp_path: Path, experiment: dict
     expected = np.load(tmp_path / "python" / "model.npy")
     assert np.abs(expected).max() > 1e-3
     np.testing.assert_allclose(np.load(server.out / "model.npy"), expected, rtol=0, atol=1e-12)
+
+
+def announced_windows(connection: socket.socket) -> tuple[int, int]:
+    """Act as an HTTP/2 server, and return the client's stream window and connection window."""
+    # The frame types, the setting and the default window are those of RFC 9113, Section 6.
+    data_frame = 0
+    settings_frame = 4
+    window_update_frame = 8
+    initial_window_size = 4
+    stream_window = connection_window = 65_535
+
+    connection.settimeout(PATIENCE_S)
+    connection.sendall(struct.pack(">3xBxI", settings_frame, 0))
+    with connection, connection.makefile("rb") as received:
+        received.read(24)  # the connection preface
+        while True:
+            length, kind, stream = struct.unpack(">3sBxI", received.read(9))
+            payload = received.read(int.from_bytes(length))
+            if kind == data_frame:
+                return stream_window, connection_window
+            if kind == settings_frame:
+                settings = dict(struct.iter_unpack(">HI", payload))
+                stream_window = settings.get(initial_window_size, stream_window)
+            if kind == window_update_frame and stream == 0:
+                connection_window += int.from_bytes(payload)
+
+
+def test_lets_the_server_send_16_mib_per_round_trip(program: Path) -> None:
+    with ThreadPoolExecutor() as pool, socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(PATIENCE_S)
+        _, port = listener.getsockname()
+        pool.submit(run_honestly, program, f"127.0.0.1:{port}", "--connect-timeout=0")
+        connection, _ = listener.accept()
+
+        assert announced_windows(connection) == (2**24, 2**24)
 
 
 def test_refuses_what_it_does_not_support(program: Path, tmp_path: Path) -> None:
