@@ -93,4 +93,4 @@ function riceCode(indices, length) {
   return code;
 }
 
-module.exports = { COMPRESSORS, FLOAT_TYPES, compress, maskKey };
+module.exports = { COMPRESSORS, FLOAT_TYPES, compress, maskKey, philox, riceCode, selectCoordinates };
