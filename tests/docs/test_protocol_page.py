@@ -3,9 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
-from support.document_text import code_blocks, read_page
-from support.example_copies import EXAMPLES
+from support.cluster import summary_in
+from support.document_text import code_blocks, files_in, read_page
+from support.example_copies import EXAMPLES, run_script
 
 from comlad.experiment import read_experiment_file
 from comlad_deploy.keys._x509 import load_key
@@ -15,11 +17,23 @@ from comlad_server.setup import prepare
 PAGE = read_page("docs/reference/protocol.md")
 
 
+@pytest.mark.long
+def test_the_smallest_device_takes_part_in_every_round(tmp_path: Path) -> None:
+    for name, text in files_in(PAGE).items():
+        (tmp_path / name).write_text(text)
+    (script,) = code_blocks(PAGE, "sh")
+
+    printed = run_script(script, tmp_path)
+
+    assert code_blocks(PAGE, "text")[0] in printed
+    assert summary_in(tmp_path / "out" / "constant")["accepted"] == 5 * 20  # devices and rounds
+
+
 def test_shows_the_welcome_of_the_experiment_of_the_readme() -> None:
     welcome = shared_welcome(prepare(read_experiment_file(EXAMPLES / "digits/digits.toml")))
     sent = [welcome.problem, welcome.coding, welcome.estimator, *welcome.compressors]
 
-    shown = [line.split(maxsplit=2)[1:] for line in code_blocks(PAGE, "text")[0].splitlines()]
+    shown = [line.split(maxsplit=2)[1:] for line in code_blocks(PAGE, "text")[1].splitlines()]
 
     assert shown == [[component.kind, component.parameters] for component in sent]
 
