@@ -91,8 +91,8 @@ def running_scripts(
         state: The directory for the values that the scripts never undo (default: not saved).
 
     Raises:
-        ScriptError: A script failed before the first round or after the last round. With `strict`,
-            a failure in any round raises it too.
+        ScriptError: A script failed before the first round, or an honest script after the last
+            round. With `strict`, a failure in any round raises it too.
     """
     experiment = prepared.experiment
     stage = prepared.method.local
@@ -125,8 +125,12 @@ def running_scripts(
         yield
 
         for device, script in scripts.items():
-            with _naming_device(device):
-                if script.has_final_model:  # the exit stack stops the other scripts
+            if not script.has_final_model:  # the exit stack stops this script
+                continue
+            if device in experiment.byzantine and not experiment.devices.redraw:
+                script.wait_as_attacker()
+            else:
+                with _naming_device(device):
                     script.wait()
 
 

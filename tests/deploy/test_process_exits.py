@@ -6,10 +6,11 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.samples import tables
+from support.summaries import summary_with
 
 from comlad.experiment import read_experiment
 from comlad_deploy import processes
-from comlad_deploy.launch import DeviceLaunch
+from comlad_deploy.launch import DeviceLaunch, Program
 from comlad_deploy.processes import _Cluster
 from comlad_deploy.scripts import ScriptFailures
 from comlad_deploy.server_process import ServerProcess
@@ -22,6 +23,7 @@ def ends_run(
     status: int,
     *,
     ids: tuple[int, ...] = (0,),
+    program: Program | None = "comlad-byzantine",
     has_script: bool = False,
     has_started: bool = True,
 ) -> bool:
@@ -36,7 +38,7 @@ def ends_run(
         watchdog_variables={},
         fork_server=None,
     )
-    device = DeviceLaunch(ids, "comlad-byzantine", command=(), variables={}, has_script=has_script)
+    device = DeviceLaunch(ids, program, command=(), variables={}, has_script=has_script)
     process = Mock(returncode=status, wait=AsyncMock(return_value=status))
     process.stderr.at_eof.return_value = True
     return asyncio.run(cluster._device_failure(device, process)) is not None
@@ -74,3 +76,23 @@ def test_a_process_may_fail_only_if_all_its_devices_are_banned(
     assert not ends_run(tmp_path, status=1, ids=(0,))
     assert ends_run(tmp_path, status=1, ids=(1,))
     assert ends_run(tmp_path, status=1, ids=(0, 2))
+
+
+@pytest.mark.parametrize(
+    ("program", "status", "absent", "ends"),
+    [
+        (None, 1, [], False),
+        (None, -11, [1], False),
+        (None, ATTACK_FAILED, [], False),  # this status has no meaning for an external program
+        (None, 1, [0], True),  # it crashed earlier, and was slow to exit
+        ("comlad-byzantine", -11, [], False),
+        ("comlad-byzantine", ATTACK_FAILED, [], True),  # its filter stalled during the run
+        ("comlad-device", -11, [], True),
+    ],
+)
+def test_only_an_attacker_that_has_completed_the_run_may_fail_afterward(
+    tmp_path: Path, program: Program | None, status: int, absent: list[int], ends: bool
+) -> None:
+    (tmp_path / "summary.json").write_text(summary_with(absent_at_end=absent).to_text())
+
+    assert ends_run(tmp_path, status, program=program) == ends

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from support.document_text import files_in, read_page
 
 import comlad
 from comlad.experiment import read_experiment
@@ -55,3 +56,39 @@ def test_reports_a_signal_that_has_no_name(tmp_path: Path) -> None:
     }
 
     assert failure_of(tables, tmp_path) == f"device 2 failed: killed by signal {number}"
+
+
+def with_smallest_device(directory: Path, ending: str, leaves: bool = False) -> dict[str, object]:
+    """An experiment whose attacker runs `ending` after `Finished`, or after it `leaves`."""
+    code = files_in(read_page("docs/reference/protocol.md"))["constant.py"]
+    if leaves:
+        code += "    if response.round.round == 1: channel.close(); break\n"
+    program = directory / "attacker.py"
+    program.write_text(f"import signal, time\n{code}{ending}\n")
+    return {
+        "rounds": 3,
+        "devices": {"count": 5, "byzantine": [2]},
+        "problem": {"kind": "quadratic"},
+        "attack": {"command": [sys.executable, str(program)]},
+        "aggregator": {"kind": "median"},
+        "step": {"learning_rate": 0.1},
+    }
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ending", ["os._exit(1)", "os.kill(os.getpid(), 9)", "signal.pause()"])
+def test_an_attacker_cannot_fail_a_finished_run(tmp_path: Path, ending: str) -> None:
+    prepared = prepare(read_experiment(with_smallest_device(tmp_path, ending)))
+
+    summary = asyncio.run(run_processes(prepared, tmp_path / "out", strict=True))
+
+    assert summary.accepted == 5 * 3  # devices and rounds
+
+
+@pytest.mark.long
+def test_an_early_crash_fails_the_run_even_if_the_attacker_exits_later(tmp_path: Path) -> None:
+    summary = str(tmp_path / "out" / "summary.json")
+    ending = f"while not os.path.exists({summary!r}): time.sleep(0.01)\nos._exit(1)"
+    tables = with_smallest_device(tmp_path, ending, leaves=True)
+
+    assert failure_of(tables, tmp_path).startswith("device 2 failed")

@@ -323,6 +323,39 @@ def kill_with_blocked_script(command: list[str]) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("engine", ["inprocess", "processes"])
+@pytest.mark.parametrize(("device", "status"), [(2, 0), (0, 1)])
+def test_only_the_script_of_an_attacker_may_fail_after_the_run(
+    engine: str, device: int, status: int
+) -> None:
+    done = run(with_attacker(ending=f"test $COMLAD_DEVICE != {device}"), engine)
+
+    assert done.returncode == status, done.stderr
+
+
+@pytest.mark.long
+def test_stops_the_script_of_an_attacker_that_hangs_after_the_run(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("comlad_device.launcher.process._ATTACKER_EXIT_S", 0)
+    tables = with_attacker(ending="test $COMLAD_DEVICE != 2 || sleep 1000")
+
+    comlad.run(tables, engine="inprocess")
+
+    assert "still running 0 s after the run" in caplog.text
+
+
+def with_attacker(ending: str) -> dict[str, Any]:
+    """An experiment in which device 2 attacks, and each script ends with a shell command."""
+    command = ["sh", "-c", f'python "$0"; {ending}', SCRIPT]
+    return experiment(
+        devices={"byzantine": [2], "command": command},
+        attack={"kind": "sign-flip"},
+        aggregator={"kind": "median"},
+    )
+
+
+@pytest.mark.long
 def test_does_not_wait_for_a_child_that_outlives_its_script() -> None:
     done = run(experiment("fork:0:2", count=1), "processes")
 

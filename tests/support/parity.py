@@ -17,6 +17,7 @@ __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
 _NETWORK_KEYS = {
     *("engine", "overhead", "setup", "transport", "tcp", "link", "joined"),
     *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
+    "absent_at_end",
     "build",  # names PyTorch if an earlier test of this process has imported it
 }
 

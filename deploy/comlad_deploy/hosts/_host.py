@@ -14,6 +14,7 @@ from pathlib import Path
 
 from comlad.config import format_ids
 from comlad.errors import Notice, log_notice
+from comlad.experiment import ExternalAttack
 from comlad.system.printable import printable
 from comlad_deploy._subprocesses import GRACE_S
 from comlad_deploy.agent import messages
@@ -25,7 +26,8 @@ from comlad_deploy.hosts._route import Route, ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import HostStatus
 from comlad_deploy.launch import describe_devices
-from comlad_server.records import SshHost, standing_bans
+from comlad_device.launcher.process import log_late_attacker_failure
+from comlad_server.records import SshHost, read_summary, standing_bans
 from comlad_server.storage.audit_files import read_findings
 from comlad_server.storage.result_files import log_path, record_host
 
@@ -196,8 +198,20 @@ class Host:
         bans = standing_bans(read_findings(self._directory))
         if {ban.device for ban in bans}.issuperset(ids):
             self._banned.add(ids)
+        elif self._is_finished_attacker(ids):
+            log_late_attacker_failure(f"{self.name} reports: {failure}")
+            self._finished.add(ids)
         else:
             self._failures[ids] = failure
+
+    def _is_finished_attacker(self, ids: tuple[int, ...]) -> bool:
+        """Return True for an external attacker that has stayed until the end of the run."""
+        is_external = isinstance(self.plan.experiment.attack, ExternalAttack)
+        if not is_external or ids[0] not in self.plan.attackers:
+            return False
+        assert self._directory is not None
+        summary = read_summary(self._directory)
+        return summary is not None and summary.were_connected_at_end(ids)
 
     async def _reconnect(self) -> None:
         try:

@@ -108,7 +108,7 @@ async def _train(client: Client, scripts: ScriptLauncher) -> int:
 
 async def _complete(client: Client, scripts: ScriptLauncher, rounds: int) -> None:
     logger.info("the run is over after %d rounds", rounds, extra={"rounds": rounds})
-    await asyncio.to_thread(scripts.wait)
+    await asyncio.to_thread(scripts.wait, is_attacker=client.options.is_fixed_attacker)
     client.check_saved()
 
 

@@ -87,11 +87,15 @@ class ScriptLauncher:
         self.join_options = script.join_options()
         return script
 
-    def wait(self) -> None:
-        """Wait for the script to exit after its run; raises ScriptError if it fails."""
+    def wait(self, *, is_attacker: bool = False) -> None:
+        """Wait for the script to exit after its run; raises ScriptError if an honest one fails."""
         self._watched = None
         try:
-            if self.current is not None:
+            if self.current is None:
+                return
+            if is_attacker:
+                self.current.wait_as_attacker()
+            else:
                 self.current.wait()
         finally:
             self.current = None

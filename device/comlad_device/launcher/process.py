@@ -1,8 +1,11 @@
 """The device's end of the channel: start a training script, and let it compute the rounds."""
 
+import logging
+import math
 import os
 import signal
 import subprocess
+import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -14,7 +17,7 @@ from typing import Any, cast
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
-from comlad.errors import ComladError, ConfigError
+from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import Purpose, device_generator
@@ -34,6 +37,9 @@ from comlad_device.script import (
     listen,
 )
 
+logger = logging.getLogger(__name__)
+
+_ATTACKER_EXIT_S = 30.0  # the time that an attacker's script gets to exit after the run
 _GRACE_S = 5.0  # the time that a script gets to exit between SIGTERM and SIGKILL
 _POLL_S = 0.2  # the interval between calls of `_still_waiting`
 _EXIT_STATUS_S = 2.0  # the wait for the exit status of a script whose channel has closed
@@ -312,7 +318,7 @@ class ScriptProcess:
             weights = self._to_shared(LazyVector.of(best.model))
             self._send("best", weights, best.buffers, rounds=best.rounds)
 
-    def wait(self) -> None:
+    def wait(self, timeout_s: float = math.inf) -> None:
         """Wait for the script to exit after the run; raises ScriptError if it fails."""
         self.send_best(None)  # the server may have vanished before it named the best model
         self.reports.close()
@@ -320,13 +326,24 @@ class ScriptProcess:
         if self._process is None:
             return
 
-        while self._process.returncode is None:
+        deadline = time.monotonic() + timeout_s
+        while self._process.poll() is None:
+            if time.monotonic() >= deadline:
+                raise ScriptError(f"the script was still running {timeout_s:g} s after the run")
             self._still_waiting()
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_POLL_S)
         status = self._process.returncode
         if status != 0:
             raise ScriptError(f"the script exited with status {status} after the run")
+
+    def wait_as_attacker(self) -> None:
+        """Like `wait`, but only warn about a failure, and stop a script that does not exit."""
+        try:
+            self.wait(_ATTACKER_EXIT_S)
+        except ScriptError as error:
+            log_late_attacker_failure(str(error))
+            self.stop("the run is over")
 
     def stop(self, reason: str) -> None:
         """End the script after a failure.
@@ -481,3 +498,9 @@ class ScriptProcess:
         if not is_expected and not self.failure.done():
             self.failure.set_result(reason)
         self._inbox.put(None)
+
+
+def log_late_attacker_failure(reason: str) -> None:
+    """Warn about an attacker that has failed after the end of its run."""
+    text = f"{reason}; this attacker had completed the run, so the results are not affected"
+    log_notice(logger, Notice("attacker-failed-after-run", text))

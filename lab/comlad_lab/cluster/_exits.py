@@ -55,11 +55,16 @@ def explain_exit(volumes: Volumes, _variables: Variables, device_id: str, status
         ending = "ran out of memory (see DEVICE_MEMORY)"
     _, attackers = process_groups(devices, tables["seed"], 1)
     is_attacker = (device,) in attackers
+    is_external = is_attacker and "kind" not in tables["attack"]
+    if is_external and summary is not None and summary.were_connected_at_end([device]):
+        print(f"Byzantine device {device} {ending} after the run; the results are not affected")
+        return
+
     # As under comlad run, an attacker may leave on purpose.
     has_left = status == "0" and has_started
     if is_attacker and not has_left:
         problem = f"the attack has failed: Byzantine device {device} {ending}"
-        may_be_filter = not has_started and "kind" not in tables["attack"]
+        may_be_filter = is_external and not has_started
         raise ComladError(f"{problem}; {_FILTER_HINT}" if may_be_filter else problem)
     if not has_started:
         raise ComladError(f"device {device} {ending} before the run started")

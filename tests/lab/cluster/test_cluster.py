@@ -496,6 +496,21 @@ class TestEnding:
             with pytest.raises(ComladError, match=failure):
                 explain_exit(volumes, {}, device, status)
 
+    @pytest.mark.parametrize("status", ["1", "139", "out-of-memory"])
+    def test_an_external_attacker_may_fail_only_after_it_has_completed_the_run(
+        self, volumes: Volumes, status: str
+    ) -> None:
+        _write_plan(read_plan(volumes, image(["/attack"])), volumes)
+        (volumes.results / "rounds.jsonl").write_text("{}\n")
+        summary_file = volumes.results / "summary.json"
+
+        summary_file.write_text(summary_with().to_text())
+        explain_exit(volumes, {}, "1", status)
+
+        summary_file.write_text(summary_with(absent_at_end=[1]).to_text())
+        with pytest.raises(ComladError, match="the attack has failed"):
+            explain_exit(volumes, {}, "1", status)
+
     @pytest.mark.long
     def test_a_random_filter_is_not_reported_as_a_different_model(self, volumes: Volumes) -> None:
         program = """if True:
