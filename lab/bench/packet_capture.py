@@ -144,7 +144,7 @@ def measure(condition: Condition) -> dict[tuple[str, str], float]:
         errors = {}
         for direction, file in files.items():
             for layer, captured in captured_bytes(file, condition.mtu).items():
-                counted = summary["bytes"][direction][layer] + summary["setup"][direction][layer]
+                counted = summary["traffic"]["total"]["bytes"][direction][layer]
                 errors[layer, direction] = counted / captured - 1
         return errors
 

@@ -301,6 +301,7 @@ COMMANDS = (
             dest="links",
         ),
         _HOSTS,
+        option("--data", "DATA", "local data of the devices, such as hospital-{device}.csv"),
         flag("--loopback", "emulate no links, and only compare bytes"),
         option("--accuracy", "A", "target accuracy (default: the best all runs reach)", type=float),
         option("--target", "LOSS", "use a target loss instead of an accuracy", type=float),

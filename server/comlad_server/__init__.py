@@ -9,6 +9,7 @@ These packages have no socket and no clock, so the in-process engine runs them t
     stages       the aggregator, optimizer and downlink stages that a round calls
     messages     encodes broadcasts, and decodes replies
     audit        recomputes replies, bans devices, and rolls back their updates
+    ledger       counts every byte; only its meters for real connections use sockets
     records      the typed results of a run
 
 The other packages connect that logic to the outside:

@@ -21,14 +21,14 @@ from comlad.wire import encode_finished
 from comlad_server._options import ServerOptions
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.ending import UnnotifiedDevices
-from comlad_server.connections.interfaces import LinkCounter
 from comlad_server.connections.service import TrainingService
 from comlad_server.coordinator import events
 from comlad_server.dashboard import Dashboard
 from comlad_server.event_loop.round_loop import TrainingRun
 from comlad_server.events import EventLog, Observer, verdict_event
+from comlad_server.ledger.interfaces import LinkCounter
 from comlad_server.monitoring import Operations, StatusTracker
-from comlad_server.records import RunReader, Summary, Totals, standing_bans
+from comlad_server.records import RunReader, Summary, standing_bans
 from comlad_server.security.admission import Peers
 from comlad_server.security.listener import (
     choose_transport,
@@ -153,10 +153,16 @@ async def serve(
             checkpoints = Checkpoints(
                 options.out, prepared, every=options.checkpoint_every, start=results.rounds
             )
-            run = TrainingRun(prepared, results, checkpoints, operations.observe, peers)
+            run = TrainingRun(
+                prepared,
+                results,
+                checkpoints,
+                operations.observe,
+                peers,
+                congestion=congestion,
+                links=links,
+            )
             unnotified = run.connections.unnotified
-            run.connections.traffic.congestion = congestion
-            run.connections.traffic.links = links
             run.service.add_to(server)
             stop.add_done_callback(lambda _: run.stop(stop.result()))
             stack.callback(unnotified.close)
@@ -193,14 +199,14 @@ def _connections_for_finished_run(
 ) -> Connections:
     """Connections that only send the final model and Finished, for a run that is already over."""
     devices = prepared.experiment.devices
-    connections = Connections(Session(prepared).coordinator, ServerTotals(devices.count), observe)
+    connections = Connections(Session(prepared).coordinator, ServerTotals(), observe)
     for ban in standing_bans(read_findings(out)):
         connections.coordinator.handle(events.Banned(ban.device, ban.description, ban.round))
     rounds = summary.rounds
     best_rounds = None if summary.best is None else summary.best.rounds
     connections.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
     connections.run_is_over = True
-    connections.traffic.close(ready=(), unfinished=Totals(0))  # the summary is final
+    connections.traffic.close()  # the summary is final
 
     final = _saved_model(out, rounds) if summary.stopped is None else None
     best = None if best_rounds is None else _saved_model(out / BEST, best_rounds)

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import SMALL, run_summary, write_experiment_file
+from support.cluster import SMALL, run_summary, summary_in, write_experiment_file
 from support.example_copies import EXAMPLES
 from support.ssh_hosts import Bed, ssh_bed
 from support.study_samples import written
+from support.summaries import purpose_bytes, total_bytes
 
 pytestmark = [pytest.mark.long, pytest.mark.integration]
 
@@ -48,12 +49,15 @@ def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
     expected = run_summary(file, tmp_path / "simulated", "--engine=inprocess", "--set=rounds=10")
 
     received = []
+    counted = []
     for out in ("first", "second"):
         with bed.laptop.capture("tcp port 22") as ssh:
             arguments = ["--hosts", bed.names, "--set=rounds=10", "--out", tmp_path / out]
             summary = comlad_json(bed, "run", file, *arguments)
         received.append(ssh.tcp_bytes(sender=bed.laptop))
+        counted.append(sum(host["uploaded"]["setup"] for host in summary["hosts"]))
 
+        assert purpose_bytes(summary, "setup")["down"]["tcp"] > counted[-1]
         assert summary["model_sha256"] == expected["model_sha256"]
         assert summary["faults"]["missing"] == 0
         assert [host["name"] for host in summary["hosts"]] == ["host-a", "host-b", "host-c"]
@@ -62,6 +66,9 @@ def test_bare_hosts_give_the_in_process_model_and_get_the_software_once(
     # numpy alone has over 10 MB, and comlad's own code over 500 kB.
     assert received[0] > 3 * 10_000_000
     assert received[1] < 3 * 100_000
+    # Only the capture has SSH's own overhead, which is small for a large upload.
+    assert counted[0] == pytest.approx(received[0], rel=0.02)
+    assert counted[1] < received[1]
 
 
 def test_the_low_bandwidth_preset_gives_the_in_process_model(
@@ -92,9 +99,14 @@ def test_bandwidth_agrees_with_a_packet_capture(installed: Bed, tmp_path: Path) 
         "up": sum(capture.tcp_bytes(sender=host) for host in installed.hosts),
         "down": capture.tcp_bytes(sender=laptop),
     }
+    (directory,) = (tmp_path / "out/runs").glob("*/")
+    summary = summary_in(directory)
+    # The capture omits SSH, which also carries messages that the ledger does not count.
+    captured["down"] += sum(host["uploaded"]["setup"] for host in summary["hosts"])
     for direction, expected in captured.items():
-        reported = run["bytes"][direction]["tcp"] + 10 * run["setup"][direction]  # per device
-        assert reported == pytest.approx(expected, rel=0.01)
+        assert total_bytes(summary)[direction]["tcp"] == pytest.approx(expected, rel=0.01)
+    assert run["round_bytes"] == summary["traffic"]["per_round"]
+    assert run["setup_bytes"] == summary["traffic"]["per_device"]["setup"]
     assert run["labels"]["link"] == installed.names
     assert run["tunneled_hosts"] == []
 

@@ -227,7 +227,6 @@ class Mode:
 NO_STUDY = {"study": "run it with comlad study"}
 LOCAL_RUN = NO_STUDY | {"no command": "set devices.command"}
 SIMULATION = LOCAL_RUN | {"external attack": "--engine processes"}
-BANDWIDTH = LOCAL_RUN | {"device data": "comlad run --data"}
 MODES = {
     "run-inprocess": Mode(
         f"comlad run {FILE} --engine=inprocess {{data}} {{out}}",
@@ -239,11 +238,11 @@ MODES = {
         f"comlad run {FILE} {{data}} {{out}}", LOCAL_RUN, check_summary, only_for=("device data",)
     ),
     "bandwidth-loopback": Mode(
-        f"comlad bandwidth {FILE} --loopback {{out}}", BANDWIDTH, check_study
+        f"comlad bandwidth {FILE} --loopback {{data}} {{out}}", LOCAL_RUN, check_study
     ),
     "bandwidth-link": Mode(
-        f"comlad bandwidth {FILE} --link=cable {{out}}",
-        BANDWIDTH,
+        f"comlad bandwidth {FILE} --link=cable {{data}} {{out}}",
+        LOCAL_RUN,
         check_study,
         only_for=("script",),
     ),

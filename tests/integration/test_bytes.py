@@ -8,6 +8,7 @@ import pytest
 from support.cluster import PATIENCE_S, read_rounds
 from support.loopback import run_on_loopback
 from support.retransmissions import pin_retransmissions
+from support.summaries import purpose_bytes
 
 from comlad.experiment import read_experiment
 from comlad_server.setup import prepare
@@ -45,7 +46,9 @@ def test_devices_are_charged_with_the_bytes_of_their_connections(
         ):
             assert payload <= message <= tcp <= 1.3 * message
         assert summary["bytes"][direction]["tcp"] == sum(layers["tcp"])
-    assert summary["setup"]["down"]["tcp"] > 8 * 10_000 * 3  # every device fetched its subset
+    assert (
+        purpose_bytes(summary, "setup")["down"]["tcp"] > 8 * 10_000 * 3
+    )  # every device fetched its subset
 
 
 def test_a_connection_that_devices_share_is_charged_to_its_stream(tmp_path: Path) -> None:

@@ -25,10 +25,12 @@ from support.cluster import (
 )
 from support.loopback import LoopbackServer, loopback_server
 from support.retransmissions import pin_retransmissions
+from support.summaries import purpose_bytes, total_bytes
 
 from comlad.errors import ConfigError
 from comlad_deploy.emulation import emulate
 from comlad_deploy.namespaces import check_requirements
+from comlad_server.ledger import ByteCount
 from comlad_server.records import RunReader
 
 pytestmark = [
@@ -53,9 +55,17 @@ def experiment(model_bytes: int = MODEL_BYTES, **changes: Any) -> dict[str, Any]
 
 
 def assert_layers_grow(summary: dict[str, Any]) -> None:
-    for way, layers in summary["bytes"].items():
-        assert layers["payload"] <= layers["message"] <= layers["tcp"]
-        assert summary["overhead"][way]["rest"] >= 0
+    for account in summary["traffic"]["purposes"].values():
+        for layers in account["bytes"].values():
+            assert 0 <= layers["payload"] <= layers["message"] <= layers["tcp"]
+
+
+@pytest.fixture
+def losses(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Collect the lost bytes that the server counts. A summary itemizes only closed rounds."""
+    counted: list[int] = []
+    monkeypatch.setattr(ByteCount, "add_retransmitted", lambda _, count: counted.append(count))
+    return counted
 
 
 def stop_in_first_round(server: LoopbackServer) -> dict[str, Any]:
@@ -96,12 +106,14 @@ def test_a_round_that_never_closes_is_counted(tmp_path: Path) -> None:
         summary = stop_in_first_round(server)
 
     assert summary["rounds"] == 0
-    assert summary["bytes"]["down"]["payload"] == pytest.approx(MODEL_BYTES, abs=16)
-    assert summary["unfinished"]["bytes"] == summary["bytes"]
+    assert summary["bytes"]["down"]["message"] == 0  # the sum of no records
+    recovery = purpose_bytes(summary, "recovery")["down"]
+    assert recovery["payload"] == pytest.approx(MODEL_BYTES, abs=16)
+    assert recovery["message"] == total_bytes(summary)["down"]["message"]
     assert_layers_grow(summary)
     reader = RunReader(server.out)
     assert not list(reader.read())
-    assert reader.status().bytes == summary["bytes"]
+    assert reader.status().bytes == total_bytes(summary)
 
 
 def test_a_resumed_run_keeps_the_bytes_of_its_unfinished_round(tmp_path: Path) -> None:
@@ -112,8 +124,12 @@ def test_a_resumed_run_keeps_the_bytes_of_its_unfinished_round(tmp_path: Path) -
         summary = server.finish()
 
     recorded = sum(line["bytes"]["down"]["tcp"] for line in read_rounds(server.out))
-    assert summary["unfinished"] == stopped["unfinished"]
-    assert summary["bytes"]["down"]["tcp"] == recorded + stopped["bytes"]["down"]["tcp"]
+    before = purpose_bytes(stopped, "recovery")["down"]
+    after = purpose_bytes(summary, "recovery")["down"]
+    assert summary["bytes"]["down"]["tcp"] == recorded
+    assert after["message"] == before["message"] > MODEL_BYTES
+    assert after["tcp"] > before["tcp"]  # the devices have also joined again
+    assert purpose_bytes(summary, "rounds")["down"]["tcp"] == recorded
 
 
 @pytest.mark.long
@@ -127,8 +143,11 @@ def test_repeated_rounds_are_counted_twice(tmp_path: Path) -> None:
     with loopback_server(experiment(), tmp_path, resume=True) as server, server.devices([0, 1, 2]):
         twice = server.finish()
 
-    assert twice["unfinished"]["bytes"] == once["bytes"]
-    assert twice["bytes"]["up"]["payload"] == 2 * once["bytes"]["up"]["payload"]
+    for way, layers in once["bytes"].items():
+        for layer in ("payload", "message"):
+            assert purpose_bytes(twice, "recovery")[way][layer] == layers[layer]
+            assert total_bytes(twice)[way][layer] == 2 * layers[layer]
+        assert purpose_bytes(twice, "recovery")[way]["tcp"] > layers["tcp"]  # plus the rejoin
 
 
 @pytest.mark.parametrize("retransmitted", [0, 2**15])
@@ -147,7 +166,11 @@ def test_the_dataset_of_a_stream_that_never_becomes_ready_is_counted(
 
         summary = server.stop()
 
-    assert size < summary["setup"]["down"]["tcp"] - retransmitted < size + HANDSHAKE_BYTES
+    assert (
+        size
+        < purpose_bytes(summary, "setup")["down"]["tcp"] - retransmitted
+        < size + HANDSHAKE_BYTES
+    )
 
 
 def test_a_second_stream_does_not_count_its_connection_again(
@@ -165,7 +188,7 @@ def test_a_second_stream_does_not_count_its_connection_again(
 
         summary = server.stop()
 
-    assert size < summary["setup"]["down"]["tcp"] < size + 2 * HANDSHAKE_BYTES
+    assert size < total_bytes(summary)["down"]["tcp"] < size + 2 * HANDSHAKE_BYTES
 
 
 def test_messages_that_never_left_the_server_are_not_counted(tmp_path: Path) -> None:
@@ -178,7 +201,7 @@ def test_messages_that_never_left_the_server_are_not_counted(tmp_path: Path) -> 
 
         summary = server.stop()
 
-    assert 200_000 < summary["bytes"]["down"]["payload"] < 400_000
+    assert 200_000 < total_bytes(summary)["down"]["payload"] < 400_000
     assert_layers_grow(summary)
 
 
@@ -193,12 +216,14 @@ def test_a_partial_upload_is_counted(tmp_path: Path) -> None:
 
         summary = server.stop()
 
-    assert summary["bytes"]["up"]["message"] == 2**16
+    assert purpose_bytes(summary, "recovery")["up"]["message"] == 2**16
     assert_layers_grow(summary)
 
 
 @pytest.mark.parametrize(("acknowledged", "is_counted"), [(1, True), (10**6, False)])
-def test_data_in_flight_counts_once(tmp_path: Path, acknowledged: int, is_counted: bool) -> None:
+def test_data_in_flight_counts_once(
+    tmp_path: Path, losses: list[int], acknowledged: int, is_counted: bool
+) -> None:
     """The first connection carries a few hundred of the 700 bytes that the device claims."""
     fields = {"previous_sent": 700, "previous_acknowledged": acknowledged}
     claim = messages()["comlad.v1.ReportRetransmissionsRequest"](**fields)
@@ -213,14 +238,16 @@ def test_data_in_flight_counts_once(tmp_path: Path, acknowledged: int, is_counte
             for _ in range(5):
                 report(claim.SerializeToString(), timeout=PATIENCE_S)
 
-            summary = server.stop()
+            server.stop()
 
-    lost = summary["overhead"]["up"]["retransmitted"]
+    lost = sum(losses)
     assert 0 < lost < 600 if is_counted else lost == 0
 
 
 @pytest.mark.parametrize("claimed", [50, 2**63])
-def test_claimed_retransmissions_are_bounded(tmp_path: Path, claimed: int) -> None:
+def test_claimed_retransmissions_are_bounded(
+    tmp_path: Path, losses: list[int], claimed: int
+) -> None:
     claim = messages()["comlad.v1.ReportRetransmissionsRequest"](bytes=claimed)
     with loopback_server(experiment(), tmp_path) as server:
         with Stranger(server.address, [0, 1, 2]) as stranger:
@@ -231,10 +258,10 @@ def test_claimed_retransmissions_are_bounded(tmp_path: Path, claimed: int) -> No
 
             summary = server.stop()
 
-    accepted = summary["overhead"]["up"]["retransmitted"]
-    received = summary["bytes"]["up"]["tcp"] + summary["setup"]["up"]["tcp"] - accepted
+    accepted = sum(losses)
+    received = total_bytes(summary)["up"]["tcp"] - accepted
     assert accepted == 50 if claimed == 50 else 50 < accepted <= received
-    assert summary["bytes"]["up"]["message"] == 0
+    assert total_bytes(summary)["up"]["message"] == 0
 
 
 @pytest.fixture

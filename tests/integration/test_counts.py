@@ -14,6 +14,7 @@ from support.cluster import SMALL, Server, read_rounds, serving, summary_in, wai
 from support.reply_samples import reply_to
 from support.run_events import scraped
 from support.samples import payloads_for
+from support.summaries import purpose_bytes, total_bytes
 
 from comlad.experiment import read_experiment
 from comlad.v1.training_pb2 import TrainRequest
@@ -57,7 +58,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
                 live_dashboard = json.load(response)["status"]
             server.process.terminate()
             _, log = server.end()
-        unfinished.append(summary_in(server.out)["unfinished"]["bytes"]["down"]["message"])
+        unfinished.append(purpose_bytes(summary_in(server.out), "recovery")["down"]["message"])
 
     summary = summary_in(server.out)
     lines = read_rounds(server.out)
@@ -69,7 +70,7 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
     with patch("comlad_lab.commands.track.open_tracker") as tracker:
         tracker().__enter__.return_value = "", tracker().log
         track_run(server.out, "mlflow", lambda _: True)
-    logged = [call.args[1] for call in tracker().log.call_args_list]
+    *logged, _traffic = [call.args[1] for call in tracker().log.call_args_list]
     for kind, counts in EXPECTED.items():
         for devices in (report["by_device"], *(status["devices"] for status in statuses)):
             assert [device[kind] for device in devices] == counts
@@ -85,11 +86,11 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
     for text in (log, (server.out / "report.txt").read_text()):
         assert " all 6 3 3 9 " in " ".join(text.split())
     assert (log.count("rejected reply of"), log.count("stray reply of")) == (1, 2)
-    assert statuses[-1]["bytes"] == report["bytes"] == summary["bytes"]
+    assert statuses[-1]["bytes"] == total_bytes(report) == total_bytes(summary)
     assert watched["bytes"] == live_dashboard["bytes"]  # these do not have the open round yet
-    in_open_round = summary["bytes"]["down"]["message"] - watched["bytes"]["down"]["message"]
+    in_open_round = total_bytes(summary)["down"]["message"] - watched["bytes"]["down"]["message"]
     assert in_open_round == unfinished[1] - unfinished[0] > 0
-    assert metrics["comlad_bytes_total", "up", "message"] == summary["bytes"]["up"]["message"]
+    assert metrics["comlad_bytes_total", "up", "message"] == total_bytes(summary)["up"]["message"]
     assert watched["loss"] == metrics["comlad_loss",] == summary["loss"]["final"]
 
 

@@ -13,6 +13,7 @@ from support.cluster import PATIENCE_S, SMALL, devices, summary_in, wait_until
 from support.loopback import loopback_server, run_on_loopback
 from support.parity import run_simulated
 from support.retransmissions import pin_retransmissions
+from support.summaries import purpose_bytes
 
 from comlad.experiment import read_experiment
 from comlad_device.connection.downloads import Datasets
@@ -73,7 +74,7 @@ def test_devices_download_the_digits_compactly_and_train_the_same_model(
     run_simulated(prepared, tmp_path / "simulated")
 
     uncompressed = 4 * prepared.data.train["features"].nbytes
-    assert summary["setup"]["down"]["tcp"] < 0.1 * uncompressed
+    assert purpose_bytes(summary, "setup")["down"]["tcp"] < 0.1 * uncompressed
     model = np.load(tmp_path / "networked" / "model.npy")
     assert model.tobytes() == np.load(tmp_path / "simulated" / "model.npy").tobytes()
 
@@ -108,5 +109,6 @@ def test_a_second_seed_trains_the_same_model_without_the_download(
     summary = run(seed=2)
     run_simulated(prepare(read_experiment(tables | {"seed": 2})), tmp_path / "simulated")
 
-    assert summary["setup"]["down"]["tcp"] < 0.1 * images.nbytes  # random pixels do not compress
+    # Random pixels do not compress.
+    assert purpose_bytes(summary, "setup")["down"]["tcp"] < 0.1 * images.nbytes
     assert summary["model_sha256"] == summary_in(tmp_path / "simulated")["model_sha256"]

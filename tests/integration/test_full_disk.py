@@ -73,12 +73,13 @@ def test_a_server_continues_without_checkpoints(tmp_path: Path) -> None:
 def test_a_run_that_could_not_write_a_round_can_be_resumed(
     tmp_path: Path, engine: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    small = {"rounds": 40, "problem": {"kind": "quadratic", "dimension": 20}}
+    small = {"rounds": 80, "problem": {"kind": "quadratic", "dimension": 20}}
     file = write_experiment_file(tmp_path, EXPERIMENT | small)
     out = tmp_path / "out"
     command = ["run", str(file), "--out", str(out), "--checkpoint-every", "2"]
 
-    with file_size_limit(9_000), pytest.raises(SystemExit) as caught:
+    # Only rounds.jsonl outgrows this limit. The summary has about 11 kB.
+    with file_size_limit(18_000), pytest.raises(SystemExit) as caught:
         main([*command, "--engine", engine, "--per-process", "4"])
     written = len(read_rounds(out))  # of whole lines
     errors = capsys.readouterr().err
@@ -86,8 +87,8 @@ def test_a_run_that_could_not_write_a_round_can_be_resumed(
 
     assert caught.value.code == 1
     assert re.search(f"{out}/rounds.jsonl.*File too large", errors)
-    assert 5 < written < 40
-    assert [record["round"] for record in read_rounds(out)] == list(range(40))
+    assert 5 < written < 80
+    assert [record["round"] for record in read_rounds(out)] == list(range(80))
     uninterrupted = run_simulated(prepare(read_experiment(EXPERIMENT | small)), tmp_path / "whole")
     summary = summary_in(out)
     assert summary["model_sha256"] == uninterrupted["model_sha256"]

@@ -22,6 +22,7 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
+from support.summaries import total_bytes
 
 pytestmark = pytest.mark.integration
 
@@ -62,7 +63,7 @@ def test_shows_the_end_of_a_run_and_stays_as_a_file(tmp_path: Path) -> None:
     last = views[-1]
     assert (status, last["id"], last["status"]["state"]) == (0, "out", "finished")
     assert last["status"]["loss"] == summary["loss"]["final"]
-    assert last["status"]["bytes"] == summary["bytes"]
+    assert last["status"]["bytes"] == total_bytes(summary)
     assert last["status"]["devices"][3]["peer"].startswith("ipv4:127.0.0.1:")
     assert "<!doctype html>" in (server.out / "dashboard.html").read_text("utf-8")
     assert "dashboard" not in log.replace(f"dashboard on {url}", "")

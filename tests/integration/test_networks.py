@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import psutil
 import pytest
 from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
+from support.summaries import total_bytes
 
 from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError
@@ -106,11 +107,7 @@ class TestBytesByLayer:
 
     def test_agree_with_the_counters_of_the_namespace(self, run: Run, direction: str) -> None:
         expected = run.counters[direction]
-        outside = run.summary["setup"][direction]
-        counted = {
-            layer: sum(run.summary["devices"][direction][layer]) + outside[layer]
-            for layer in ("tcp", "link")
-        }
+        counted = total_bytes(run.summary)[direction]
 
         assert counted["link"] <= expected["bytes"]
         assert counted["link"] == pytest.approx(expected["bytes"], rel=0.01)

@@ -15,6 +15,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from support.cluster import PATIENCE_S, SMALL, comlad, devices, running, serving
 from support.loopback import loopback_server
+from support.summaries import total_bytes
 from support.viewing import watch
 
 from comlad_lab.commands.watch import WatchError
@@ -110,7 +111,7 @@ def test_watch_follows_a_run_to_its_end(observed: Observed) -> None:
     assert (first["state"], first["closed_rounds"], first["loss"]) == ("waiting", 0, None)
     assert (last["state"], last["closed_rounds"]) == ("finished", SMALL["rounds"])
     assert last["loss"] == observed.summary["loss"]["final"]
-    assert last["bytes"] == observed.summary["bytes"]
+    assert last["bytes"] == total_bytes(observed.summary)
     assert [device["accepted"] for device in last["devices"]] == [SMALL["rounds"]] * 4
 
 

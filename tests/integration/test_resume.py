@@ -28,6 +28,7 @@ from support.cluster import (
 )
 from support.expected_errors import raises
 from support.loopback import loopback_server
+from support.summaries import purpose_bytes
 
 from comlad.config import format_ids
 from comlad.experiment import read_experiment
@@ -124,8 +125,7 @@ def test_devices_continue_with_a_server_that_was_killed_and_one_that_was_stopped
     uninterrupted = run(prepared(DEVICE_STATES, summary["rounds"]), tmp_path / "uninterrupted")
     for key in ("model_sha256", "loss", "faults"):
         assert summary[key] == uninterrupted[key]
-    repeated = summary["unfinished"]["bytes"]["up"]["payload"] if "unfinished" in summary else 0
-    assert summary["bytes"]["up"]["payload"] - repeated == uninterrupted["bytes"]["up"]["payload"]
+    assert summary["bytes"]["up"]["payload"] == uninterrupted["bytes"]["up"]["payload"]
     after_kill, after_stop = summary["resumed"]
     assert after_kill["round"] > 0
     assert after_stop["again"] == 0  # a server that is stopped writes a last checkpoint
@@ -248,7 +248,7 @@ def test_an_interrupted_command_can_be_resumed(
     for key in ("model_sha256", "loss", "faults", "configured_byzantine", "rounds"):
         assert summary[key] == uninterrupted[key]
     if engine == "inprocess":
-        for key in ("bytes", "devices", "streams"):
+        for key in ("bytes", "devices", "streams", "traffic"):
             assert summary[key] == uninterrupted[key]
 
 
@@ -265,8 +265,11 @@ def test_a_finished_run_can_be_resumed_with_more_rounds(tmp_path: Path) -> None:
     assert again["model_sha256"] == ten["model_sha256"]
     for summary in (longer, networked):
         assert summary["model_sha256"] == twenty["model_sha256"]
-        # The TCP bytes of the first ten rounds are unknown.
-        assert summary["bytes"]["up"] == twenty["bytes"]["up"]
+        assert summary["bytes"]["up"].items() >= twenty["bytes"]["up"].items()
+    assert longer["traffic"] == twenty["traffic"]
+    # Only the last ten rounds have TCP bytes, and the others must not lower their mean.
+    per_round = networked["traffic"]["per_round"]["up"]
+    assert per_round["tcp"]["median"] > per_round["message"]["median"]
     for out in (tmp_path / "10", server.out):
         assert [record["round"] for record in read_rounds(out)] == list(range(20))
 
@@ -335,7 +338,8 @@ def test_keeps_the_checkpoint_schedule(tmp_path: Path, engine: Engine, first_rou
 
 @pytest.mark.long
 def test_saves_the_totals_of_a_restart_before_the_next_checkpoint_is_due(tmp_path: Path) -> None:
-    run(prepared(BASE, 7), tmp_path)
+    run(prepared(BASE, 7), tmp_path, "processes")
+    repeated = sum(line["bytes"]["up"]["message"] for line in read_rounds(tmp_path)[5:])
     checkpoint_path(tmp_path, 7).unlink()  # as if the run had been killed
     for name in ("summary.json", "model.npy"):
         (tmp_path / name).unlink()
@@ -344,4 +348,4 @@ def test_saves_the_totals_of_a_restart_before_the_next_checkpoint_is_due(tmp_pat
 
     header, _ = read_checkpoint(checkpoint_path(tmp_path, 5))
     assert header["totals"]["resumed"] == [{"round": 5, "again": 2}]
-    assert header["totals"]["traffic"]["unfinished"]["bytes"] == summary["unfinished"]["bytes"]
+    assert purpose_bytes(summary, "recovery")["up"]["message"] == repeated

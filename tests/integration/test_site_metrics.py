@@ -13,6 +13,7 @@ from support.clients import new_client
 from support.cluster import PATIENCE_S, wait_until, write_experiment_file
 from support.expected_errors import raises
 from support.loopback import loopback_server, run_on_loopback
+from support.summaries import purpose_bytes
 
 import comlad
 from comlad.experiment import HeldOutEvaluator, read_experiment
@@ -81,7 +82,7 @@ def test_both_engines_and_a_replay_stop_early_alike(
     assert 0 < networked["best"]["rounds"] < networked["rounds"] < 100
     assert networked["sites"]["rounds"] == networked["rounds"]
     assert networked["final_model"]["received"] == [0, 2, 3, 4]
-    assert "unfinished" not in networked
+    assert "recovery" not in networked["traffic"]["purposes"]
     for key in ("rounds", "best", "sites", "model_sha256", "loss"):
         assert networked[key] == local[key] == replayed[key]
     for way, layers in local["bytes"].items():
@@ -174,7 +175,7 @@ def test_devices_save_the_exact_model_even_if_they_arrive_after_the_last_round(
 
     assert summary["final_model"]["received"] == [0, 1]
     assert summary["final_model"]["cost_in_rounds"] >= 1
-    assert summary["setup"]["down"]["tcp"] > summary["final_model"]["bytes"]
+    assert purpose_bytes(summary, "setup")["down"]["tcp"] > summary["final_model"]["bytes"]
     for name in ("a", "b", "c"):
         for file in ("model.npy", "model.json"):
             assert (tmp_path / name / file).read_bytes() == (server.out / file).read_bytes()

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from support.expected_errors import raises
+from support.summaries import total_bytes
 
 import comlad
 from comlad.config import read_saved_tables, read_toml
@@ -14,6 +15,7 @@ from comlad_lab.cli import main
 from comlad_lab.commands.report import report
 from comlad_lab.commands.verify import verify
 from comlad_lab.study._run_result import load_result, read_run
+from comlad_server.ledger import Purpose
 from comlad_server.records import RunReader
 
 RECORDED = Path(__file__).parents[1] / "recorded" / "version-0.3.0"
@@ -54,6 +56,24 @@ def test_a_busy_device_of_an_asynchronous_run_does_not_count_as_accepted() -> No
     assert run.totals.accepted == run.final_summary().accepted
 
 
+@pytest.mark.parametrize("with_device_bytes", [False, True])
+def test_the_ledger_is_rebuilt_from_the_rounds_and_the_setup(with_device_bytes: bool) -> None:
+    file = Path("plain/summary.json")
+    saved = json.loads(file.read_text("utf-8"))
+    file.write_text(json.dumps(saved | {"setup": {"up": {"tcp": 700}, "down": {"tcp": 5000}}}))
+    run = RunReader(Path("plain"), with_device_bytes=with_device_bytes)
+
+    list(run.read())
+
+    traffic = run.final_summary().traffic
+    assert traffic.purposes[Purpose.ROUNDS].bytes == saved["bytes"]
+    # That version did not count the setup by device.
+    assert traffic.purposes[Purpose.SETUP].no_device["down"]["tcp"] == 5000
+    # All updates have the same size.
+    update_bytes = saved["bytes"]["up"]["payload"] / saved["accepted"]
+    assert traffic.per_round["up"]["payload"].median == update_bytes
+
+
 def test_a_comparison_shows_the_current_names() -> None:
     experiment, _ = read_run(Path("script"))
 
@@ -76,6 +96,9 @@ def test_a_run_resumes() -> None:
     summary = json.loads(Path("plain/summary.json").read_text("utf-8"))
     assert summary["rounds"] == 6
     assert [restart["round"] for restart in summary["resumed"]] == [4]
+    # The total also has the four rounds of the earlier checkpoint.
+    update_bytes = summary["traffic"]["per_round"]["up"]["payload"]["median"]
+    assert total_bytes(summary)["up"]["payload"] == summary["accepted"] * update_bytes
 
 
 @pytest.mark.parametrize(

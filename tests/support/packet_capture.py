@@ -45,10 +45,8 @@ def compare(directory: Path, faults: Sequence[Fault]) -> dict[str, tuple[int, in
             ("down", "link"): _sizes(at_server, f": {server}.", r"length (\d+)"),
             ("up", "link"): _sizes(at_device, f"> {server}.", r"length (\d+)"),
         }
-    return {
-        f"{way} {layer}": (summary["bytes"][way][layer] + summary["setup"][way][layer], size)
-        for (way, layer), size in captured.items()
-    }
+    total = summary["traffic"]["total"]["bytes"]
+    return {f"{way} {layer}": (total[way][layer], size) for (way, layer), size in captured.items()}
 
 
 @contextmanager

@@ -15,7 +15,7 @@ __all__ = ["assert_same_run", "compare_engines", "replay", "run_simulated"]
 
 # The keys in the results that depend on the connections or on time.
 _NETWORK_KEYS = {
-    *("engine", "overhead", "setup", "transport", "tcp", "link", "joined"),
+    *("engine", "overhead", "transport", "tcp", "link", "joined"),
     *("seconds", "wall_seconds", "run_id", "phases", "framing", "utilization"),
     "absent_at_end",
     "build",  # names PyTorch if an earlier test of this process has imported it
@@ -61,7 +61,27 @@ def _comparable_lines(file: Path) -> list[Any]:
     for document in comparable:
         if not document.get("replies"):  # a decoded round records only their timing
             document.pop("replies", None)
+        _remove_tcp_only_entries(document)
     return comparable
+
+
+def _remove_tcp_only_entries(document: dict[str, Any]) -> None:
+    """Remove the purposes and streams without message bytes, such as those of handshakes."""
+    traffic = document.get("traffic", document)  # a round has its purposes at the top level
+    purposes = traffic.get("purposes", {})
+    for purpose, account in list(purposes.items()):
+        if not _has_bytes(account["bytes"]):
+            del purposes[purpose]
+            traffic.get("per_device", {}).pop(purpose, None)
+    if document.get("purposes", {}).keys() <= {"rounds"}:  # a round then omits the key
+        document.pop("purposes", None)
+
+    for account in (document, traffic.get("total", {}), *purposes.values()):
+        account["streams"] = [each for each in account.get("streams", ()) if _has_bytes(each)]
+
+
+def _has_bytes(counts: dict[str, Any]) -> bool:
+    return any(counts["up"].values()) or any(counts["down"].values())
 
 
 def _without_network_keys(value: Any) -> Any:

@@ -7,14 +7,7 @@ from typing import Any
 from comlad.algorithms.coding import Cyclic
 from comlad.algorithms.compression import Payload
 from comlad.rounds import Assignment, RoundPlan
-from comlad.wire import (
-    ByteCount,
-    Welcome,
-    decode_welcome,
-    encode_dataset,
-    parse_response,
-    reply_messages,
-)
+from comlad.wire import Welcome, decode_welcome, encode_dataset, parse_response, reply_messages
 from comlad.wire._replies import encode_reply
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.setup import PreparedRun
@@ -35,7 +28,7 @@ def messages_to(
     broadcast: Broadcast, devices: Sequence[int], last_sent: int | None = None
 ) -> Iterator[tuple[bytes, bool]]:
     """The messages of a round for a process, each with whether it is the last one."""
-    return broadcast.messages(tuple(devices), last_sent, lambda: ByteCount(max(devices) + 1))
+    return broadcast.messages(tuple(devices), last_sent, count=lambda _: None)
 
 
 def round_to(broadcast: Broadcast, devices: Sequence[int], last_sent: int | None = None) -> bytes:

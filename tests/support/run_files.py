@@ -8,7 +8,7 @@ from typing import Any
 import tomli_w
 
 from comlad.experiment import write_experiment
-from comlad_server.records import RunReader
+from comlad_server.records import RunReader, to_json_values
 from support.run_events import experiment_of, round_event
 from support.summaries import summary_with
 
@@ -57,10 +57,16 @@ class RunFiles:
         self._file.write_text("".join(json.dumps(line) + "\n" for line in self.lines), "utf-8")
 
     def finish(self, **summary: Any) -> None:
-        """Write a summary; bytes of devices are as in the rounds."""
+        """Write a summary. Its bytes are those of the rounds and of traffic.json."""
+        (self.directory / "summary.json").unlink(missing_ok=True)
         run = RunReader(self.directory)
         list(run.read())
-        sums = run.totals.device_bytes
-        summary = {"experiment": self._tables, "rounds": len(self.lines), "devices": sums} | summary
-        text = json.dumps(summary_with().to_json() | summary)
+        ledger = run.totals.ledger
+        defaults = {
+            "experiment": self._tables,
+            "rounds": len(self.lines),
+            "traffic": to_json_values(ledger.summary()),
+            **to_json_values(ledger.recorded()),
+        }
+        text = json.dumps(summary_with().to_json() | defaults | summary)
         (self.directory / "summary.json").write_text(text, "utf-8")

@@ -20,8 +20,8 @@ from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, secrets_of
 from comlad.rounds import DeviceGroup, RoundPlan, ServerState, device_group, device_messages
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount
 from comlad_server.coordinator import events
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox
 from comlad_server.rounds import Outcome, Replies, close_round, plan_round
 from comlad_server.setup import PreparedRun, prepare

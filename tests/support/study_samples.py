@@ -9,11 +9,13 @@ from typing import Any
 
 from comlad_lab.study import RunResult, Study, StudyResults, read_study, run_studies
 from comlad_lab.study._workers import Submit, compute
+from comlad_server.ledger import Figure
 
 __all__ = [
     "AXES",
     "EXPERIMENT",
     "GATE",
+    "figures",
     "made_up",
     "result",
     "run_study",
@@ -85,19 +87,24 @@ def run_study(path: Path, out: Path, dry_run: bool = False, **options: Any) -> N
     run_studies([path], out, dry_run, False, **dict.fromkeys(["jobs", "on", "shard"]) | options)
 
 
+def figures(**layers: float) -> dict[str, Figure]:
+    """The figures of one direction, if all devices have these bytes."""
+    return {layer: Figure(median=size, low=size, high=size) for layer, size in layers.items()}
+
+
 def result(devices: int = 10, **metrics: Sequence[float]) -> RunResult:
     """A result with these metrics after 0, 1, 2, … rounds; each takes 100 bytes and 0.5 s."""
     rounds = list(range(len(next(iter(metrics.values())))))
     sent = 100 * rounds[-1]
     layers = {"payload": sent // 2, "message": sent, "tcp": 2 * sent}
+    per_round = figures(payload=50 / devices, message=100 / devices, tcp=200 / devices)
     return RunResult(
         rounds=rounds,
         metrics=metrics,
         uplink=[100 * number for number in rounds],
         seconds=[number / 2 for number in rounds],
         bytes={"up": layers, "down": layers},
-        payload=dict.fromkeys(("up", "down"), 50 / devices),
-        update_share=dict.fromkeys(("up", "down"), 1 / (devices * max(rounds[-1], 1))),
+        round_bytes={"up": per_round, "down": per_round},
         traffic=[400 * number for number in rounds],
         members=devices,
     )

@@ -1,11 +1,13 @@
 """Convert between a typed `Summary` and the JSON form on which most tests assert."""
 
+from collections.abc import Mapping
 from typing import Any
 
+from comlad_server.ledger import Bytes
 from comlad_server.records import EngineFacts, RecorderFacts, Summary, Versions, to_json_values
 from comlad_server.session import Session
 
-__all__ = ["VERSIONS", "session_summary", "summary_with"]
+__all__ = ["VERSIONS", "purpose_bytes", "session_summary", "summary_with", "total_bytes"]
 
 VERSIONS = Versions(comlad="0", python="3", grpcio="1", protobuf="6", build="any", numpy="2")
 _NO_BYTES = {"payload": 0, "message": 0}
@@ -31,5 +33,23 @@ def session_summary(session: Session) -> dict[str, Any]:
 
 
 def summary_with(**keys: Any) -> Summary:
-    """A summary with these keys of summary.json, and placeholders for the other required keys."""
-    return Summary.from_json(_REQUIRED_KEYS | keys)
+    """A summary with these keys of summary.json, and placeholders for the other required keys.
+
+    By default, `traffic` has only the bytes of the rounds.
+    """
+    table = _REQUIRED_KEYS | keys
+    rounds = {key: table[key] for key in ("bytes", "devices", "streams")}
+    table.setdefault("traffic", {"total": rounds, "purposes": {"rounds": rounds}})
+    return Summary.from_json(table)
+
+
+def total_bytes(summary: Mapping[str, Any]) -> Bytes:
+    """All bytes of a run by direction and layer, including those outside of rounds."""
+    total: Bytes = summary["traffic"]["total"]["bytes"]
+    return total
+
+
+def purpose_bytes(summary: Mapping[str, Any], purpose: str) -> Bytes:
+    """The bytes of one purpose by direction and layer; raises KeyError if it has none."""
+    total: Bytes = summary["traffic"]["purposes"][purpose]["bytes"]
+    return total

@@ -38,8 +38,9 @@ from comlad.errors import MessageError, Status
 from comlad.rounds import Assignment, LastAccepted, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount, ReadyClaims, counted_size, encode_ready
+from comlad.wire import ReadyClaims, counted_size, encode_ready
 from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast, Inbox
 from comlad_server.rounds import Replies, plan_round
 from comlad_server.setup import PreparedRun
@@ -147,9 +148,9 @@ class Server:
         rejections = [
             rejected for data in messages for rejected in rejections_of(inbox, stream, data)
         ]
-        assert self._counted.totals()["up"]["message"] == self._received
+        assert self._counted.total().bytes["up"]["message"] == self._received
         if not self._received % 8:  # slow
-            assert min(self._counted.by_device()["up"]["message"]) >= 0
+            assert min(self._counted.total().devices["up"]["message"]) >= 0
         assert set(inbox.replies.cohort.accepted) - before <= set(stream)
         assert not set(inbox.replies.cohort.accepted) & set(inbox.replies.cohort.rejected)
         assert all(Status(each.status) != Status.INTERNAL for each in rejections)

@@ -1,4 +1,4 @@
-"""The wire format that the server and the devices share: encoding, validation and byte counts.
+"""The wire format that the server and the devices share: encoding and validation.
 
 No data from a peer is trusted until it has been validated. Read training.proto first, which defines
 the messages. A round passes through four modules:
@@ -15,7 +15,6 @@ from comlad.wire._arrays import (
     EncodedDataset,
     ModelDownload,
     check_final_offer,
-    count_state_message,
     decode_dataset,
     decode_estimator_state,
     decode_final_model,
@@ -31,21 +30,7 @@ from comlad.wire._arrays import (
     state_chunks,
     with_last_accepted,
 )
-from comlad.wire._byte_counts import (
-    BYTE_UNITS,
-    ByteCount,
-    Bytes,
-    DeviceBytes,
-    Direction,
-    Layer,
-    MessageCounter,
-    MessagePart,
-    Traffic,
-    group_by_message_size,
-    overhead,
-    readable_bytes,
-    total_setup_bytes,
-)
+from comlad.wire._byte_units import BYTE_UNITS, readable_bytes
 from comlad.wire._chunk_sizes import ChunkSizer, largest_chunk, small_chunks
 from comlad.wire._chunks import (
     Assembly,
@@ -144,19 +129,12 @@ __all__ = [
     "VERSION_REQUIREMENT",
     "WORKING",
     "Assembly",
-    "ByteCount",
-    "Bytes",
     "Chunk",
     "ChunkSizer",
     "DatasetDigest",
     "DatasetIndex",
-    "DeviceBytes",
     "Diagnostics",
-    "Direction",
     "EncodedDataset",
-    "Layer",
-    "MessageCounter",
-    "MessagePart",
     "ModelDownload",
     "NextSize",
     "ProgramClaim",
@@ -164,7 +142,6 @@ __all__ = [
     "Role",
     "StrayError",
     "T",
-    "Traffic",
     "Uploads",
     "Utilization",
     "Views",
@@ -173,7 +150,6 @@ __all__ = [
     "check_final_offer",
     "check_metrics",
     "chunk_bounds",
-    "count_state_message",
     "counted_size",
     "decode_dataset",
     "decode_estimator_state",
@@ -207,7 +183,6 @@ __all__ = [
     "field_head",
     "field_size",
     "final_model_size",
-    "group_by_message_size",
     "index_type",
     "is_diagnostics",
     "is_run_id",
@@ -215,7 +190,6 @@ __all__ = [
     "is_version",
     "largest_chunk",
     "median_share",
-    "overhead",
     "parse_declined",
     "parse_diagnostics",
     "parse_failure",
@@ -238,7 +212,6 @@ __all__ = [
     "starts_with_event",
     "state_chunks",
     "stray_reply_error",
-    "total_setup_bytes",
     "total_size",
     "varint",
     "varint_sizes",

@@ -19,7 +19,6 @@ from comlad.rounds import LastAccepted, StateRequest
 from comlad.rounds.stages import COUNTER_NAMES
 from comlad.v1 import dataset_pb2
 from comlad.v1 import training_pb2 as pb
-from comlad.wire._byte_counts import ByteCount, Direction, MessagePart
 from comlad.wire._chunk_sizes import SMALL_CHUNK_BYTES, small_chunks
 from comlad.wire._control import parse_event
 from comlad.wire._packing import pack, unpack
@@ -296,14 +295,6 @@ def state_chunks(
 def parse_state_chunk(data: bytes) -> pb.StateChunk:
     """Parse a StateChunk; raises MessageError if it is too large or malformed."""
     return parse_event(data, "state_chunk", STATE_CHUNK_BYTES + _CHUNK_FRAMING_BYTES).state_chunk
-
-
-def count_state_message(
-    byte_count: ByteCount, direction: Direction, stream: Sequence[int], device: int, message: bytes
-) -> None:
-    """Count a StateRequest or StateChunk as message bytes of a device, but not as payload."""
-    part = MessagePart(slot=stream.index(device), payload_bytes=0, bytes=len(message))
-    byte_count.add_message(direction, [tuple(stream)], len(message), parts=[part])
 
 
 def _in_wire_layout(name: str, array: NDArray[Any]) -> NDArray[Any]:

@@ -66,6 +66,7 @@ class Connection:
     ) -> None:
         assert ssh.stdin is not None
         assert ssh.stdout is not None
+        self.sent_bytes = 0  # without SSH's own overhead
         self._destination = destination
         self._ssh = ssh
         self._input = ssh.stdin
@@ -103,6 +104,7 @@ class Connection:
         """Queue data for the host. If the connection has ended, the next `receive` says so."""
         if not self._input.is_closing():
             self._input.write(data)
+            self.sent_bytes += len(data)
 
     async def drain(self, timeout_s: float) -> None:
         """Wait until ssh has taken most of the queued data; raises HostError if it does not."""

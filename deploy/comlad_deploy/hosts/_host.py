@@ -57,12 +57,14 @@ class Host:
 
     Attributes:
         warnings: The first warning about a lost connection, and about each failed process.
+        unrecorded_bytes: The bytes that `connect` has sent, and that hosts.json does not have yet.
     """
 
     def __init__(self, setup: HostSetup, shared: SharedResources) -> None:
         self.plan = setup.plan
         self.name = setup.plan.destination.name
         self.warnings: dict[tuple[str, tuple[int, ...]], Notice] = {}  # by code and devices
+        self.unrecorded_bytes = 0
         self._setup = setup
         self._shared = shared
         self._log = LogFile(_MAX_LOG_BYTES)
@@ -84,7 +86,11 @@ class Host:
             connection = await Connection.open(self.plan.destination, shared.openssh, self._log)
             self._connection = connection
             platform = await connection.receive(messages.Platform, _connection.SILENCE_S)
-        await self._setup.complete(connection, platform)
+        try:
+            await self._setup.complete(connection, platform)
+        finally:
+            self.unrecorded_bytes += connection.sent_bytes
+            self._record(has_tunnel=False)
         on_tunnel = partial(self._record, has_tunnel=True)
         self._route = await shared.server_port.find_route(connection, on_tunnel)
 
@@ -229,7 +235,9 @@ class Host:
 
     def _record(self, *, has_tunnel: bool) -> None:
         if self._directory is not None:
-            record_host(self._directory, SshHost(self.name, list(self.plan.devices), has_tunnel))
+            host = SshHost(self.name, list(self.plan.devices), has_tunnel)
+            record_host(self._directory, host, self.unrecorded_bytes)
+            self.unrecorded_bytes = 0
 
     def _caveat(self, ids: tuple[int, ...]) -> str:
         if set(ids).isdisjoint(self.plan.attackers):

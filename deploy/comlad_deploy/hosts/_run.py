@@ -31,9 +31,9 @@ from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import FinalWait, HostStatus, Supervision
 from comlad_deploy.launch import describe_devices
 from comlad_deploy.server_process import ProcessError, ServerProcess, Watch
-from comlad_server.records import Summary, read_summary
+from comlad_server.records import Summary, read_hosts, read_summary
 from comlad_server.setup import PreparedRun
-from comlad_server.storage.result_files import log_path, read_hosts, write_summary
+from comlad_server.storage.result_files import log_path, write_summary
 
 logger = logging.getLogger(__name__)
 
@@ -128,8 +128,11 @@ async def run_on_hosts(
     return summary
 
 
-async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: int = 1) -> None:
+async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: int = 1) -> int:
     """Install the software on the hosts, check them, and show which devices will run where.
+
+    Returns:
+        The number of bytes that were sent to all hosts together.
 
     Raises:
         ConfigError: The experiment cannot run on hosts, or a host is unusable.
@@ -138,6 +141,7 @@ async def check_hosts(prepared: PreparedRun, hosts: Sequence[str], per_process: 
     async with _new_cluster(prepared, hosts, options, forks_server=False) as cluster:
         await _connect_all(cluster, may_lose_hosts=False)
         _show_placement(prepared.experiment, cluster.hosts)
+        return sum(host.unrecorded_bytes for host in cluster.hosts)
 
 
 def has_same_placement(experiment: Experiment, hosts: Sequence[str], directory: Path) -> bool:

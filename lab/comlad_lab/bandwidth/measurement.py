@@ -18,6 +18,7 @@ from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad_deploy.local import check_can_run
 from comlad_lab.bandwidth.links import network_table, require_distinct_links
+from comlad_lab.engines.run import with_local_data
 from comlad_lab.study import (
     Best,
     Cells,
@@ -30,7 +31,7 @@ from comlad_lab.study import (
     report_results,
     study_file,
 )
-from comlad_server.setup import prepare
+from comlad_server.setup import prepare, with_remote_data
 
 logger = logging.getLogger(__name__)
 
@@ -68,6 +69,7 @@ def bandwidth_study(
     *,
     links: Sequence[str] = (),
     hosts: str | None = None,
+    data: str | None = None,
     loopback: bool = False,
     accuracy: float | None = None,
     target: float | None = None,
@@ -81,6 +83,7 @@ def bandwidth_study(
         links: The links to compare. Each is a profile name, a comma-separated list of [network]
             settings, or a TOML file with a [network] table.
         hosts: The value of --hosts. The real links to these hosts replace the emulated ones.
+        data: The devices' local data, as in `comlad run`. With `hosts`, it is a path on the hosts.
         loopback: Whether to compare only bytes, without emulated links.
         accuracy: The accuracy to reach, in (0, 1].
         target: The loss to reach. Without either goal, custom experiments are compared at the
@@ -101,6 +104,10 @@ def bandwidth_study(
         other = "--link" if links else "--loopback"
         message = f"--hosts measures real links, so it cannot be combined with {other}"
         raise ConfigError(f"{message}; remove one of them", key=other, code="conflict")
+
+    if data is not None and not files:
+        message = "the built-in methods have their own data; pass experiment files with --data"
+        raise ConfigError(message, key="--data", code="conflict")
 
     assignments = []
     if rounds is not None:
@@ -138,7 +145,7 @@ def bandwidth_study(
     if (files or has_goal) and not loopback:
         table_target: Any = goal if has_goal else "common"
         tables = tuple(replace(table, value=metric, target=table_target) for table in tables)
-    return replace(study, axes=axes, tables=tables)
+    return replace(study, axes=axes, tables=tables, data=data)
 
 
 def _label_of(hosts: Sequence[str]) -> str:
@@ -154,20 +161,24 @@ def _check_methods(study: Study, *, needs_accuracy: bool) -> None:
     # One link per method suffices.
     variants = {variant.labels["method"]: variant for variant in study.variants()}
     for method, variant in variants.items():
-        tables, _ = study.run_of(variant, study.seeds[0])
+        tables, data = study.run_of(variant, study.seeds[0])
         with error_context(f"{method}:"):
             experiment = read_experiment(tables, study.directory)
-            _check_method(experiment, is_local=not study.hosts, needs_accuracy=needs_accuracy)
+            _check_method(experiment, data, is_local=not study.hosts, needs_accuracy=needs_accuracy)
 
 
-def _check_method(experiment: Experiment, *, is_local: bool, needs_accuracy: bool) -> None:
-    if is_on_devices(experiment.problem):
-        problem = "comlad bandwidth cannot give the devices their own data"
-        fix = "count the bytes with comlad run --data 'hospital-{device}.csv'"
-        link = "To emulate a link, add --set network.profile=lte"
-        raise ConfigError(f"{problem}; {fix}. {link}", key="problem.data", code="conflict")
+def _check_method(
+    experiment: Experiment, data: str | None, *, is_local: bool, needs_accuracy: bool
+) -> None:
+    if is_on_devices(experiment.problem) and data is None:
+        fix = "name their files, as in --data 'hospital-{device}.csv'"
+        raise ConfigError(f"the devices hold their own data; {fix}", key="--data", code="missing")
 
     prepared = prepare(experiment)
+    if data is not None and is_local:
+        prepared = with_local_data(prepared, data, report=False)
+    elif data is not None:
+        prepared = with_remote_data(prepared, data)
     prepared.check_device_data()
     prepared.check_weights()
     if is_local:  # hosts are checked before their first run

@@ -17,6 +17,7 @@ from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.rounds import SITE_PREFIX
 from comlad.system.portability import require_posix
 from comlad_lab.commands._mlflow_names import MlflowNames
+from comlad_server.ledger import TrafficSummary, medians
 from comlad_server.records import (
     REPLY_KINDS,
     RunReader,
@@ -177,6 +178,23 @@ def _follow(run: RunReader, wait_for_end: WaitForEnd) -> Iterator[dict[str, floa
     final = run.totals.sites
     if final and final["rounds"] == logged_rounds:
         yield {"rounds": logged_rounds, "seconds": seconds, **site_metrics(final["metrics"])}
+    if logged_rounds:
+        traffic = _traffic_results(run.totals.ledger.summary())
+        yield {"rounds": logged_rounds, "seconds": seconds, **traffic}
+
+
+def _traffic_results(traffic: TrafficSummary) -> dict[str, float]:
+    """The median device's bytes per round, and the total of each purpose."""
+    tables: dict[str, Mapping[str, Mapping[str, float]]] = {"per_round": medians(traffic.per_round)}
+    for purpose, account in traffic.purposes.items():
+        tables[purpose] = account.bytes
+
+    results = {}
+    for name, table in tables.items():
+        for direction, layers in table.items():
+            for layer, size in layers.items():
+                results[f"{name}/{direction}_{layer}_bytes"] = size
+    return results
 
 
 def _wait_for(directory: Path) -> WaitForEnd:

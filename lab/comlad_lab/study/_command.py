@@ -263,7 +263,14 @@ def complete_study(
     has_warned = tuning is not None
     results = Runner(study, out, options).run(warn=warn and not has_warned)
     warnings = [*seed_warnings, *results.setting_warnings]
-    return replace(results, tuning=tuning, trials=trials, setting_warnings=warnings)
+    uploaded_bytes = results.uploaded_bytes + (tuning.uploaded_bytes if tuning else 0)
+    return replace(
+        results,
+        tuning=tuning,
+        trials=trials,
+        setting_warnings=warnings,
+        uploaded_bytes=uploaded_bytes,
+    )
 
 
 def _shared_seed_warnings(study: Study) -> Iterator[Notice]:

@@ -74,6 +74,7 @@ class StudyResults:
         tuning: The results of the grid that `[tune]` chose from, if any.
         trials: The attacks that `[search]` tried.
         setting_warnings: The warnings about the study's settings, which precede its runs.
+        uploaded_bytes: The bytes that all SSH hosts together were sent before the runs.
         finished: All runs that did not fail.
         metrics: The names of the metrics of the finished runs.
     """
@@ -83,6 +84,7 @@ class StudyResults:
     tuning: "StudyResults | None" = None
     trials: Sequence[Trial] = ()
     setting_warnings: Sequence[Notice] = ()
+    uploaded_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.finished: list[RunResult] = []

@@ -13,16 +13,20 @@ from comlad_lab.engines.interrupts import run_until_signal
 from comlad_lab.study._workers import RunJob
 
 
-def prepare_hosts(jobs: Sequence[RunJob]) -> None:
+def prepare_hosts(jobs: Sequence[RunJob]) -> int:
     """Check the hosts, install the software, and show which devices will run where.
 
     Jobs that need the same from the hosts share one check.
+
+    Returns:
+        The number of bytes that were sent to all hosts together.
 
     Raises:
         ConfigError: A host is unusable, or a job cannot run on hosts.
     """
     from comlad_deploy.hosts import check_hosts  # most studies need not load cryptography
 
+    uploaded_bytes = 0
     checked = set()
     for job in jobs:
         needs = _needs_of(job)
@@ -34,8 +38,9 @@ def prepare_hosts(jobs: Sequence[RunJob]) -> None:
             continue
 
         print(f"preparing the hosts for {job.name}", file=sys.stderr, flush=True)
-        run_until_signal(check_hosts(prepared, job.hosts))
+        uploaded_bytes += run_until_signal(check_hosts(prepared, job.hosts))
         checked.add(needs)
+    return uploaded_bytes
 
 
 def check_experiments(jobs: Sequence[RunJob]) -> None:

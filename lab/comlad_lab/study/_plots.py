@@ -27,7 +27,8 @@ from comlad_lab.study._cells import Cell, Cells
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._marks import describe_failures
 from comlad_lab.study._result_tables import mean_parts, value_name
-from comlad_lab.study._run_result import ACCURACIES, RunResult, outermost_bytes
+from comlad_lab.study._run_result import ACCURACIES, RunResult
+from comlad_server.ledger import outermost
 
 # In a paper, a row's label is wrapped to this many characters, and a line has this height.
 _PAPER_LABEL_CHARACTERS = 18
@@ -228,14 +229,16 @@ def draw_traffic(results: StudyResults, *, for_paper: bool = False) -> StyledFig
     per_round = means(_bytes_per_round)
     float32 = means(lambda run: run.float32_bytes)
     rounds = means(lambda run: run.traffic[-1] / run.members)
-    setup = means(lambda run: run.totals["setup_bytes"])
+    setup = means(lambda run: run.setup("tcp"))
+    first_model = means(lambda run: run.setup("message"))  # both `rounds` and `setup` contain it
 
     round_parts = {"upload": up, "download": down, "protocol overhead": per_round - up - down}
     round_texts = list(map(_describe_payload, up + down, float32))
     run_parts = {"all rounds": rounds}
     run_texts = list(map(readable_bytes, rounds))
     if np.isfinite(setup[np.isfinite(rounds)]).all():
-        run_parts["setup (once)"] = setup
+        rounds = rounds - first_model
+        run_parts = {"all rounds": rounds, "setup (once)": setup}
         run_texts = [
             f"{readable_bytes(a)} + {readable_bytes(b)}" for a, b in zip(rounds, setup, strict=True)
         ]
@@ -257,10 +260,9 @@ def draw_traffic(results: StudyResults, *, for_paper: bool = False) -> StyledFig
 
 def _bytes_per_round(run: RunResult) -> float:
     """The bytes per round and device in both directions, with all measured protocol overhead."""
-    return sum(
-        outermost_bytes(layers) * run.update_share.get(direction, np.nan)
-        for direction, layers in run.bytes.items()
-    )
+    if not run.round_bytes or not all(run.round_bytes.values()):
+        return np.nan
+    return sum(outermost(layers).median for layers in run.round_bytes.values())
 
 
 def _describe_payload(payload: float, float32: float) -> str:

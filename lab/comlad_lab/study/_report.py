@@ -192,6 +192,7 @@ class Report:
                 {"labels": labels, "seed": seed, **to_json(run, curves)}
                 for labels, seed, run in self.results.all_runs()
             ],
+            "uploaded_bytes": self.results.uploaded_bytes,
             "versions": self.results.versions,
         }
 

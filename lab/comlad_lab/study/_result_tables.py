@@ -13,7 +13,15 @@ from comlad.wire import readable_bytes
 from comlad_lab.output.figures import ROUND_PARTS
 from comlad_lab.output.labels import latex_text
 from comlad_lab.output.tables import Table
-from comlad_lab.output.text import TUNNEL_MARK, TUNNELED_LAYERS, explain_tunnel_mark
+from comlad_lab.output.traffic import (
+    ESTIMATE_MARK,
+    ESTIMATE_NOTE,
+    TUNNEL_MARK,
+    TUNNELED_LAYERS,
+    explain_tunnel_mark,
+    format_range,
+    mark_estimate,
+)
 from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
 from comlad_lab.study._file import BEST_DEFAULT, SEARCHED, Study, Tables, leaves
@@ -21,17 +29,9 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._marks import describe_failures, explain_marks, marks_of
 from comlad_lab.study._run_result import SAVINGS, RunResult
 from comlad_lab.study._tuning import Choices
+from comlad_server.ledger import LAYERS, Figure, Figures
 
-_PROTOCOL_LAYERS = ("payload", "message", "tcp", "link")
-
-# The column heading of each kind of protocol overhead. A tilde marks an estimate.
-_OVERHEAD_HEADINGS = {
-    "grpc_prefix": "gRPC\nprefix",
-    "http2_frames": "HTTP/2\nframes ~",
-    "rest": "\nother ~",
-}
-
-_SETUP_MEANING = "one-time TCP traffic per device, such as the download of the dataset"
+_SETUP_MEANING = "one-time TCP traffic per device, such as the dataset and the first model"
 
 _PARTS_CAPTION = (
     "Mean milliseconds per round on the slowest device, from the times of its packets. Download "
@@ -218,11 +218,15 @@ def _setup_caption(cells: Cells) -> str:
     if not set(SAVINGS) & set(cells.values):
         return ""
 
-    counts = [run.totals["setup_bytes"] for run in cells.results.finished if run.setup]
-    if not counts:
-        return " Savings exclude the setup bytes, which were not measured in these runs."
-    sizes = dict.fromkeys(map(readable_bytes, (min(counts), max(counts))))
-    return f" Savings exclude {' to '.join(sizes)} of setup: {_SETUP_MEANING}."
+    runs = cells.results.finished
+    if counts := [run.setup("tcp") for run in runs if run.setup("tcp") > 0]:
+        sizes = dict.fromkeys(map(readable_bytes, (min(counts), max(counts))))
+        return f" Savings exclude {' to '.join(sizes)} of setup: {_SETUP_MEANING}."
+
+    if counts := [run.setup("payload") for run in runs if run.setup("payload") > 0]:
+        first = f"up to {readable_bytes(max(counts))} per device for the first model or update"
+        return f" Savings exclude {first}, and the other setup bytes, which were not measured."
+    return " Savings exclude the setup bytes, which were not measured in these runs."
 
 
 def search_table(results: StudyResults) -> tuple[Table, str]:
@@ -415,59 +419,65 @@ def to_latex(cells: Cells) -> str:
 def traffic_table(results: StudyResults) -> tuple[Table, str]:
     """The table of each variant's bytes by direction and protocol layer, and its caption."""
     counted = {layer for run in results.finished for layer in run.bytes["up"]}
-    layers = [layer for layer in _PROTOCOL_LAYERS if layer in counted]
-    overhead = _OVERHEAD_HEADINGS if any(run.overhead for run in results.finished) else {}
-    keys = [*layers, *overhead]
-    has_setup = any(run.setup for run in results.finished)
+    layers = [layer for layer in LAYERS if layer in counted]
+    has_tcp = "tcp" in counted
+    headings = [*layers, "range", "setup"] if has_tcp else layers
 
     rows = []
     for labels, runs in results.runs.items():
         finished = [run for run in runs if run.failure is None]
         failures = describe_failures(runs)
+        no_labels = [""] * len(labels)
         if not finished:
-            rows.append([*labels, failures, *["–"] * (len(keys) + has_setup)])
-        else:
-            up = [_format_mean_bytes(finished, "up", key) for key in keys]
-            down = [_format_mean_bytes(finished, "down", key) for key in keys]
-            if has_setup:
-                up.append(_format_mean_setup(finished, "up"))
-                down.append(_format_mean_setup(finished, "down"))
-            no_labels = [""] * len(labels)
-            rows.append([*labels, "up", *up])
-            rows.append([*no_labels, "down", *down])
-            if failures:
-                rows.append([*no_labels, failures, *[""] * len(up)])
+            rows.append([*labels, failures, *["–"] * len(headings)])
+            continue
+        rows.append([*labels, "up", *_traffic_cells(finished, "up", layers)])
+        rows.append([*no_labels, "down", *_traffic_cells(finished, "down", layers)])
+        if failures:
+            rows.append([*no_labels, failures, *[""] * len(headings)])
 
     axes = list(results.study.axes)
-    headings = [*axes, "", *layers, *overhead.values()]
-    text = "Bytes per round and device."
+    text = "Bytes per round and device: the median of the devices, without configured attackers."
     if len(results.finished) < len(results.runs) * len(results.study.seeds):
         text += " Failed runs are not included."
-    if has_setup:
-        headings.append("setup")
-        text += f" Setup: {_SETUP_MEANING}."
+    if has_tcp:
+        text += f" Range: their lowest and highest tcp bytes. Setup: {_SETUP_MEANING}."
+    if results.uploaded_bytes:
+        size = readable_bytes(results.uploaded_bytes)
+        text += f" Before the runs, the hosts also received {size} of software and files in total."
+    if any(cell.startswith(ESTIMATE_MARK) for row in rows for cell in row[len(axes) :]):
+        text += f" {ESTIMATE_NOTE}."
     if results.tunneled_hosts:
         text += f" {explain_tunnel_mark(results.tunneled_hosts)}."
-    return Table(headings, rows, text_columns=len(axes) + 1), text
+    return Table([*axes, "", *headings], rows, text_columns=len(axes) + 1), text
 
 
-def _format_mean_setup(runs: Sequence[RunResult], direction: str) -> str:
-    count = fmean(run.setup.get(direction, math.nan) for run in runs)
-    return "–" if math.isnan(count) else readable_bytes(count) + _tunnel_mark(runs)
+def _traffic_cells(runs: Sequence[RunResult], direction: str, layers: Sequence[str]) -> list[str]:
+    """The numbers in one row of `traffic_table`. A median is averaged over the seeds."""
+    tunnel_mark = f" {TUNNEL_MARK}" if any(run.tunneled_hosts for run in runs) else ""
+
+    def figures_in(tables: Sequence[Figures], layer: str) -> list[Figure]:
+        is_complete = all(layer in table.get(direction, ()) for table in tables)
+        return [table[direction][layer] for table in tables] if is_complete else []
+
+    def cell(tables: Sequence[Figures], layer: str, formatted: Callable[[float], str]) -> str:
+        figures = figures_in(tables, layer)
+        if not figures:
+            return "–"
+        text = mark_estimate(formatted(fmean(figure.median for figure in figures)), *figures)
+        return text + tunnel_mark if layer in TUNNELED_LAYERS else text
+
+    per_round = [run.round_bytes for run in runs]
+    cells = [cell(per_round, layer, _format_round_bytes) for layer in layers]
+    if "tcp" in layers:
+        cells.append(format_range(*figures_in(per_round, "tcp")))
+        cells.append(cell([run.setup_bytes for run in runs], "tcp", readable_bytes))
+    return cells
 
 
-def _tunnel_mark(runs: Sequence[RunResult]) -> str:
-    return f" {TUNNEL_MARK}" if any(run.tunneled_hosts for run in runs) else ""
-
-
-def _format_mean_bytes(runs: Sequence[RunResult], direction: str, key: str) -> str:
-    """Format the mean bytes per round and device, for a layer or a kind of overhead."""
-    count = fmean(run.per_round(direction, key) for run in runs)
-    if math.isnan(count):
-        return "–"
+def _format_round_bytes(count: float) -> str:
     is_large = count >= 99.95  # with one decimal, it would be shown as 100.0 or more
-    text = f"{count:,.0f}" if is_large else f"{count:.1f}"
-    return text + _tunnel_mark(runs) if key in TUNNELED_LAYERS else text
+    return f"{count:,.0f}" if is_large else f"{count:.1f}"
 
 
 def parts_table(results: StudyResults) -> tuple[Table, str]:

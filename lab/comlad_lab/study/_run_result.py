@@ -29,10 +29,17 @@ from comlad.problems import Pretrained
 from comlad.problems.datasets import source_files
 from comlad.rounds import LOCAL_PREFIX, SITE_PREFIX, Devices, is_local_metric
 from comlad.system.files import write_file
-from comlad.wire import Bytes
-from comlad_lab.output.text import member_count, setup_per_device
+from comlad_lab.output.text import member_count
+from comlad_server.ledger import (
+    Bytes,
+    Figure,
+    Figures,
+    Purpose,
+    float32_round_bytes,
+    outermost,
+    two_way_saving,
+)
 from comlad_server.records import (
-    HonestTraffic,
     Metrics,
     ReportedMetrics,
     RoundRecord,
@@ -40,18 +47,18 @@ from comlad_server.records import (
     Summary,
     Totals,
     finite,
-    float32_round_bytes,
+    from_json_values,
     model_sha256,
     site_metrics,
     to_json_values,
     translate_read_errors,
-    two_way_saving,
 )
 from comlad_server.setup import read_start
 
 # Increase this whenever the same experiment gives different results than before.
-_CACHE_VERSION = 9
+_CACHE_VERSION = 10
 _KEY_HEX_DIGITS = 20
+_FIGURE_FIELDS = ("round_bytes", "setup_bytes")
 
 ACCURACIES = ("accuracy", "balanced_accuracy")
 # The built-in metrics whose best value is 1.
@@ -83,20 +90,19 @@ class RunResult:
     """The metrics, traffic and time of one run.
 
     `rounds`, `uplink`, `traffic`, `seconds` and each of `metrics` are curves with one entry per
-    evaluation. In `uplink` and `traffic`, each attacker counts with the bytes of an honest device,
-    so that its silence or its ban does not make a method look cheaper.
+    evaluation. In `uplink` and `traffic`, each device counts with the bytes of the median device,
+    so that no attacker can make a method look cheaper or dearer. Both include the first model.
 
     Attributes:
         rounds: The number of rounds completed at each evaluation, starting at 0.
         metrics: Maps the name of each metric to its curve. Missing and infinite values are NaN.
         uplink: The cumulative message bytes that all devices have sent.
         seconds: The cumulative time of the rounds, without the time of evaluations.
-        bytes: The total bytes, indexed as `bytes[direction][layer]`.
+        bytes: The total bytes in rounds, indexed as `bytes[direction][layer]`.
         overhead: The protocol overhead in each direction, as in summary.json.
-        payload: Maps each direction to the payload bytes per round and device. Like all numbers
-            "per round and device", it is the mean over the accepted updates of honest devices.
-        update_share: Maps each direction to the fraction of the run's bytes that one such update
-            has. Both fields are empty if there was no such update.
+        round_bytes: The bytes per round and device, by direction and layer. Like `setup_bytes`, it
+            has the median and the range of the devices, without the configured attackers.
+        setup_bytes: A device's one-time traffic. In a single process, that is only the first model.
         bits: Two numbers: the payload bits sent per round, device and parameter, and the
             compressor's lower bound on them (NaN if it has none). Empty if the run failed.
         model_sha256: The digest of the final model.
@@ -122,8 +128,6 @@ class RunResult:
         partial_coverage: The devices that the last site metrics cover, such as "2 of 3 devices". It
             is empty if they cover all devices.
         script_versions: The distinct versions that the devices' scripts have reported, sorted.
-        setup: Maps each direction to the mean TCP bytes per device outside of rounds, such as the
-            download of the dataset. It is empty if they were not measured, as in a single process.
         members: The number of devices from which a round's participants are drawn.
         hosts: Maps the name of each SSH host to the devices that it has run.
         tunneled_hosts: The hosts whose TCP bytes omit the overhead of an SSH tunnel.
@@ -135,8 +139,8 @@ class RunResult:
     seconds: Sequence[float] = ()
     bytes: Bytes = field(default_factory=dict)
     overhead: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    payload: Mapping[str, float] = field(default_factory=dict)
-    update_share: Mapping[str, float] = field(default_factory=dict)
+    round_bytes: Figures = field(default_factory=dict)
+    setup_bytes: Figures = field(default_factory=dict)
     bits: Sequence[float] = ()
     model_sha256: str = ""
     skipped: int = 0
@@ -157,7 +161,6 @@ class RunResult:
     versions: Mapping[str, str] = field(default_factory=dict)
     partial_coverage: str = ""
     script_versions: Sequence[str] = ()
-    setup: Mapping[str, float] = field(default_factory=dict)
     members: int = 1
     verdict: str = ""
     hosts: Mapping[str, Sequence[int]] = field(default_factory=dict)
@@ -201,8 +204,8 @@ class RunResult:
         sent_bits, bound_bits = self.bits or (math.nan, math.nan)
         # The compression ratio compared with float32, as the papers define it.
         saving = 32 / sent_bits if sent_bits else math.nan
-        up = self.payload.get("up", math.nan)
-        down = self.payload.get("down", math.nan)
+        up = self.per_round("up", "payload")
+        down = self.per_round("down", "payload")
         return {
             "uplink_bytes": self.uplink[-1] if self.uplink else 0,
             "seconds": self.seconds[-1] if self.seconds else 0.0,
@@ -213,7 +216,7 @@ class RunResult:
             "bytes_up": up,
             "bytes_down": down,
             "two_way_saving": two_way_saving(self.float32_bytes, up + down),
-            "setup_bytes": sum(self.setup.values()) if self.setup else math.nan,
+            "setup_bytes": self.setup("tcp"),
             "attack_arrived": _nan_if_none(self.attack_arrived),
         }
 
@@ -223,7 +226,7 @@ class RunResult:
         sent_bits = self.bits[0] if self.bits else math.nan
         if not sent_bits:
             return math.nan
-        parameter_count = 8 * self.payload.get("up", math.nan) / sent_bits
+        parameter_count = 8 * self.per_round("up", "payload") / sent_bits
         return float32_round_bytes(parameter_count)
 
     def values(self, metric: str, start: float = 0.0, end: float = 1.0) -> NDArray[np.float64]:
@@ -244,12 +247,13 @@ class RunResult:
         is_selected = (rounds > start * final_round) & (rounds <= end * final_round)
         return np.extract(is_selected, curve)
 
-    def per_round(self, direction: str, name: str) -> float:
-        """The bytes per round and device of a protocol layer or a kind of overhead, or NaN."""
-        if name == "payload":
-            return self.payload.get(direction, math.nan)
-        totals = {**self.bytes.get(direction, {}), **self.overhead.get(direction, {})}
-        return float(totals.get(name, math.nan) * self.update_share.get(direction, math.nan))
+    def per_round(self, direction: str, layer: str) -> float:
+        """The median bytes per round and device at a protocol layer; NaN if it is unknown."""
+        return _median(self.round_bytes, direction, layer)
+
+    def setup(self, layer: str) -> float:
+        """The median device's one-time bytes in both directions; NaN if they are unknown."""
+        return _median(self.setup_bytes, "up", layer) + _median(self.setup_bytes, "down", layer)
 
     def axis(self, name: str) -> Sequence[float]:
         """The "rounds", uplink "bytes", two-way "traffic" or "seconds" at each evaluation."""
@@ -356,6 +360,8 @@ def load_result(file: Path) -> RunResult | None:
             Notice(notice["code"], notice["text"], tuple(notice["devices"]))
             for notice in table["notices"]
         ]
+        for name in _FIGURE_FIELDS:
+            table[name] = from_json_values(table[name], dict[str, dict[str, Figure]])
         del table["warnings"]
         return RunResult(**table)
     return None
@@ -486,8 +492,7 @@ class Evaluations:
     a point for its last round, with the bytes and the seconds.
     """
 
-    def __init__(self, honest: HonestTraffic) -> None:
-        self._honest = honest
+    def __init__(self) -> None:
         self._latest = CurvePoint(rounds=0, metrics={})
         self._server_points: list[CurvePoint] = []
         self._site_metric_points: dict[
@@ -499,17 +504,15 @@ class Evaluations:
         # A round's site metrics describe the model before that round, so add them first.
         self._add_site_metrics(record.sites)
 
-        honest = self._honest
-        honest.add(record)
-        traffic = sum(
-            honest.as_if_honest(direction, outermost_bytes(layers))
-            for direction, layers in totals.bytes.items()
-        )
+        sent = totals.ledger.whole_run()
+        # The median can fall when a device first takes part, but an axis must not.
+        uplink = max(sent["up"]["message"], self._latest.uplink)
+        traffic = max(outermost(sent["up"]) + outermost(sent["down"]), self._latest.traffic)
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
         self._latest = CurvePoint(
             rounds=totals.rounds,
             metrics=totals.metrics,
-            uplink=honest.as_if_honest("up", totals.bytes["up"]["message"]),
+            uplink=uplink,
             seconds=seconds,
             traffic=traffic,
         )
@@ -527,14 +530,14 @@ class Evaluations:
         exclusions = [finding for finding in audit.caught if finding.is_ban] if audit else []
         script_versions = {row.version for row in summary.site_table}
         curve = self._curve(summary.initial.by_name())
-        directions = list(summary.bytes) if self._honest.updates else []
         attack = summary.attack
+        traffic = summary.traffic
         return RunResult.of_curve(
             curve,
             bytes=summary.bytes,
             overhead=to_json_values(summary.overhead),
-            payload={direction: self._honest.payload(direction) for direction in directions},
-            update_share={direction: self._honest.share(direction) for direction in directions},
+            round_bytes=traffic.per_round,
+            setup_bytes=traffic.per_device.get(Purpose.SETUP, {}),
             model_sha256=summary.model_sha256,
             skipped=summary.skipped.rounds if summary.skipped else 0,
             failure=summary.stopped or _divergence_of(summary) or self._interruption_of(curve),
@@ -552,7 +555,6 @@ class Evaluations:
             is_distorted=network is not None and network.is_distorted,
             is_simulated=summary.simulated_seconds is not None,
             closed=summary.rounds,
-            setup=setup_per_device(summary),
             members=member_count(summary),
             hosts={host.name: host.devices for host in summary.hosts},
             tunneled_hosts=summary.tunneled_hosts,
@@ -634,23 +636,13 @@ def _partial_coverage(sites: ReportedMetrics) -> str:
     return str(narrowest)
 
 
-def outermost_bytes(layers: Mapping[str, int]) -> int:
-    """The byte count at the outermost protocol layer that was measured."""
-    for layer in ("link", "tcp"):
-        if layer in layers:
-            return layers[layer]
-    return layers["message"]
-
-
 def read_run(directory: Path) -> tuple[dict[str, Any], RunResult]:
     """Read the experiment and the result from the output directory of a finished run."""
     run = RunReader(directory, with_device_bytes=True)
-    evaluations = None
+    evaluations = Evaluations()
     for record in run.read():
-        evaluations = evaluations or Evaluations(run.new_traffic())
         evaluations.add(record, run.totals)
     with translate_read_errors(directory / "summary.json"):
-        evaluations = evaluations or Evaluations(run.new_traffic())
         summary = run.final_summary()
         return summary.experiment, evaluations.result(summary)
 
@@ -669,9 +661,16 @@ def to_json(result: RunResult, curves: bool = True) -> dict[str, Any]:
         for name, values in result.metrics.items()
     }
     table["bits"] = [finite(value) for value in result.bits]
+    for name in _FIGURE_FIELDS:
+        table[name] = to_json_values(table[name])
     table["warnings"] = [notice.text for notice in result.notices]
     table["notices"] = [asdict(notice) for notice in result.notices]
     return table
+
+
+def _median(figures: Figures, direction: str, layer: str) -> float:
+    figure = figures.get(direction, {}).get(layer)
+    return math.nan if figure is None else figure.median
 
 
 def _nan_if_none(value: float | None) -> float:

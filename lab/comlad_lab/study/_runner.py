@@ -119,6 +119,7 @@ class Runner:
         self._variants = {tuple(variant.labels.values()): variant for variant in study.variants()}
         self._warnings = confounds(study, self._variants.values())
         self._experiment_warnings: list[Occurrence] = []
+        self._uploaded_bytes = 0  # to the hosts, before the runs
         self._cached_digest = cache(sha256_of)  # many runs share their data
         self._has_server_data = False  # whether the server has the training samples of any run
 
@@ -344,7 +345,12 @@ class Runner:
                 runs[labels] = [RunResult(failure=failure) for _ in self._study.seeds]
             else:
                 runs[labels] = [results[job.key] for job in self._jobs_by_variant[labels]]
-        return StudyResults(self._study, runs, setting_warnings=self._setting_warnings())
+        return StudyResults(
+            self._study,
+            runs,
+            setting_warnings=self._setting_warnings(),
+            uploaded_bytes=self._uploaded_bytes,
+        )
 
     def _setting_warnings(self) -> list[Notice]:
         comparisons = [
@@ -361,7 +367,7 @@ class Runner:
         if any("network" in job.tables and job.engine == "processes" for job in jobs):
             check_requirements()
         if self._study.hosts:
-            prepare_hosts(jobs)
+            self._uploaded_bytes += prepare_hosts(jobs)
         with writing(self._cache_directory):  # fail before anything is computed
             self._cache_directory.mkdir(parents=True, exist_ok=True)
 

@@ -46,7 +46,7 @@ from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
-from comlad_server.records import EngineFacts, HonestTraffic, RecorderFacts
+from comlad_server.records import EngineFacts, RecorderFacts
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare, with_remote_data
 from comlad_server.storage.result_files import versions
 
@@ -195,8 +195,7 @@ def _run_in_process(prepared: PreparedRun) -> RunResult:
 def _simulate(prepared: PreparedRun) -> RunResult:
     simulation = Simulation(prepared)
     session = simulation.session
-    experiment = prepared.experiment
-    evaluations = Evaluations(HonestTraffic(experiment.devices, experiment.seed))
+    evaluations = Evaluations()
     try:
         while not session.is_over:
             started = time.perf_counter()

@@ -5,4 +5,5 @@ from comlad_lab.study import RunResult
 
 def downlink_bits(run: RunResult) -> float:
     """Downlink bits."""
-    return run.totals["payload_bits"] * run.payload["down"] / run.payload["up"]
+    ratio = run.per_round("down", "payload") / run.per_round("up", "payload")
+    return run.totals["payload_bits"] * ratio

@@ -32,7 +32,8 @@ def setup_bytes(file, seed, *device_options):
             finally:
                 server.kill()
         summary = json.loads(Path(out, "summary.json").read_text())
-    return sum(layers["tcp"] for layers in summary["setup"].values())
+    setup = summary["traffic"]["purposes"]["setup"]["bytes"]
+    return sum(layers["tcp"] - layers["message"] for layers in setup.values())
 
 
 def main():

@@ -3,7 +3,7 @@
 import asyncio
 import secrets
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
@@ -12,7 +12,8 @@ import grpc.aio
 
 from comlad.errors import MessageError
 from comlad.system.tcp import TcpCounter, parse_peer
-from comlad.wire import UNKNOWN, ChunkSizer, MessageCounter, ProgramClaim
+from comlad.wire import UNKNOWN, ChunkSizer, ProgramClaim
+from comlad_server.ledger import OutgoingMessage, Purpose
 from comlad_server.messages import Broadcast
 from comlad_server.security.limits import RejectionBudget
 
@@ -55,11 +56,11 @@ class Stream:
         wants_model: True if the process has asked for the final model, and has not confirmed it.
         wants_unused: True if the process has asked to be told when its update is not used.
         last_reported_round: The round of the last `Report` message; -1 before the first one.
-        interface: The network interface that carries the stream. Only --count-link sets it.
+        join_purpose: The purpose of the stream's handshake and of its dataset.
+        fetched: The furthest position that was sent of each download, by its digest.
         end_reason: The error that was passed to `abort`, if any.
         on_end: Called when the server ends the stream.
         tcp: Reads the kernel's byte counters of the connection; None if they are unavailable.
-        message_counter: Counts outgoing messages once the kernel has sent them; None without `tcp`.
     """
 
     def __init__(
@@ -83,11 +84,11 @@ class Stream:
         self.wants_model = False
         self.wants_unused = False
         self.last_reported_round = -1
-        self.interface: str | None = None
+        self.join_purpose = Purpose.SETUP
+        self.fetched: Counter[bytes] = Counter()
         self.end_reason: MessageError | None = None
         self.on_end: Callable[[], object] = lambda: None
         self.tcp: TcpCounter | None = None
-        self.message_counter: MessageCounter | None = None
 
         self._write = write
         self._queue: deque[bytes] = deque()
@@ -129,7 +130,7 @@ class Stream:
     def send_round(
         self,
         broadcast: Broadcast,
-        get_default_counter: Callable[[], MessageCounter],
+        count: Callable[[OutgoingMessage], None],
         base_id: int | None = None,
         offset: int = 0,
     ) -> None:
@@ -137,19 +138,12 @@ class Stream:
 
         Args:
             broadcast: The encoded round.
-            get_default_counter: Returns the counter that is charged when a message is passed to
-                gRPC. It is used only if the stream has no `message_counter`.
+            count: Receives the sizes of each message, just before it is passed to gRPC.
             base_id: The id of the model from which a delta may start. None sends the full model.
             offset: The byte position from which an interrupted transfer continues.
         """
-
-        def get_counter() -> MessageCounter:
-            if self.message_counter is not None:
-                return self.message_counter
-            return get_default_counter()
-
         messages = broadcast.messages(
-            self.devices, base_id, get_counter, offset, self.chunk_sizer.next_size
+            self.devices, base_id, count, offset, self.chunk_sizer.next_size
         )
         self._round = _QueuedRound(broadcast.model_id, messages)
         self.rejections.round_sent()

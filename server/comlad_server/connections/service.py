@@ -1,23 +1,28 @@
 """The gRPC service for devices: forwards their messages, and turns errors into status codes."""
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
+from urllib.parse import unquote
 from weakref import WeakValueDictionary
 
 import grpc
 import grpc.aio
+from google.protobuf.message import Message
 
+from comlad.algorithms.estimators import StateVectors
 from comlad.config import format_ids
 from comlad.errors import MessageError, Status
 from comlad.problems.datasets import columns_without_scales, states_samples_at_join
+from comlad.system.tcp import CongestionControl
+from comlad.system.tcp_backoff import keep_backoff_limited
 from comlad.system.tls import PeerIdentity
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import (
     MAX_JOIN_BYTES,
-    Direction,
     ReadyClaims,
     encode_estimator_state,
     parse_failure,
@@ -32,6 +37,7 @@ from comlad_server.connections._device_claims import Fingerprints, check_data_di
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
+from comlad_server.ledger import Direction, MessagePart, OutgoingMessage, Purpose
 from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
 from comlad_server.security.admission import Call, Peers, abort
 from comlad_server.setup import PreparedRun
@@ -39,6 +45,8 @@ from comlad_server.setup import PreparedRun
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
 _JOIN_TIMEOUT_S = 20.0
+# With its metadata, an honest report of retransmissions has about 100 bytes.
+_MAX_REPORT_BYTES = 512
 _IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
 
 
@@ -46,8 +54,14 @@ class TrainingService:
     """Implements TrainingService from proto/comlad/v1/training.proto."""
 
     def __init__(
-        self, prepared: PreparedRun, connections: Connections, peers: Peers, run_id: str
+        self,
+        prepared: PreparedRun,
+        connections: Connections,
+        peers: Peers,
+        run_id: str,
+        congestion: CongestionControl | None = None,
     ) -> None:
+        self._congestion = congestion or CongestionControl()
         self._prepared = prepared
         self._run_id = run_id
         self._connections = connections
@@ -105,6 +119,7 @@ class TrainingService:
     async def train(self, _: AsyncIterator[bytes], context: _Context) -> None:
         """Serve the stream of one device process, from its Join until either side ends it."""
         peer = context.peer()
+        self._connections.traffic.add_call(peer)
         try:
             with self._peers.admitted(context, "device") as call:
                 await self._serve(context, call)
@@ -117,50 +132,47 @@ class TrainingService:
         try:
             with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
                 stream = self._connections.stream_for_token(request.token, call.identity)
+                self._connections.traffic.add_call(context.peer(), stream)
                 await self._send_dataset(stream, request, context)
         except MessageError as error:
             if error.code != "stopped":  # a download that timed out came from a known device
                 self._connections.reject_stranger(f"{context.peer()}: FetchDataset: {error}")
-            await abort(context, error)
+            await self._refuse(request, context, error)
 
     async def fetch_estimator_state(
         self, request: pb.FetchEstimatorStateRequest, context: _Context
     ) -> None:
         """Send the server's copy of an estimator state to a device that has lost its own."""
         connections = self._connections
-        device = request.device_id
         try:
             with self._peers.admitted(context, "device") as call, _IGNORE_LOST_PEER:
                 stream = connections.stream_for_token(request.token, call.identity)
-                state = connections.recover_state(stream, device, request.plan_id)
-                connections.traffic.count_call_message(
-                    stream, device, Direction.UP, request.ByteSize()
-                )
-
-                async def write(chunk: bytes, payload: int) -> None:
-                    connections.traffic.count_call_message(
-                        stream, device, Direction.DOWN, len(chunk), payload
-                    )
-                    await context.write(chunk)
-
-                async def chunks() -> Iterator[tuple[bytes, int]]:
-                    return encode_estimator_state(state)
-
-                await self._downloads.send(stream, chunks, write)
+                state = connections.recover_state(stream, request.device_id, request.plan_id)
+                await self._send_state(stream, request, state, context)
         except MessageError as error:
-            await abort(context, error)
+            await self._refuse(request, context, error)
 
     async def report_retransmissions(
         self, request: pb.ReportRetransmissionsRequest, context: _Context
     ) -> bytes:
         """Count lost uplink bytes. Reports from connections that have not joined are ignored."""
-        self._connections.traffic.count_retransmissions(context.peer(), request)
+        connections = self._connections
+        peer = context.peer()
+        try:
+            connections.call_limit.count(peer, "ReportRetransmissions", time.monotonic())
+        except MessageError as error:
+            await self._refuse(request, context, error)
+
+        lost = connections.traffic.count_retransmissions(peer, request)
+        if not lost or _call_bytes(request, context) > _MAX_REPORT_BYTES:
+            self._count_unrequested(request, context)
         return b""
 
     async def report_failure(self, request: pb.ReportFailureRequest, context: _Context) -> bytes:
         """Record that the training script of a process has ended."""
         experiment = self._prepared.experiment
         try:
+            self._connections.call_limit.count(context.peer(), "ReportFailure", time.monotonic())
             with self._peers.admitted(context, "device") as call:
                 join = pb.TrainRequest(join=request.join)
                 devices = parse_join(join, experiment.devices.count, call.identity)
@@ -172,8 +184,46 @@ class TrainingService:
                 self._connections.receive_failure(devices, request.join.process_key, failure)
         except MessageError as error:
             self._connections.reject_stranger(f"{context.peer()}: ReportFailure: {error}")
-            await abort(context, error)
+            await self._refuse(request, context, error)
+        self._count_unrequested(request, context)
         return b""
+
+    async def _refuse(self, request: Message, context: _Context, error: MessageError) -> None:
+        """End a call with an error, and count it as unrequested."""
+        self._count_unrequested(request, context)
+        traffic = self._connections.traffic
+        traffic.note(context.peer(), Direction.DOWN, Purpose.UNREQUESTED, len(str(error)))
+        await abort(context, error)
+
+    def _count_unrequested(self, request: Message, context: _Context) -> None:
+        traffic = self._connections.traffic
+        peer = context.peer()
+        traffic.add_call(peer)
+        traffic.note(peer, Direction.UP, Purpose.UNREQUESTED, _call_bytes(request, context))
+
+    async def _send_state(
+        self,
+        stream: Stream,
+        request: pb.FetchEstimatorStateRequest,
+        state: StateVectors,
+        context: _Context,
+    ) -> None:
+        traffic = self._connections.traffic
+        peer = context.peer()
+        slot = stream.devices.index(request.device_id)
+        traffic.add_call(peer, stream)
+        traffic.note(peer, Direction.UP, Purpose.RECOVERY, _call_bytes(request, context))
+
+        async def write(chunk: bytes, payload: int) -> None:
+            part = MessagePart(slot, payload_bytes=payload, bytes=len(chunk))
+            message = OutgoingMessage(stream.devices, len(chunk), 0, [part], Purpose.RECOVERY)
+            traffic.count_when_sent(peer, message)
+            await context.write(chunk)
+
+        async def chunks() -> Iterator[tuple[bytes, int]]:
+            return encode_estimator_state(state)
+
+        await self._downloads.send(stream, chunks, write)
 
     async def _send_dataset(
         self, stream: Stream, request: pb.FetchDatasetRequest, context: _Context
@@ -193,7 +243,18 @@ class TrainingService:
             reason = f"the offset {offset} exceeds the dataset's size of {digest.size} bytes"
             raise MessageError(reason, key="offset", code="wrong-size")
 
-        async def write(chunk: bytes, _: int) -> None:
+        peer = context.peer()
+        position = offset
+        first_purpose = stream.join_purpose if final_model is None else Purpose.SETUP
+
+        async def write(chunk: bytes, size: int) -> None:
+            nonlocal position
+            furthest = stream.fetched[digest.sha256]
+            purpose = Purpose.UNREQUESTED if position < furthest else first_purpose
+            position += size
+            stream.fetched[digest.sha256] = max(furthest, position)
+
+            self._connections.traffic.note(peer, Direction.DOWN, purpose, len(chunk))
             await context.write(chunk)
             stream.count_sent(len(chunk))
 
@@ -226,8 +287,7 @@ class TrainingService:
                 unnotified.mark_notified(devices)
             return
 
-        with self._connections.traffic.counting(stream):
-            await self._serve_stream(stream, offer, context, call)
+        await self._serve_stream(stream, offer, context, call)
 
     def _has_seen_end(self, join: pb.Join) -> bool:
         """Return True if the run is over, and the process has already taken part in its end."""
@@ -265,7 +325,8 @@ class TrainingService:
         reader = asyncio.create_task(self._read_messages(stream, context))
         stream.on_end = reader.cancel
         try:
-            await asyncio.wait({reader})
+            with self._tuned(stream):
+                await asyncio.wait({reader})
         finally:
             reader.cancel()
             self._downloads.close(stream)
@@ -277,6 +338,22 @@ class TrainingService:
             await abort(context, error)
         elif error is not None:
             raise error
+
+    @contextmanager
+    def _tuned(self, stream: Stream) -> Iterator[None]:
+        """Tune a stream's connection for a distant peer while the block runs."""
+        _, _, address = unquote(stream.peer).partition(":")  # a peer looks like ipv4:HOST:PORT
+        if warning := self._congestion.apply(stream.tcp, address):
+            self._connections.notices.report_once([warning])
+
+        limiter = None
+        if stream.tcp is not None and stream.tcp.is_remote:
+            limiter = asyncio.create_task(keep_backoff_limited(stream.tcp))
+        try:
+            yield
+        finally:
+            if limiter is not None:
+                limiter.cancel()
 
     async def _read_join(
         self, context: _Context, identity: PeerIdentity | None
@@ -343,6 +420,12 @@ class TrainingService:
         stream.wants_unused = claims.wants_unused
         stream.set_model(claims.model_id)
         connections.set_ready(stream, claims.resume)
+
+
+def _call_bytes(request: Message, context: _Context) -> int:
+    """The size of a request and its metadata, before HTTP/2 compresses the metadata."""
+    metadata = context.invocation_metadata() or ()
+    return request.ByteSize() + sum(len(key) + len(value) for key, value in metadata)
 
 
 def _check_not_retired(devices: Sequence[int], retired: Sequence[int]) -> None:

@@ -11,9 +11,6 @@ from comlad.errors import MessageError, Status
 from comlad.rounds import Devices, StateRequest
 from comlad.wire import (
     STATE_CHUNK_BYTES,
-    ByteCount,
-    Direction,
-    count_state_message,
     decode_estimator_state,
     encode_state_request,
     estimator_state_bound,
@@ -21,6 +18,8 @@ from comlad.wire import (
 )
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import ProgressTimer
+from comlad_server.ledger import ByteCount, Direction, Purpose, count_state_message
+from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.stages import Method
 
 # The longest wait for a disconnected device; comlad-device pauses for up to 8 s.
@@ -41,6 +40,9 @@ class _Upload:
     credited_bytes: int = 0  # the longest `data` so far; repeated bytes are not progress
     awaited_until: float = math.inf  # set while the device is disconnected
 
+    def is_expected_from(self, stream: Stream) -> bool:
+        return self.stream is stream and self.state is None and not self.failure
+
 
 class StateUploads:
     """The uploads of the private states that hooks want.
@@ -49,10 +51,10 @@ class StateUploads:
         method: The run's method, which determines the size of a state.
         devices: The [devices] table.
         stream_of: Returns the stream of a device; None unless it is ready.
-        byte_count: Returns the count to which messages are charged by default.
+        traffic: Counts the messages, by default for the open round.
 
     Attributes:
-        charged_to: Replaces the default count while a closed round waits for its states.
+        charged_to: The count of a closed round, while that round waits for its states.
     """
 
     def __init__(
@@ -60,13 +62,13 @@ class StateUploads:
         method: Method,
         devices: Devices,
         stream_of: Callable[[int], Stream | None],
-        byte_count: Callable[[], ByteCount],
+        traffic: TrafficCounter,
     ) -> None:
         self.charged_to: ByteCount | None = None
         self._method = method
         self._min_bytes_per_s = devices.min_bytes_per_s
         self._stream_of = stream_of
-        self._get_default_count = byte_count
+        self._traffic = traffic
         self._uploads: dict[StateRequest, _Upload] = {}
 
         vectors = method.state.vector_count
@@ -104,9 +106,8 @@ class StateUploads:
         if stream.state_chunks_left < 0:
             raise MessageError("no state was requested from this stream", status, code="unexpected")
         upload = self._uploads.get(StateRequest(chunk.device_id, chunk.sha256))
-        if upload is None or upload.stream is not stream:
-            return
-        if upload.state is not None or upload.failure:
+        if upload is None or not upload.is_expected_from(stream):
+            self._traffic.note(stream.peer, Direction.UP, Purpose.AUDITS, len(data))
             return
 
         self._count(Direction.UP, stream, chunk.device_id, data)
@@ -197,5 +198,5 @@ class StateUploads:
             upload.failure = "it no longer has that state"
 
     def _count(self, direction: Direction, stream: Stream, device: int, message: bytes) -> None:
-        byte_count = self.charged_to or self._get_default_count()
-        count_state_message(byte_count, direction, stream.devices, device, message)
+        counter = self._traffic.counter(stream, self.charged_to)
+        count_state_message(counter, direction, stream.devices, device, message)

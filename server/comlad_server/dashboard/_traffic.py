@@ -1,82 +1,81 @@
 """The data of the panel that compares a run's traffic with uncompressed float32.
 
-The comparison is the "two-way saving" in the tables of studies: the payload of both directions,
-against one float32 model and one float32 update for each accepted update of an honest device.
+The comparison is the "two-way saving" in the tables of studies: the median device's payload in both
+directions, against one float32 model and one float32 update per round.
 """
 
-from collections.abc import Mapping
 from typing import Any
 
-from comlad.wire import total_setup_bytes
-from comlad_server.records import (
-    HonestTraffic,
-    RoundRecord,
-    RunReader,
-    finite,
+from comlad_server.ledger import (
+    DIRECTIONS,
+    Figures,
+    Purpose,
+    TrafficSummary,
     float32_round_bytes,
     two_way_saving,
 )
+from comlad_server.records import RunReader, finite
 
 
-class TrafficComparison:
-    """Follows the traffic of a run from its first round on.
+def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | None:
+    """Return the JSON data of the panel, in bytes of the median device; None if it is unknown.
 
-    Attributes:
-        honest: The traffic of the updates that the comparison covers.
+    "up", "down" and "float32" are the payloads of all rounds so far. "overhead" is the rest of
+    their traffic, up to the protocol layer "layer". "setup" includes the first model, which the
+    rounds of the baseline already contain, so that "float32_setup" omits it. These two and
+    "saving_with_setup" are None if no setup was measured. "has_tunnel" is true if the TCP bytes of
+    a finished run omit the overhead of an SSH tunnel.
     """
+    ledger = run.totals.ledger
+    traffic = ledger.summary()
+    per_round = traffic.per_round
+    if parameters is None or not _has_layer(per_round, "payload"):
+        return None
 
-    def __init__(self, honest: HonestTraffic) -> None:
-        self.honest = honest
-        self._has_shared_downloads = False
+    rounds = ledger.rounds_per_device()
+    up = _payload_of_rounds(traffic, "up", rounds)
+    down = _payload_of_rounds(traffic, "down", rounds)
+    round_payload = _two_way(per_round, "payload")
+    float32 = rounds * float32_round_bytes(parameters)
+    layer = "tcp" if _has_layer(per_round, "tcp") else "message"
 
-    def add(self, record: RoundRecord) -> None:
-        """Add the next round."""
-        self.honest.add(record)
-        if any(stream["down"].get("payload") for stream in record.stream_bytes):
-            self._has_shared_downloads = True
+    setup = None
+    float32_setup = None
+    saving_with_setup = None
+    setup_figures = traffic.per_device.get(Purpose.SETUP, {})
+    setup_layer = "tcp" if _has_layer(setup_figures, "tcp") else "payload"
+    if setup_figures and _two_way(setup_figures, setup_layer):
+        setup = _two_way(setup_figures, setup_layer)
+        float32_setup = setup - _two_way(setup_figures, "payload")
+        saving_with_setup = finite(two_way_saving(float32 + float32_setup, up + down + setup))
 
-    def view(
-        self, parameters: int | None, run: RunReader, status: Mapping[str, Any]
-    ) -> dict[str, Any] | None:
-        """Return the JSON data of the panel, in bytes of all devices; None if it is unknown.
+    return {
+        "parameters": parameters,
+        "up": round(up),
+        "down": round(down),
+        "float32": float32,
+        "overhead": round(rounds * (_two_way(per_round, layer) - round_payload)),
+        "layer": layer,
+        "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
+        "setup": setup,
+        "float32_setup": float32_setup,
+        "saving": finite(two_way_saving(float32_round_bytes(parameters), round_payload)),
+        "saving_with_setup": saving_with_setup,
+        "has_shared_downloads": per_round["down"]["payload"].is_estimate,
+    }
 
-        "up", "down" and "float32" are payloads. Each is the size of an honest update, times the
-        number of accepted updates. "overhead" is the rest of their traffic, up to the protocol
-        layer "layer". "setup" and "saving_with_setup" are None if the TCP bytes outside of rounds
-        are unknown. "has_tunnel" is true if the TCP bytes of a finished run omit the overhead of an
-        SSH tunnel.
-        """
-        totals = run.totals
-        honest = self.honest
-        if parameters is None or not honest.updates:
-            return None
 
-        updates = totals.accepted
-        up = updates * honest.payload("up")
-        down = updates * honest.payload("down")
-        float32 = updates * float32_round_bytes(parameters)
-        layer = "tcp" if "tcp" in totals.bytes["up"] else "message"
-        with_overhead = sum(
-            updates * honest.share(direction) * layers[layer]
-            for direction, layers in totals.bytes.items()
-        )
+def _payload_of_rounds(traffic: TrafficSummary, direction: str, rounds: float) -> float:
+    """The median device's payload in this many rounds, without a first message that is setup."""
+    setup = traffic.per_device.get(Purpose.SETUP)
+    if setup and setup[direction]["message"].median:
+        rounds -= 1
+    return rounds * traffic.per_round[direction]["payload"].median
 
-        setup = (
-            status["setup_bytes"] if run.summary is None else total_setup_bytes(run.summary.setup)
-        )
-        saving_with_setup = None
-        if setup is not None:
-            saving_with_setup = finite(two_way_saving(float32, up + down, setup))
-        return {
-            "parameters": parameters,
-            "up": round(up),
-            "down": round(down),
-            "float32": float32,
-            "overhead": finite(round(with_overhead - up - down, 0)),
-            "layer": layer,
-            "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
-            "setup": setup,
-            "saving": finite(two_way_saving(float32, up + down)),
-            "saving_with_setup": saving_with_setup,
-            "has_shared_downloads": self._has_shared_downloads,
-        }
+
+def _has_layer(figures: Figures, layer: str) -> bool:
+    return all(layer in figures.get(direction, ()) for direction in DIRECTIONS)
+
+
+def _two_way(figures: Figures, layer: str) -> float:
+    return sum(figures[direction][layer].median for direction in DIRECTIONS)

@@ -4,11 +4,10 @@ import asyncio
 import math
 import time
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from comlad.wire import total_setup_bytes
 from comlad_server.connections.connections import Connections
 from comlad_server.event_loop._work import HookWorker
 from comlad_server.records import Metrics, RoundRecord
@@ -171,10 +170,7 @@ class RecordQueue:
             record = self._session.add(new_record)
             self._connections.traffic.forget_round(record.round)
             self._files.add_round(record)
-            event: dict[str, Any] = {"event": "round", "record": record}
-            if record.replies:  # the setup bytes rarely change, so measured rounds suffice
-                event["setup_bytes"] = total_setup_bytes(self._connections.totals.setup_bytes())
-            self._connections.observe(event)
+            self._connections.emit("round", record=record)
             self._connections.notices.report_first(self._session.records.device_notices(record))
             if not self._session.is_resumable:
                 return

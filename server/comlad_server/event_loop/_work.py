@@ -32,7 +32,7 @@ class HookWorker:
             session.method,
             session.coordinator.devices,
             stream_of=connections.stream_of,
-            byte_count=lambda: connections.traffic.current,
+            traffic=connections.traffic,
         )
         connections.uploads = self._uploads
         self._unfinished: ClosedRound | None = None  # from `closed` until `after_close`

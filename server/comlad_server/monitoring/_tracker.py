@@ -14,9 +14,9 @@ from comlad.errors import Notice
 from comlad.experiment import Experiment, write_experiment
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.system.printable import printable
-from comlad.wire import total_setup_bytes
 from comlad_server.coordinator import Membership
 from comlad_server.events import Event, event_notice, format_devices
+from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records import (
     DeviceRecord,
     DeviceReview,
@@ -26,7 +26,6 @@ from comlad_server.records import (
     Summary,
     Totals,
     Verdict,
-    to_json_values,
 )
 from comlad_server.storage.checkpoints import Checkpoint
 
@@ -59,6 +58,7 @@ class StatusTracker:
         self._rounds = experiment.rounds
         self._devices = experiment.devices
         self._seed = experiment.seed
+        self._attackers = ConfiguredAttackers(experiment.devices, experiment.seed)
         self._tables = write_experiment(experiment)
         self._state = RunState.WAITING
         self._reason = ""
@@ -77,7 +77,6 @@ class StatusTracker:
         self._waits_for_all = False  # whether the last wait was for every device
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
-        self._setup_bytes: int | None = None
         self._warnings: deque[Notice] = deque(maxlen=_MAX_WARNINGS)
 
         # At most one sample is taken per second.
@@ -94,7 +93,8 @@ class StatusTracker:
             self._update_run(event)
             self._update_devices(event)
             self._update_script_reports(event)
-            self._update_setup_and_warnings(event)
+            if event["event"] == "warning":
+                self._add_warning(event_notice(event))
             self.changes += 1
 
     def restore(self, records: Iterable[RoundRecord], summary: Summary) -> None:
@@ -102,12 +102,6 @@ class StatusTracker:
         for record in records:
             self.observe({"event": "round", "record": record})
         self.observe({"event": "summary", "summary": summary})
-
-        if summary.unfinished is not None:  # the bytes of rounds that have no record
-            traffic = to_json_values(replace(summary.unfinished, devices={}))
-            self.observe({"event": "unfinished", "traffic": traffic})
-        with self._lock:  # the records of a finished run lack the bytes of each device
-            self._totals.set_device_bytes(summary.devices)
 
     def status(self) -> RunStatus:
         with self._lock:
@@ -127,7 +121,6 @@ class StatusTracker:
                 rounds_per_second=self._speed(),
                 checkpoint_round=self._checkpoint_round,
                 certificates=self._certificates,
-                setup_bytes=self._setup_bytes,
                 server_warnings=tuple(self._warnings),
             )
 
@@ -135,7 +128,8 @@ class StatusTracker:
         match event["event"]:
             case "started" | "round":
                 if "record" in event:
-                    self._totals.add(event["record"])
+                    record = event["record"]
+                    self._totals.add(record, self._attackers.in_round(record.round))
                 # A round is recorded after it has closed, so its devices may have left since.
                 if not self._waits_for_all or any(
                     each.connected for each in self._totals.by_device
@@ -146,8 +140,8 @@ class StatusTracker:
                 now = self._clock()
                 if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
                     self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
-            case "unfinished":  # rounds without a record
-                self._totals.add_bytes(event["traffic"])
+            case "traffic":
+                self._totals.ledger.set_unrecorded(event["unrecorded"])
             case "repeated":
                 self._reason = f"{event['reason']}; the round stays open"
             case "certificates":
@@ -220,17 +214,10 @@ class StatusTracker:
             case "summary":
                 totals.add_final_results(event["summary"])
 
-    def _update_setup_and_warnings(self, event: Event) -> None:
-        match event["event"]:
-            case "round":
-                self._setup_bytes = event.get("setup_bytes", self._setup_bytes)
-            case "summary":
-                self._setup_bytes = total_setup_bytes(event["summary"].setup)
-            case "warning":
-                notice = event_notice(event)
-                text = printable(notice.text, _MAX_WARNING_LENGTH)
-                if all(text != earlier.text for earlier in self._warnings):
-                    self._warnings.append(dataclasses.replace(notice, text=text))
+    def _add_warning(self, notice: Notice) -> None:
+        text = printable(notice.text, _MAX_WARNING_LENGTH)
+        if all(text != earlier.text for earlier in self._warnings):
+            self._warnings.append(dataclasses.replace(notice, text=text))
 
     def _speed(self) -> float | None:
         """Rounds per second since the oldest sample; None if no time has passed."""

@@ -1,4 +1,7 @@
-"""Translate the records of version 0.3.0, which had asynchronous rounds and built-in privacy."""
+"""Translate the records of earlier versions.
+
+Version 0.3.0 had asynchronous rounds and built-in privacy. Version 0.4.0 had no ledger.
+"""
 
 import dataclasses
 import json
@@ -10,6 +13,17 @@ from msgspec.structs import replace
 from comlad.config import read_fields, was_asynchronous, with_current_names
 from comlad.errors import Notice
 from comlad.rounds import Devices
+from comlad_server.ledger import (
+    Account,
+    Accounts,
+    ByteCount,
+    Layer,
+    Purpose,
+    TrafficSummary,
+    add_accounts,
+    total_of,
+)
+from comlad_server.records._json import from_json_values, to_json_values
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._summary import Summary
 
@@ -19,6 +33,8 @@ _REMOVED_TOTALS = ("pending", "warm_up")
 
 def current_summary(table: Mapping[str, Any]) -> Summary:
     """Parse summary.json. Each removed feature that the run has used gets a warning."""
+    if "traffic" not in table and "bytes" in table:
+        table = {**table, "traffic": to_json_values(_earlier_traffic(table))}
     summary = Summary.from_json(table)
     notices = list(summary.notices)
     if was_asynchronous(summary.experiment):
@@ -44,6 +60,28 @@ def current_summary(table: Mapping[str, Any]) -> Summary:
         notices=tuple(notices),
         warnings=tuple(notice.text for notice in notices),
     )
+
+
+def _earlier_traffic(summary: Mapping[str, Any]) -> TrafficSummary:
+    rounds = from_json_values(summary, Account)  # it includes the unfinished rounds
+    setup = earlier_unrecorded({"setup": summary.get("setup", {})})
+    purposes = add_accounts({Purpose.ROUNDS: rounds}, setup)
+    return TrafficSummary(total_of(purposes, devices=0), purposes)
+
+
+def earlier_unrecorded(table: Mapping[str, Any]) -> Accounts:
+    """Translate the keys "setup" and "unfinished". The setup was not counted by device."""
+    count = ByteCount(0)
+    setup = table.get("setup", {})
+    for layer in (Layer.TCP, Layer.LINK):
+        up = setup.get("up", {}).get(layer.name.lower()) or 0
+        down = setup.get("down", {}).get(layer.name.lower()) or 0
+        count.add_measured(layer, (), up, down, Purpose.SETUP)
+
+    accounts = dict(count.accounts())
+    if "unfinished" in table:
+        accounts[Purpose.RECOVERY] = from_json_values(table["unfinished"], Account)
+    return accounts
 
 
 def saved_devices(saved: Mapping[str, Any]) -> Devices:
@@ -79,4 +117,16 @@ def current_totals(text: str) -> str:
         latest = table.get("metrics", {})
         ranges = {name: [value, value] for name, value in latest.items() if value is not None}
         table["metric_ranges"] = ranges | {"loss": loss_range}
+
+    if "device_bytes" in table:
+        rounds = {
+            "bytes": table.pop("bytes"),
+            "devices": table.pop("device_bytes"),
+            "streams": list(table.pop("streams").values()),
+        }
+        table["ledger"] = {
+            "devices": table["devices"],
+            "recorded": {Purpose.ROUNDS: rounds},
+            "framing": table.pop("framing"),
+        }
     return json.dumps(table)

@@ -7,6 +7,8 @@ from typing import Any, TypeVar
 import msgspec
 import numpy as np
 
+from comlad_server.ledger import Ledger
+
 T = TypeVar("T")
 
 
@@ -25,7 +27,7 @@ def from_json_values(values: object, record_type: type[T]) -> T:
     Raises:
         ValueError: A required key is missing, or a value has the wrong type.
     """
-    return msgspec.convert(values, record_type, str_keys=True)
+    return msgspec.convert(values, record_type, str_keys=True, dec_hook=_typed_value)
 
 
 def parse_json(text: str | bytes, record_type: type[T]) -> T:
@@ -35,7 +37,7 @@ def parse_json(text: str | bytes, record_type: type[T]) -> T:
         ValueError: The text is not JSON, a required key is missing, or a value has the wrong type.
     """
     try:
-        return msgspec.json.decode(text, type=record_type)
+        return msgspec.json.decode(text, type=record_type, dec_hook=_typed_value)
     except msgspec.ValidationError:
         raise
     except msgspec.DecodeError:
@@ -46,6 +48,12 @@ def parse_json(text: str | bytes, record_type: type[T]) -> T:
 def _plain_value(value: object) -> object:
     if isinstance(value, np.generic):
         return value.item()
+    if isinstance(value, Ledger):
+        return value.to_json()
     if isinstance(value, Mapping):
         return dict(value)
     raise TypeError(f"a {type(value).__name__} cannot be written as JSON")
+
+
+def _typed_value(value_type: type, value: object) -> object:
+    return Ledger.from_json(value) if value_type is Ledger else value

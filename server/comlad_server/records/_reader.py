@@ -6,17 +6,20 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from msgspec.structs import replace
+
 from comlad.config import read_saved_tables, unreadable_file_error, was_asynchronous
 from comlad.errors import ConfigError
 from comlad.system.locks import is_locked
+from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records._device_review import DeviceReview
 from comlad_server.records._earlier import asynchronous_record, current_summary, saved_devices
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
-from comlad_server.records._saving import HonestTraffic
 from comlad_server.records._status import RunState, RunStatus
 from comlad_server.records._summary import Summary
 from comlad_server.records._totals import Totals
+from comlad_server.records._unrecorded import read_unrecorded
 
 
 class RunReader:
@@ -68,26 +71,26 @@ class RunReader:
                 self._assigned_line = b""
                 self.totals = Totals(self.experiment["devices"]["count"])
 
-            with_device_bytes = self._with_device_bytes or self.summary is None
+            has_figures = self.summary is not None and bool(self.summary.traffic.per_round)
+            with_device_bytes = self._with_device_bytes or not has_figures
+            attackers = ConfiguredAttackers(saved_devices(self.experiment), self.experiment["seed"])
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
                 record = RoundRecord.from_text(line, with_device_bytes=with_device_bytes)
                 if is_asynchronous:
                     record = asynchronous_record(record, line)
-                self.totals.add(record)
+                self.totals.add(record, attackers.in_round(record.round))
                 self._position += len(line)
                 self._last_line = line
                 if record.assignment is not None:
                     self._assigned_line = line
                 yield record
 
-        if self.summary is not None:
+        if self.summary is None:
+            self.totals.ledger.set_unrecorded(read_unrecorded(self.directory))
+        else:
             self._add_summary(self.summary, file)
-
-    def new_traffic(self) -> HonestTraffic:
-        """Create an empty count for this run. Call it after `read` has yielded or ended."""
-        return HonestTraffic(saved_devices(self.experiment), self.experiment["seed"])
 
     def last_assigned_round(self) -> RoundRecord | None:
         """The last record with an `assignment` that has been read, including its `device_bytes`."""
@@ -106,12 +109,9 @@ class RunReader:
         """Complete the totals from summary.json, and check that no round is missing."""
         totals = self.totals
         with translate_read_errors(self.directory / "summary.json"):
-            totals.set_device_bytes(summary.devices)
             if summary.rounds == 0:  # no line has the server's evaluation
                 totals.metrics = summary.initial.by_name()
             totals.add_final_results(summary)
-            if summary.unfinished is not None:  # these rounds have no lines
-                totals.bytes = summary.bytes
 
         # A stopped run may have been unable to write its last line.
         rounds = summary.rounds
@@ -140,7 +140,7 @@ class RunReader:
         if self.summary is None:
             message = f"{self.directory} has no final summary.json; wait until the run has ended"
             raise ConfigError(message, code="missing")
-        return self.summary
+        return replace(self.summary, traffic=self.totals.ledger.summary())  # see `Ledger.finish`
 
     def status(self) -> RunStatus:
         """The status of the run, without the fields that only a live server knows."""

@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from comlad.errors import Notice
 from comlad.rounds import SITE_PREFIX
 from comlad.system.printable import printable
-from comlad.wire import Bytes
+from comlad_server.ledger import Bytes, Figures, Purpose
 from comlad_server.records._coverage import Coverage
 from comlad_server.records._device_record import DeviceRecord
 from comlad_server.records._device_review import DeviceReview
@@ -52,8 +52,8 @@ class _WarningKeys(Struct):
 class RunStatus(Struct, frozen=True):
     """The status of a run.
 
-    Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`,
-    `setup_bytes` and `server_warnings`.
+    Only a running server knows `rounds_per_second`, `checkpoint_round`, `certificates`
+    and `server_warnings`.
     """
 
     name: str
@@ -66,7 +66,7 @@ class RunStatus(Struct, frozen=True):
     metrics: Metrics  # the latest values of all metrics, including the combined site metrics
     seconds: float  # the total duration of the closed rounds
     phases: Mapping[str, float]  # the total seconds spent in each phase of the rounds
-    bytes: Bytes
+    bytes: Bytes  # of all devices and purposes
     faults: Mapping[str, int]  # counts for `FAULTS` and for server-specific kinds
     devices: tuple[DeviceRecord, ...]
     audited: int  # the number of recomputed replies
@@ -77,7 +77,8 @@ class RunStatus(Struct, frozen=True):
     coverage: Mapping[str, Coverage]  # of each combined site metric in `metrics`
     site_warnings: tuple[Notice, ...]  # about script versions, and missing or unusual devices
     utilization: float | None = None  # the median of the devices' values
-    setup_bytes: int | None = None  # the TCP bytes outside of rounds, in both directions
+    purposes: Mapping[Purpose, Bytes] = {}  # they add up to `bytes`
+    per_round: Figures = {}  # the bytes per round and device
     server_warnings: tuple[Notice, ...] = ()  # the latest "warning" events
     verdict: Verdict | None = None  # None until the run has ended
 
@@ -95,6 +96,7 @@ class RunStatus(Struct, frozen=True):
     ) -> "RunStatus":
         """The status after the rounds in `totals`; `rounds` is the experiment's setting."""
         is_over = state not in (RunState.WAITING, RunState.TRAINING, RunState.UNKNOWN)
+        traffic = review.traffic
         return cls(
             name=printable(name),
             state=state,
@@ -106,7 +108,9 @@ class RunStatus(Struct, frozen=True):
             metrics=totals.all_metrics,
             seconds=totals.seconds,
             phases=dict(totals.phases),
-            bytes=totals.bytes,
+            bytes=traffic.total.bytes,
+            purposes={purpose: account.bytes for purpose, account in traffic.purposes.items()},
+            per_round=traffic.per_round,
             faults=totals.faults,
             devices=tuple(review.records),
             audited=totals.audited,

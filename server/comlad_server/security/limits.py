@@ -1,13 +1,19 @@
-"""Limits that keep a device process from stalling the run or exhausting the server's memory."""
+"""Limits that keep a device process from exhausting the server's time, memory or link."""
 
 import math
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Hashable
 from typing import NamedTuple
 
 from comlad.errors import MessageError, Status
 
 # The number of rounds that can be buffered in the connection of a slow device.
 _MAX_UNREAD_ROUNDS = 1000
+# A device must pause whenever one round has sent it this many copies of the model.
+_MAX_COPIES = 4
+# The optional calls per second and round. comlad-device makes at most four per second.
+_MAX_CALLS = 32
+_CALL_PERIOD_S = 1.0
 
 
 class _JoinPeriod(NamedTuple):
@@ -32,6 +38,54 @@ class JoinRateLimit:
             else:
                 self._periods[device] = _JoinPeriod(start=now, joins=1)
         return any(self._periods[device].joins > self._max_joins for device in devices)
+
+
+class DownloadLimit:
+    """Finds the devices that download the model again and again within one round.
+
+    Only the bytes that were sent count. A device on a bad link that continues its download, or that
+    needs only the model's changes, can therefore reconnect much more often.
+    """
+
+    def __init__(self) -> None:
+        self._copies: dict[int, float] = {}  # by device id
+
+    def begin_round(self) -> None:
+        self._copies.clear()
+
+    def add(self, devices: Collection[int], copies: float) -> None:
+        """Count a transfer, as a fraction of the whole model."""
+        for device in devices:
+            self._copies[device] = self._copies.get(device, 0.0) + copies
+
+    def take_excess(self, devices: Collection[int]) -> bool:
+        """Return True if these devices must pause. Their allowance then starts again."""
+        if all(self._copies.get(device, 0.0) < _MAX_COPIES for device in devices):
+            return False
+        self._copies.update(dict.fromkeys(devices, 0.0))
+        return True
+
+
+class CallLimit:
+    """Limits optional calls and messages. Each second and each round renews the allowance."""
+
+    def __init__(self) -> None:
+        self._calls: Counter[Hashable] = Counter()
+        self._renewed_at = -math.inf
+
+    def begin_round(self) -> None:
+        self._calls.clear()
+
+    def count(self, sender: Hashable, name: str, now: float) -> None:
+        """Count a call or a message; raises MessageError if the sender has made too many."""
+        if now - self._renewed_at >= _CALL_PERIOD_S:
+            self._calls.clear()
+            self._renewed_at = now
+
+        self._calls[sender, name] += 1
+        if self._calls[sender, name] > _MAX_CALLS:
+            reason = f"{name} was sent too often; send it at most {_MAX_CALLS} times per second"
+            raise MessageError(reason, Status.RESOURCE_EXHAUSTED, code="unexpected")
 
 
 class RejectionBudget:

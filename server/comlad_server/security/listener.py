@@ -155,6 +155,9 @@ def transport_options(
         # gRPC reads a whole message before the server can check it.
         ("grpc.max_receive_message_length", max_message_bytes),
         ("grpc.max_send_message_length", -1),  # no limit
+        # Accept only uncompressed messages. The server sees a message after its decompression, so
+        # it could not count the bytes that were sent.
+        ("grpc.compression_enabled_algorithms_bitset", 1),
         # Fix the flow-control window at one message; a peer could manipulate gRPC's own estimate.
         # With 8 MB messages and 50 ms latency, a 1 MB window was almost twice as slow.
         ("grpc.http2.bdp_probe", 0),

@@ -1,7 +1,6 @@
 """The observer that turns closed rounds into the lines of rounds.jsonl, and adds them up."""
 
 from collections.abc import Mapping, Sequence
-from typing import cast
 
 from msgspec import structs
 
@@ -9,11 +8,11 @@ from comlad.errors import Notice
 from comlad.rounds import RoundPlan
 from comlad.rounds.stages import Failure, FailureReason, compares_updates
 from comlad_server.coordinator import Coordinator
+from comlad_server.ledger import Purpose, total_of
 from comlad_server.records import (
     AssignmentRecord,
     Participation,
     RoundRecord,
-    StreamBytes,
     Totals,
     describe_membership_change,
     finite,
@@ -91,7 +90,8 @@ class RecordObserver(RoundObserver):
         opened = closed.opened
         outcome = closed.outcome
         byte_count = opened.byte_count
-        byte_totals = byte_count.totals()
+        accounts = byte_count.accounts()
+        total = total_of(accounts, self._method.device_count)
 
         measurements: Mapping[str, list[float | None]] = {}
         assignment = None
@@ -105,10 +105,11 @@ class RecordObserver(RoundObserver):
             round=closed.state.round - 1,
             update_norm=finite(outcome.update_norm),
             participation=_participation(opened, hooks),
-            bytes=byte_totals,
-            device_bytes=byte_count.by_device(),
-            stream_bytes=cast("list[StreamBytes]", byte_count.by_stream()),
-            framing=byte_count.framing() if "tcp" in byte_totals["up"] else {},
+            bytes=total.bytes,
+            device_bytes=total.devices,
+            stream_bytes=total.streams,
+            purposes={} if accounts.keys() == {Purpose.ROUNDS} else accounts,
+            framing=byte_count.framing() if "tcp" in total.bytes["up"] else {},
             replies=measurements,
             assignment=assignment,
             skipped=outcome.skipped,

@@ -20,8 +20,6 @@ from comlad.experiment import Experiment, describe_default_defense, fixed_settin
 from comlad.problems.datasets import columns_without_scales
 from comlad.system.portability import sync_directory
 from comlad.system.signals import POSTPONE_EXIT
-from comlad.wire import ByteCount
-from comlad_server.records import SetupBytes, Summary, Totals
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Snapshot
 from comlad_server.setup import PreparedRun, check_membership_change, with_earlier_scales
@@ -45,19 +43,16 @@ class Checkpoint:
 
     snapshot: Snapshot
     rounds_bytes: int  # the size of rounds.jsonl up to this round
-    # The server's totals (see `ServerTotals.to_table`). An in-process run has no "traffic".
+    # The server's totals (see `ServerTotals.to_table`).
     totals: Mapping[str, Any] = field(default_factory=dict)
     path: Path | None = None  # the file that it was read from
     run: RunInfo | None = None
 
 
 class ServerTotals:
-    """The totals that are not part of any round record, accumulated over all restarts."""
+    """The time, the strangers and the restarts of a run, accumulated over all restarts."""
 
-    def __init__(self, devices: int) -> None:
-        self.setup = ByteCount(devices)  # bytes outside of rounds, since the last restart
-        self.unfinished = Totals(devices)  # the bytes of rounds that have no record
-        self._earlier_setup: SetupBytes = {}
+    def __init__(self) -> None:
         self.strangers = 0  # peers that were rejected before they joined
         self.restarts: list[Mapping[str, int]] = []
         self._seconds_before = 0.0
@@ -76,62 +71,18 @@ class ServerTotals:
         """The totals as they are stored in a checkpoint; `RunRecorder` adds the restarts."""
         return {
             "seconds": self.seconds,
-            "traffic": self._traffic(),
             "strangers": self.strangers,
         }
 
-    def restore(self, resumed: Checkpoint | None, summary: Summary | None) -> None:
-        """Continue counting after a restart.
-
-        Args:
-            resumed: The checkpoint that the run resumes from, if any.
-            summary: The summary.json from before the restart, or None if there is none. Its byte
-                counts are preferred, because they are newer than those of the checkpoint.
-        """
+    def restore(self, resumed: Checkpoint | None) -> None:
+        """Continue counting after a restart, from a checkpoint if there is one."""
         table = {} if resumed is None else resumed.totals
         self._seconds_before = table.get("seconds", 0.0)
         self.strangers = table.get("strangers", 0)
         self.restarts = list(table.get("resumed", ()))
 
-        if summary is not None:
-            self._earlier_setup = summary.setup
-            if summary.unfinished is not None:
-                self.unfinished.add_traffic(summary.unfinished)
-            return
-
-        traffic = table.get("traffic", {})
-        self._earlier_setup = traffic.get("setup", {})
-        if "unfinished" in traffic:
-            self.unfinished.add_bytes(traffic["unfinished"])
-
     def add_restart(self, restart: Restart) -> None:
         self.restarts.append(restart.to_table())
-
-    def setup_bytes(self) -> SetupBytes:
-        """The bytes outside of rounds, including those before restarts."""
-        return {
-            direction: self._setup_bytes(direction, layers)
-            for direction, layers in self.setup.totals().items()
-        }
-
-    def _traffic(self) -> dict[str, Any]:
-        traffic: dict[str, Any] = {"setup": self.setup_bytes()}
-        if unfinished := self.unfinished.bytes_to_json():
-            traffic["unfinished"] = unfinished
-        return traffic
-
-    def _setup_bytes(self, direction: str, layers: Mapping[str, Any]) -> dict[str, int | None]:
-        """The setup bytes in one direction by layer, including those before restarts."""
-        counts = {layer: size for layer, size in layers.items() if layer in ("tcp", "link")}
-        if direction == "up":
-            retransmitted = self.setup.framing()[direction]["retransmitted"]
-            if retransmitted:
-                counts["retransmitted"] = retransmitted
-
-        for layer, size in self._earlier_setup.get(direction, {}).items():
-            if size:
-                counts[layer] = counts.get(layer, 0) + size
-        return {"tcp": None, **counts}  # the key is always present; None if TCP was not counted
 
 
 class Checkpoints:

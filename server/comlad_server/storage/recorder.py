@@ -23,13 +23,15 @@ from comlad_server.records import (
     RoundRecord,
     Summary,
     from_json_values,
+    read_hosts,
+    with_host_traffic,
 )
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session, Snapshot
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.audit_files import write_audits
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints
-from comlad_server.storage.result_files import Results, read_hosts, versions, write_experiment_file
+from comlad_server.storage.result_files import Results, versions, write_experiment_file
 
 
 class RunRecorder:
@@ -116,12 +118,14 @@ class RunRecorder:
         A second call replaces a provisional summary. It does not write the final model again.
         """
         results = self._results
+        hosts = read_hosts(results.directory)
         facts = RecorderFacts(
             versions=versions(),
             run_id=results.run.id,
             script_history=results.run.script_history,
             resumed=from_json_values(results.totals.restarts, list[Restart]),
-            hosts=read_hosts(results.directory),
+            hosts=hosts,
+            unrecorded=with_host_traffic(results.unrecorded, hosts),
             checkpoint_interval_s=self._checkpoints.stretched_interval_s(),
         )
         summary = session.summary(engine, facts)

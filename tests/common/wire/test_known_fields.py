@@ -13,9 +13,10 @@ from support.samples import first_plan, fresh_rng, permutation_of, small
 from comlad.algorithms.optimizers import STEPS, Adam, StepCapabilities
 from comlad.errors import MessageError
 from comlad.rounds import Assignment
-from comlad.wire import ByteCount, decode_welcome, encode_dataset, parse_response
+from comlad.wire import decode_welcome, encode_dataset, parse_response
 from comlad_device.connection.round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.records import Participation
 from comlad_server.session import OpenRound
@@ -86,7 +87,9 @@ class Device:
     def receive(self, opened: OpenRound) -> int:
         """Assert that the device learns the server's plan, and return the payload bytes."""
         counted = ByteCount(5)
-        [(message, _)] = opened.broadcast.messages((0,), self.model_id, lambda: counted)
+        [(message, _)] = opened.broadcast.messages(
+            (0,), self.model_id, lambda sent: sent.add_to(counted)
+        )
         assignment = self.decoder.decode(message)
         self.model_id = opened.broadcast.model_id
 
@@ -94,7 +97,7 @@ class Device:
         assert assignment.model.tobytes() == opened.plan.model.tobytes()
         assert assignment.common_mask_key == opened.plan.common_mask_key
         assert np.array_equal(assignment.permutation, opened.plan.permutation)  # type: ignore[arg-type]
-        return int(counted.totals()["down"]["payload"])
+        return int(counted.total().bytes["down"]["payload"])
 
 
 def payloads(prepared: PreparedRun) -> list[int]:
@@ -126,7 +129,7 @@ def test_round_robin_signs_of_the_digits_take_30_bytes_in_each_direction() -> No
         downlink={"bits": 1},
     )
 
-    counted = rounds_of(prepared)[1].byte_count.totals()
+    counted = rounds_of(prepared)[1].byte_count.total().bytes
 
     # A third of the 650 signs fits into 28 bytes, and their scale takes 2. There are five devices.
     assert counted["up"]["payload"] == counted["down"]["payload"] == 5 * 30

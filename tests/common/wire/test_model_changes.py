@@ -15,8 +15,8 @@ from comlad.errors import MessageError
 from comlad.rounds import Assignment, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount
 from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast
 
 Floats = Literal["float64", "float32"]
@@ -128,12 +128,12 @@ def test_counts_the_bytes_of_the_message(last_sent: int | None) -> None:
     broadcast.count_simulated([(4, 1)], {(4, 1): last_sent}, counted)
 
     data = round_to(broadcast, (4, 1), last_sent)
-    assert counted.totals()["down"]["message"] == len(data)
+    assert counted.total().bytes["down"]["message"] == len(data)
     # Four changes of 8 bytes and their indices, or the full model; and 5 bytes of p.
     changed = pb.TrainResponse.FromString(data).round.model_change
     where = len(changed.indices)
     payload = 4 * 8 + where if last_sent else 8000
-    assert counted.totals()["down"]["payload"] == payload + 5
+    assert counted.total().bytes["down"]["payload"] == payload + 5
     assert where == 0 or 4 <= where <= 6
 
 

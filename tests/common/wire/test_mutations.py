@@ -75,7 +75,7 @@ def test_survives_random_bytes(data: bytes, stream: tuple[int, ...]) -> None:
     inbox.receive(stream, data)
 
     assert sorted(inbox.replies.cohort.accepted) == []
-    assert counted.totals()["up"]["message"] == len(data)
+    assert counted.total().bytes["up"]["message"] == len(data)
 
 
 @pytest.mark.long

@@ -84,6 +84,8 @@ def test_a_lost_host_is_missing_until_ssh_works_again(bed: Bed) -> None:
     assert run.output.count("lost host-b with devices 2-3") == 1
     assert "host-b is back" in run.output
     assert leftovers(bed) == []
+    purposes = [set(host["uploaded"]) for host in summary_in(run.out)["hosts"]]
+    assert purposes == [{"setup"}, {"setup", "recovery"}, {"setup"}]
 
 
 def test_a_new_agent_ends_the_devices_of_a_connection_that_only_the_launcher_has_lost(

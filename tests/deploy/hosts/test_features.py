@@ -27,6 +27,7 @@ from support.ssh_runs import (
     sample_table,
     simulated_digest,
 )
+from support.summaries import purpose_bytes
 
 import comlad
 
@@ -253,5 +254,6 @@ def test_a_second_seed_reuses_the_samples_on_the_hosts(bed: Bed) -> None:
         done = run_on_hosts(bed, tables | {"seed": seed}, "--overwrite")
         assert done.returncode == 0, done.stderr
 
+    summary = summary_in(bed.laptop.home / "out")
     # Random pixels do not compress, so a single download would exceed this limit.
-    assert summary_in(bed.laptop.home / "out")["setup"]["down"]["tcp"] < images.nbytes
+    assert purpose_bytes(summary, "setup")["down"]["tcp"] < images.nbytes

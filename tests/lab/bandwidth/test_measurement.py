@@ -45,7 +45,7 @@ def test_compares_experiment_files(tmp_path: Path, capsys: pytest.CaptureFixture
         assert way["payload"] < way["message"] <= way.get("tcp", way["message"])
     page = (out / "bandwidth.md").read_text("utf-8")
     assert page.index("**Equal rounds**") < page.index("**Equal bytes**")
-    assert "Bytes per round and device." in page
+    assert "Bytes per round and device: the median" in page
 
 
 @pytest.mark.integration
@@ -81,6 +81,39 @@ def test_measures_the_time_on_slow_links(
     assert slow["traffic"][-1] == sum(way["link"] for way in slow["bytes"].values())
     assert "](time.png)" in (tmp_path / "out" / "time-to-accuracy.md").read_text("utf-8")
     assert (tmp_path / "out" / "time.png").exists()
+
+
+@pytest.fixture
+def federated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """An experiment whose two devices have their data in the working directory."""
+    monkeypatch.chdir(tmp_path)
+    for device in range(2):
+        Path(f"own-{device}.csv").write_text(f"x,label\n{device},0\n3,1\n")
+    problem = {"kind": "softmax-regression", "data": "devices", "test": "own-0.csv"}
+    return write_experiment_file(tmp_path, TINY | {"problem": problem})
+
+
+@pytest.mark.integration
+@pytest.mark.long
+def test_gives_the_devices_their_own_data(
+    federated: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cli.main(["bandwidth", str(federated), "--data=own-{device}.csv", "--loopback", "--json"])
+
+    (run,) = json.loads(capsys.readouterr().out)["runs"]
+    assert run["failure"] is None
+    # Each of two classes has a weight and a bias, in float64.
+    assert run["round_bytes"]["up"]["payload"] == {"median": 32, "low": 32, "high": 32}
+
+
+def test_asks_for_the_data_of_the_devices(
+    federated: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit) as ended:
+        cli.main(["bandwidth", str(federated), "--loopback"])
+
+    assert ended.value.code == 2
+    assert "--data" in capsys.readouterr().err
 
 
 def links_of(**options: Any) -> dict[str, Any]:
@@ -152,6 +185,7 @@ class TestStudy:
         (["tiny.toml", "--link", "uplink=1mbit", "--target", "nan"], "--target.*nan"),
         (["tiny.toml", "--link", "uplink=1mbit", "--link", "uplink=1mbit"], "--link.*1mbit"),
         (["tiny.toml", "--link", "uplink=5"], "uplink.*unit.*5"),
+        (["--data", "{device}.csv"], "built-in.*--data"),
         (["tiny.toml"], "cannot emulate"),
     ],
 )

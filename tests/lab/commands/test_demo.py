@@ -89,14 +89,14 @@ def test_compares_five_methods(
     *saved_files, next_page = [line.rpartition(": ")[2] for line in next_steps.splitlines()]
     assert saved_files == [str(tmp_path / "demo.md"), str(tmp_path / "dashboard.html")]
     assert read_page(next_page)
-    assert "HTTP/2" not in text
-    assert "HTTP/2" in (tmp_path / "demo.md").read_text("utf-8")
+    assert "message" not in text
+    assert "| range |" in (tmp_path / "demo.md").read_text("utf-8")
     results = json.loads((tmp_path / "results.json").read_text("utf-8"))
     assert [run["labels"]["method"] for run in results["runs"]] == METHODS
     for run in results["runs"]:
         assert (run["failure"], run["rounds"][-1]) == (None, 3)
         assert run["bytes"]["up"]["payload"] < run["bytes"]["up"]["message"]
-        assert ("tcp" in run["bytes"]["down"]) == bool(run["setup"])
+        assert ("tcp" in run["bytes"]["down"]) == ("tcp" in run["setup_bytes"].get("down", {}))
     table = (tmp_path / "table.md").read_text("utf-8")
     assert "| accuracy | bytes up | bytes down | two-way saving | setup bytes |" in table
     for figure in ("curves.png", "bytes.png"):

@@ -8,13 +8,15 @@ from typing import Any
 
 import pytest
 import tomli_w
-from support.cluster import DIGITS, summary_in, write_experiment_file
+from support.cluster import DIGITS, SMALL, summary_in, write_experiment_file
+from support.traffic_samples import sample_traffic
 from support.viewing import report as write_report
 
 from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad_lab.cli import main as comlad
 from comlad_lab.engines.replay import replay_run
+from comlad_lab.output.traffic import ESTIMATE_NOTE
 from comlad_server.records import RunReader
 
 Report = Callable[..., dict[str, Any]]
@@ -84,6 +86,43 @@ def test_writes_a_page_text_and_json(run: Path, report: Report, tmp_path: Path) 
     # These lines stay whole, so that a suggested setting can be copied.
     unwrapped = ("verdict: ", "  warning ")
     assert max(len(line) for line in text.splitlines() if not line.startswith(unwrapped)) <= 100
+
+
+def report_lines(run: Path, report: Report, **keys: Any) -> list[str]:
+    """The lines of report.txt with single spaces, after replacing these keys of the summary."""
+    (run / "summary.json").write_text(json.dumps(summary_in(run) | keys))
+    report(run)
+    return [" ".join(line.split()) for line in (run / "report.txt").read_text().splitlines()]
+
+
+def test_shows_the_median_device_and_the_purposes(tmp_path: Path, report: Report) -> None:
+    run = run_in_process(SMALL | {"devices": {"count": 3}}, tmp_path)
+
+    lines = report_lines(run, report, traffic=sample_traffic())
+
+    # The total and the median of each direction, and then a third of the shared setup.
+    tcp = lines.index("tcp 1,000 110 9,150 50 ~100 ~3,000")
+    assert lines[tcp + 1] == "range 100–450"
+    assert ESTIMATE_NOTE in lines
+    # The message and TCP bytes of each direction.
+    setup = lines.index("setup 0 300 0 9,000")
+    assert lines[setup + 1 : setup + 5] == [
+        "rounds 270 660 60 150",
+        "unrequested 0 40 0 0",
+        "total 270 1,000 60 9,150",
+        "of no device 0 40 0 0",
+    ]
+
+
+def test_explains_the_bytes_between_two_layers(run: Path, report: Report) -> None:
+    up = {"messages": 3, "grpc_prefix": 15, "http2_frames": 27, "rest": 208}
+    down = up | {"packets": 10, "packet_headers": 660}
+
+    text = " ".join(report_lines(run, report, overhead={"up": up, "down": down}))
+
+    causes = "in rounds, 3 messages: gRPC 15 B, HTTP/2 frames about 27 B, other 208 B"
+    assert f"overhead up {causes} overhead down" in text
+    assert f"overhead down {causes}; at least 10 packets: headers 660 B" in text
 
 
 def test_shows_what_devices_claim(run: Path, report: Report) -> None:
@@ -240,12 +279,14 @@ def test_explains_shared_bytes_only_if_there_are_any(per_process: int, tmp_path:
 
     comlad(["report", str(out)])
 
-    assert ("shared: bytes sent once" in (out / "report.txt").read_text()) == (per_process > 1)
+    assert ("shared: bytes of several devices" in (out / "report.txt").read_text()) == (
+        per_process > 1
+    )
 
 
 def test_marks_the_bytes_of_tunneled_hosts(run: Path, report: Report) -> None:
     summary = summary_in(run)
-    for layers in summary["bytes"].values():
+    for layers in summary["traffic"]["total"]["bytes"].values():
         layers["tcp"] = 10**6
     summary["hosts"] = [
         {"name": "a", "devices": list(range(7)), "has_tunnel": False},

@@ -87,7 +87,7 @@ def test_writes_a_finished_run(run: Callable[..., Path], calls: Calls) -> None:
 
     comlad(["track", str(directory), "--to", "mlflow"])
 
-    start, parameters, *rounds, flush, end = calls()
+    start, parameters, *rounds, _traffic, flush, end = calls()
     assert start == ["start", "small"]
     assert parameters[1]["devices.count"] == 4
     assert parameters[1]["step.learning_rate"] == 1e-6
@@ -98,6 +98,20 @@ def test_writes_a_finished_run(run: Callable[..., Path], calls: Calls) -> None:
         *("replies", "traffic"),
     }
     assert [flush, end] == [["flush"], ["end", "FINISHED"]]
+
+
+def test_ends_with_the_median_device_and_the_purposes(
+    run: Callable[..., Path], calls: Calls
+) -> None:
+    comlad(["track", str(run("--set", "downlink.delta=true")), "--to", "mlflow"])
+
+    _, step, values = calls()[-3]
+    # The four devices have 20 parameters in float64. Their first download is setup.
+    assert step == 10
+    assert "seconds" in values  # TensorBoard requires the time of every entry
+    assert values["traffic/per_round/up_payload_bytes"] == 160
+    assert values["traffic/rounds/up_payload_bytes"] == 10 * 4 * 160
+    assert values["traffic/setup/down_payload_bytes"] == 4 * 160
 
 
 def test_writes_site_metrics_of_any_name(
@@ -160,7 +174,7 @@ def test_writes_every_round_of_a_run_in_progress(
 
     directory = run("--track", "mlflow", "--engine", engine, "--overwrite")
 
-    rounds = [call for call in calls() if call[0] == "metrics"]
+    *rounds, _traffic = [call for call in calls() if call[0] == "metrics"]
     assert directory == earlier
     assert [values["loss"] for _, _, values in rounds] == losses(directory)
     assert "run 1 at here" in capsys.readouterr().out
@@ -223,9 +237,10 @@ def test_writes_each_round_once_if_a_resumed_run_repeats_some(
 
     track_run(directory, "mlflow", show_next_state)
 
-    rounds = {step: values for name, step, values in calls()[2:-2]}
+    *logged, _traffic = calls()[2:-2]
+    rounds = {step: values for name, step, values in logged}
     sent = [json.loads(line)["bytes"]["up"]["message"] for line in final]
-    assert [call[1] for call in calls()[2:-2]] == list(range(1, 11))
+    assert [call[1] for call in logged] == list(range(1, 11))
     assert rounds[10]["traffic/up_message_bytes"] == sum(sent)
     assert rounds[10]["seconds"] < 1000
 

@@ -5,7 +5,7 @@ import pytest
 from support.summaries import summary_with
 
 from comlad.wire import readable_bytes
-from comlad_lab.output.text import describe_faults, describe_summary, setup_per_device
+from comlad_lab.output.text import describe_faults, describe_summary
 from comlad_server.records._device_record import FAULTS
 
 SUMMARY: dict[str, Any] = {
@@ -21,8 +21,6 @@ SUMMARY: dict[str, Any] = {
     "faults": {"rejected": 0, "missing": 0, "stray": 0, "strangers": 0},
     "model_sha256": "00",
 }
-OVERHEAD = {"messages": 3, "grpc_prefix": 15, "http2_frames": 27, "rest": 208}
-PACKETS = {"packets": 10, "packet_headers": 660}
 
 
 def described(**entries: Any) -> list[str]:
@@ -31,25 +29,6 @@ def described(**entries: Any) -> list[str]:
 
 def test_lists_bytes_by_direction_and_layer() -> None:
     assert "  up        payload 900 B, message 950 B, tcp 1.20 kB, link 1.86 kB" in described()
-
-
-def test_lists_the_setup_bytes_if_they_were_measured() -> None:
-    setup = {"up": {"tcp": 700}, "down": {"tcp": 120_000}}
-    line = "  setup     up tcp 700 B; down tcp 120 kB (once, in addition to the rounds)"
-
-    assert line in described(setup=setup)
-    assert described(setup={"up": {"tcp": None}, "down": {}}) == described()
-
-
-def test_divides_the_setup_bytes_among_all_devices() -> None:
-    experiment = {"devices": {"count": 10, "per_round": 2}}
-    setup = {"up": {"tcp": 700}, "down": {"tcp": 5000}}
-
-    assert setup_per_device(summary_with(experiment=experiment, setup=setup)) == {
-        "up": 70,
-        "down": 500,
-    }
-    assert not setup_per_device(summary_with(experiment=experiment, setup={"up": {}, "down": {}}))
 
 
 def test_says_after_how_many_rounds_the_loss_was_measured() -> None:
@@ -62,15 +41,6 @@ def test_says_on_how_many_samples_the_model_was_evaluated() -> None:
 
     assert line not in described()
     assert line in described(experiment=SUMMARY["experiment"] | {"evaluation": {"samples": 5000}})
-
-
-def test_explains_the_bytes_between_two_layers() -> None:
-    lines = described(overhead={"up": OVERHEAD, "down": {**OVERHEAD, **PACKETS}})
-
-    up = next(index for index, line in enumerate(lines) if line.startswith("  up"))
-    overhead = "            3 messages: gRPC 15 B, HTTP/2 frames about 27 B, other 208 B"
-    assert lines[up + 1] == overhead
-    assert lines[up + 3] == f"{overhead}; at least 10 packets: headers 660 B"
 
 
 @pytest.mark.parametrize(
@@ -99,11 +69,10 @@ def test_names_the_hosts_and_marks_only_the_layers_that_a_tunnel_affects() -> No
     direct = {"name": "a", "devices": [0, 1], "has_tunnel": False}
     tunneled = {"name": "b", "devices": [2], "has_tunnel": True}
 
-    lines = described(hosts=[direct, tunneled], setup={"up": {"tcp": 700}, "down": {}})
+    lines = described(hosts=[direct, tunneled])
 
     assert "  hosts     a: devices 0-1" in lines
     assert "            b: device 2, through an SSH tunnel" in lines
     assert "  up        payload 900 B, message 950 B, tcp‡ 1.20 kB, link‡ 1.86 kB" in lines
-    assert "  setup     up tcp‡ 700 B (once, in addition to the rounds)" in lines
     assert "            ‡ omits the overhead of the SSH tunnel to b" in lines
     assert "‡" not in "".join(described(hosts=[direct]))

@@ -4,12 +4,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from support.study_samples import made_up, result, study_of
+from support.study_samples import figures, made_up, result, study_of
 
 from comlad_lab.study import RunResult, StudyResults
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._plots import draw_traffic
 from comlad_lab.study._result_tables import caption, study_table, traffic_table
+from comlad_server.ledger import Figure
 
 METHODS = '[axis.method]\n"dense" = {}\n"small" = {}\n'
 
@@ -20,13 +21,17 @@ def run_with(up: int, down: int, setup: dict[str, float]) -> RunResult:
         direction: {"payload": 20 * size, "message": 20 * size + 100, "tcp": 20 * size + 200}
         for direction, size in (("up", up), ("down", down))
     }
+    per_round = {
+        direction: figures(payload=size, message=size + 5, tcp=size + 10)
+        for direction, size in (("up", up), ("down", down))
+    }
     return replace(
         result(loss=[9, 5, 1]),
         bytes=counts,
-        payload={"up": up, "down": down},
+        round_bytes=per_round,
         traffic=[rounds * (10 * (up + down) + 200) for rounds in range(3)],
         bits=(8 * up / 100,) * 2,
-        setup=setup,
+        setup_bytes={way: figures(payload=0, message=0, tcp=size) for way, size in setup.items()},
     )
 
 
@@ -71,6 +76,36 @@ def test_the_traffic_table_has_the_setup_bytes(tmp_path: Path) -> None:
 
     assert table.columns[-1] == "setup"
     assert [row[-1] for row in table.rows] == ["500 B", "70.0 kB", "500 B", "69.5 kB"]
+
+
+@pytest.mark.parametrize(("is_estimate", "median"), [(False, "105"), (True, "~105")])
+def test_the_traffic_table_has_the_range_and_marks_an_estimate(
+    tmp_path: Path, is_estimate: bool, median: str
+) -> None:
+    by_seed = [Figure(104, 103, 110), Figure(106, 105, 1025, is_estimate)]
+
+    def outcome(_: str, seed: int) -> RunResult:
+        run = run_with(10, 30, {})
+        up = {**run.round_bytes["up"], "tcp": by_seed[seed]}
+        return replace(run, round_bytes={**run.round_bytes, "up": up})
+
+    table, text = traffic_table(made_up(study_of(tmp_path, METHODS, seeds=2), outcome))
+
+    # The medians are averaged over the seeds, and the range covers both seeds.
+    assert table.columns[2:] == ["payload", "message", "tcp", "range", "setup"]
+    assert table.rows[0] == ["dense", "up", "10.0", "15.0", median, "103–1,025", "–"]
+    assert table.rows[1] == ["", "down", "30.0", "35.0", "40.0", "", "–"]
+    assert ("~ estimated" in text) == is_estimate
+
+
+def test_the_traffic_table_states_the_uploads_to_hosts(tmp_path: Path) -> None:
+    results = results_with(tmp_path, '"loss"')
+
+    _, local = traffic_table(results)
+    _, on_hosts = traffic_table(replace(results, uploaded_bytes=759_000_000))
+
+    assert "hosts" not in local
+    assert "the hosts also received 759 MB" in on_hosts
 
 
 @pytest.mark.parametrize("has_setup", [True, False])

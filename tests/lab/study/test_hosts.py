@@ -75,15 +75,17 @@ def test_checks_the_hosts_once_for_each_number_of_devices(
 ) -> None:
     counts = []
 
-    async def check_hosts(prepared: PreparedRun, hosts: tuple[str, ...]) -> None:
+    async def check_hosts(prepared: PreparedRun, hosts: tuple[str, ...]) -> int:
         counts.append(prepared.experiment.devices.count)
+        return 1000
 
     monkeypatch.setattr("comlad_deploy.hosts.check_hosts", check_hosts)
     axes = AXES + '[axis.n]\n"6" = {}\n"12" = { devices.count = 12 }'
 
-    prepare_hosts(plan(written(tmp_path, axes), "a", "b").jobs)
+    uploaded_bytes = prepare_hosts(plan(written(tmp_path, axes), "a", "b").jobs)
 
     assert counts == [6, 12]
+    assert uploaded_bytes == 2 * 1000
 
 
 def test_the_report_quotes_the_hosts() -> None:

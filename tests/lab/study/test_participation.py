@@ -118,7 +118,7 @@ def test_a_finished_run_has_the_same_numbers_in_a_study_and_in_its_report(tmp_pa
     _, result = read_run(tmp_path)
     main(["report", str(tmp_path)])
 
-    assert result.payload == {"up": 80, "down": 80}
+    assert result.per_round("up", "payload") == result.per_round("down", "payload") == 80
     assert result.attack_arrived == 0
     report = (tmp_path / "report.txt").read_text()
     (row,) = [line.split() for line in report.splitlines() if line.startswith("payload")]

@@ -344,7 +344,11 @@ def test_marks_only_the_tcp_bytes_of_tunneled_runs(tmp_path: Path) -> None:
     lines = report.page().splitlines()
     marked = [line.replace(" ", "") for line in lines if line.startswith("|") and "‡" in line]
     # Each of the ten devices sends 5 bytes of payload, 10 of messages and 20 of TCP per round.
-    assert marked == ["|tunnel|400±0B‡|", "|tunnel|up|5.0|10.0|20.0‡|", "||down|5.0|10.0|20.0‡|"]
+    assert marked == [
+        "|tunnel|400±0B‡|",
+        "|tunnel|up|5.0|10.0|20.0‡||–|",
+        "||down|5.0|10.0|20.0‡||–|",
+    ]
     assert report.page().count("‡ omits the overhead of the SSH tunnel to b.") == 2
     assert "4 runs on a, b;" in report.page()
     assert [row["tunneled_hosts"] for row in report.run_rows()] == ["", "", "b", "b"]

@@ -12,10 +12,11 @@ from support.samples import small, sparse_payload
 
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
-from comlad.wire import DECLINED, Direction, encode_report
+from comlad.wire import DECLINED, encode_report
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
 from comlad_server.coordinator import events
+from comlad_server.ledger import MessagePart, OutgoingMessage
 from comlad_server.session import OpenRound, Session
 from comlad_server.storage.checkpoints import ServerTotals
 
@@ -27,7 +28,7 @@ async def write(_: bytes) -> None: ...
 
 
 def connections_of(session: Session) -> Connections:
-    return Connections(session.coordinator, ServerTotals(5), lambda _: None)
+    return Connections(session.coordinator, ServerTotals(), lambda _: None)
 
 
 def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
@@ -127,16 +128,17 @@ def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
 
 def test_charges_a_call_outside_the_stream_to_its_device() -> None:
     connections, opened, (stream,) = connect((1, 3))
-    before = opened.byte_count.totals()["down"]["message"]
+    before = opened.byte_count.total().bytes["down"]["message"]
 
-    connections.traffic.count_call_message(stream, 3, Direction.UP, 11)
-    connections.traffic.count_call_message(stream, 3, Direction.DOWN, 100, 40)
-    connections.traffic.count_call_message(stream, 3, Direction.DOWN, 20, 8)
+    for size, payload in ((100, 40), (20, 8)):
+        part = MessagePart(slot=1, payload_bytes=payload, bytes=size)
+        message = OutgoingMessage(stream.devices, size, payload=0, parts=[part])
+        connections.traffic.count_when_sent(stream.peer, message)
 
-    counted = opened.byte_count.by_device()
+    counted = opened.byte_count.total().devices
     assert counted["down"] == {"payload": [0, 0, 0, 48, 0], "message": [0, 0, 0, 120, 0]}
-    assert counted["up"] == {"payload": [0] * 5, "message": [0, 0, 0, 11, 0]}
-    assert opened.byte_count.totals()["down"]["message"] == before + 120
+    assert counted["up"] == {"payload": [0] * 5, "message": [0] * 5}
+    assert opened.byte_count.total().bytes["down"]["message"] == before + 120
 
 
 @pytest.mark.parametrize("is_late", [True, False])

@@ -31,7 +31,7 @@ class RecordingStream(Stream):
     async def _unused(self, _: bytes) -> None: ...
 
     def send_round(
-        self, broadcast: Broadcast, byte_count: Any, base: int | None = None, offset: int = 0
+        self, broadcast: Broadcast, count: Any, base: int | None = None, offset: int = 0
     ) -> None:
         self.rounds.append((broadcast.plan_id, offset))
 

@@ -28,7 +28,7 @@ class Server:
     def __init__(self, directory: Path) -> None:
         experiment = read_experiment(SMALL)
         coordinator = Session(prepare(experiment)).coordinator
-        self.connections = Connections(coordinator, ServerTotals(4), lambda _: None)
+        self.connections = Connections(coordinator, ServerTotals(), lambda _: None)
         self._log = JoinLog(
             experiment,
             JoinFile(directory),

@@ -9,25 +9,27 @@ import pytest
 from support.samples import small
 
 from comlad.errors import MessageError
-from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter, TcpInfo
+from comlad.system.tcp import ConnectionIndex, TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import encode_join
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.service import TrainingService
+from comlad_server.ledger import Purpose, total_of
 from comlad_server.security.admission import Peers
 from comlad_server.session import Session
 from comlad_server.storage.checkpoints import ServerTotals
 
 PREPARED = small()
 PEER = "ipv4:192.0.2.1:1234"
+NO_TRAFFIC = TcpInfo(*[0] * len(TcpInfo._fields))._replace(state=1)  # an open connection
 
 
 class Server:
     """A service that the process with devices 1 and 3 has joined from `PEER`."""
 
     def __init__(self) -> None:
-        self.totals = ServerTotals(5)
+        self.totals = ServerTotals()
         self.connections = Connections(Session(PREPARED).coordinator, self.totals, lambda _: None)
         self.service = TrainingService(PREPARED, self.connections, Peers(), run_id="")
         self.stream = Stream((1, 3), AsyncMock(), PEER)
@@ -38,6 +40,7 @@ def call_from(peer: str = PEER) -> Mock:
     """The context of a call without TLS."""
     context = Mock(read=AsyncMock(), write=AsyncMock(), abort=AsyncMock())
     context.peer.return_value = peer
+    context.invocation_metadata.return_value = ()
     context.auth_context.return_value = {"transport_security_type": [b"insecure"]}
     return context
 
@@ -95,9 +98,9 @@ def test_charges_a_state_download_to_its_device(monkeypatch: pytest.MonkeyPatch)
         await server.service.fetch_estimator_state(request, context)
 
         sizes = [len(call.args[0]) for call in context.write.await_args_list]
-        counts = server.totals.setup.by_device()
+        counts = server.connections.traffic.unrecorded()[Purpose.RECOVERY].devices
         assert len(sizes) > 1
-        assert counts["up"]["message"] == [0, 0, 0, request.ByteSize(), 0]
+        assert counts["up"]["message"] == [0] * 5  # a request has only TCP bytes
         assert counts["down"]["message"] == [0, 0, 0, sum(sizes), 0]
         assert counts["down"]["payload"] == [0, 0, 0, vector.nbytes, 0]
 
@@ -109,17 +112,20 @@ def test_counts_the_retransmissions_only_of_a_joined_connection(
     monkeypatch: pytest.MonkeyPatch, peer: str, counted: int
 ) -> None:
     tcp = Mock(TcpCounter, is_remote=False)
-    tcp.read.return_value = TcpInfo(*[0] * len(TcpInfo._fields))._replace(received=100)
+    tcp.read.return_value = NO_TRAFFIC._replace(received=100)
     monkeypatch.setattr(ConnectionIndex, "find", lambda *_: tcp)
-    monkeypatch.setattr(CongestionControl, "apply", lambda *_: None)
 
     async def run() -> None:
         server = Server()
         report = pb.ReportRetransmissionsRequest(bytes=30)
+        traffic = server.connections.traffic
+        traffic.add(server.stream)
 
-        with server.connections.traffic.counting(server.stream):
-            await server.service.report_retransmissions(report, call_from(peer))
+        await server.service.report_retransmissions(report, call_from(peer))
+        traffic.close()
 
-        assert server.totals.setup_bytes()["up"]["tcp"] == 100 + counted
+        total = total_of(traffic.unrecorded(), devices=5)
+        connections = len({PEER, peer})  # each has received 100 bytes
+        assert total.bytes["up"]["tcp"] == 100 * connections + counted
 
     asyncio.run(run())

@@ -8,9 +8,10 @@ from support.reply_samples import messages_to
 from comlad.rounds import RoundPlan
 from comlad.rounds.stages import Downlink, SentModel
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount, encode_checkpoints
+from comlad.wire import encode_checkpoints
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad_server.connections._stream import Stream
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast
 
 Q = MAX_MESSAGE_BYTES // 8 + 1
@@ -71,7 +72,7 @@ counted = ByteCount(1)
 
 
 def send(stream: Stream, round: Broadcast) -> None:
-    stream.send_round(round, lambda: counted, stream.base_id_for(round))
+    stream.send_round(round, lambda sent: sent.add_to(counted), stream.base_id_for(round))
 
 
 def test_drops_a_half_sent_round_for_a_newer_one() -> None:
@@ -79,22 +80,22 @@ def test_drops_a_half_sent_round_for_a_newer_one() -> None:
     second = ByteCount(1)
 
     async def scene(stream: Stream, peer: Peer) -> None:
-        stream.send_round(broadcast(1), lambda: first)
+        stream.send_round(broadcast(1), lambda sent: sent.add_to(first))
         half = await peer.take(2)
-        stream.send_round(broadcast(2), lambda: second)
+        stream.send_round(broadcast(2), lambda sent: sent.add_to(second))
         rest = responses(await peer.take(MESSAGES + 1))
 
         assert [response.chunk.plan_id for response in rest] == [1] + [2] * MESSAGES
         assert rest[1].chunk.offset == 0
         # One more chunk was being written when the newer round came.
         sent = sum(len(response.chunk.data) for response in [*responses(half), rest[0]])
-        assert first.totals()["down"]["message"] == sent
+        assert first.total().bytes["down"]["message"] == sent
 
     run(scene)
 
     whole = ByteCount(1)
     broadcast(2).count_simulated([(0,)], {}, whole)
-    assert second.totals() == whole.totals()
+    assert second.total().bytes == whole.total().bytes
 
 
 def test_sends_whole_models_to_a_device_that_takes_no_updates() -> None:
@@ -109,7 +110,7 @@ def test_sends_whole_models_to_a_device_that_takes_no_updates() -> None:
 
 def test_sends_small_messages_between_chunks() -> None:
     async def scene(stream: Stream, peer: Peer) -> None:
-        stream.send_round(broadcast(1), lambda: counted)
+        stream.send_round(broadcast(1), lambda sent: sent.add_to(counted))
         await peer.take(1)
         stream.send(pb.TrainResponse(rejection=pb.Rejection(round=5)).SerializeToString())
         chunk, rejection, *rest = responses(await peer.take(MESSAGES))
@@ -122,11 +123,11 @@ def test_sends_small_messages_between_chunks() -> None:
 
 def test_sends_the_newest_list_of_checkpoints_before_the_next_round() -> None:
     async def scene(stream: Stream, peer: Peer) -> None:
-        stream.send_round(broadcast(1, 10), lambda: counted)
+        stream.send_round(broadcast(1, 10), lambda sent: sent.add_to(counted))
         await asyncio.sleep(0)  # lets the stream begin to write
         for round in (3, 6):
             stream.send_checkpoints(encode_checkpoints([round]))
-        stream.send_round(broadcast(2, 10), lambda: counted)
+        stream.send_round(broadcast(2, 10), lambda sent: sent.add_to(counted))
         first, checkpoints, second = responses(await peer.take(3))
 
         assert (first.round.plan_id, second.round.plan_id) == (1, 2)
@@ -139,7 +140,7 @@ def test_sends_a_model_change_only_after_a_complete_round() -> None:
     small = 100
 
     async def scene(stream: Stream, peer: Peer) -> None:
-        stream.send_round(broadcast(1), lambda: counted)
+        stream.send_round(broadcast(1), lambda sent: sent.add_to(counted))
         await peer.take(1)
         send(stream, broadcast(2, small, base=plan(1, small)))
         _, second = responses(await peer.take(2))
@@ -154,7 +155,7 @@ def test_sends_a_model_change_only_after_a_complete_round() -> None:
 
 def test_finishes_without_the_rest_of_a_round() -> None:
     async def scene(stream: Stream, peer: Peer) -> None:
-        stream.send_round(broadcast(1), lambda: counted)
+        stream.send_round(broadcast(1), lambda sent: sent.add_to(counted))
         await peer.take(1)
         end = asyncio.ensure_future(stream.flush_and_end(b"the end"))
         _, last = await peer.take(2)

@@ -9,9 +9,10 @@ from support.samples import small
 from comlad.errors import MessageError
 from comlad.rounds import StateRequest
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount, estimator_state_bound
+from comlad.wire import estimator_state_bound
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.uploads import StateUploads
+from comlad_server.ledger.traffic_counter import TrafficCounter
 
 PREPARED = small(estimator={"kind": "momentum"})
 DIGEST = bytes(32)
@@ -27,7 +28,7 @@ class Devices:
     def __init__(self) -> None:
         self.streams = {device: Stream((device,), write) for device in range(3)}
         self.uploads = StateUploads(
-            PREPARED.method, PREPARED.experiment.devices, self.streams.get, lambda: ByteCount(5)
+            PREPARED.method, PREPARED.experiment.devices, self.streams.get, TrafficCounter(5)
         )
         self.uploads.request([StateRequest(0, DIGEST), StateRequest(1, DIGEST)])
 

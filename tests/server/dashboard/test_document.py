@@ -23,6 +23,8 @@ from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._views import Views
+from comlad_server.ledger import ByteCount, Layer, Purpose
+from comlad_server.records import to_json_values
 
 pytestmark = needs_chromium
 
@@ -454,14 +456,19 @@ def test_a_trained_model_is_green_only_without_warnings(
 def test_shows_the_saving_and_the_warnings_as_text(run: RunFiles, browser: Browser) -> None:
     facts = {"parameters": 1375, "warnings": [HOSTILE]}
     (run.directory / "run.json").write_text(json.dumps(facts))
-    run.finish(setup={"up": {"tcp": 100}, "down": {"tcp": 9800}}, warnings=["the loss rose"])
+    joins = ByteCount(3)
+    for device in range(3):
+        joins.add_measured(Layer.TCP, (device,), up=100, down=9800, purpose=Purpose.SETUP)
+    unrecorded = to_json_values(joins.accounts())
+    (run.directory / "traffic.json").write_text(json.dumps({"unrecorded": unrecorded}))
+    run.finish(warnings=["the loss rose"])
 
     browser.open(write_dashboard(run.directory).as_uri())
 
     warnings = browser.texts("#warnings li")
-    # The 7 accepted updates have 7 × 1,100 B of payload, compared with 7 × 2 × 4 × 1,375 B in
-    # float32. With the setup, the saving is (77,000 + 9,900) / (7,700 + 9,900).
-    assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "4.9×", "20.3% of float32"]
+    # A device's 3 rounds have 3 × 1,100 B of payload, compared with 3 × 2 × 4 × 1,375 B in float32.
+    # With the setup, the saving is (33,000 + 9,900) / (3,300 + 9,900).
+    assert browser.texts("#savings dd") == ["10.0×", "10% of float32", "3.3×", "30.8% of float32"]
     assert browser.texts("#setup-key") == ["setup 9.9 kB"]
     assert warnings[0].startswith("</script><img")
     assert warnings[-1] == "The loss rose."

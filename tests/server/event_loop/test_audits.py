@@ -43,7 +43,7 @@ class Server:
 
         session = self._simulation.session
         (self.auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
-        connections = Connections(session.coordinator, ServerTotals(5), lambda _: None)
+        connections = Connections(session.coordinator, ServerTotals(), lambda _: None)
         self.enforcement = AuditEnforcement(self.auditor, connections, directory, Peers(self._keys))
 
     def join(self, *certified: int) -> None:

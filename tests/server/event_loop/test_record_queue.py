@@ -22,7 +22,7 @@ async def run_rounds(
     """Run some rounds with checkpoints, as the server does; returns what devices are told."""
     announced: list[set[int]] = []
     session = Session(PREPARED)
-    totals = ServerTotals(5)
+    totals = ServerTotals()
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
         connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)
@@ -88,7 +88,7 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
     events: list[Event] = []
 
     async def stop_during_an_evaluation(results: Results) -> None:
-        connections = Mock(totals=ServerTotals(5), observe=events.append)
+        connections = Mock(totals=ServerTotals(), observe=events.append)
         checkpoints = Checkpoints(tmp_path, prepared, 50)
         files = RunRecorder(prepared, results, checkpoints)
         recorder = RecordQueue(session, files, connections, worker=Mock())
@@ -111,8 +111,8 @@ def test_continues_the_totals_of_a_checkpoint(tmp_path: Path) -> None:
     checkpoint = find_checkpoint(tmp_path, PREPARED)
     assert checkpoint is not None
 
-    totals = ServerTotals(5)
-    totals.restore(checkpoint, summary=None)
+    totals = ServerTotals()
+    totals.restore(checkpoint)
     totals.add_restart(Restart(round=3, again=2))
 
     assert totals.strangers == 7

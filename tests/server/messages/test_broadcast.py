@@ -15,8 +15,8 @@ from comlad.errors import MessageError
 from comlad.rounds import Assignment, LastAccepted, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount
 from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast
 
 COMMON = RandomSparsification(4, "common")
@@ -172,8 +172,8 @@ class TestCountedBytes:
         broadcast.count_simulated([devices], {}, counted)
 
         size = len(round_to(broadcast, devices))
-        assert counted.totals()["down"]["message"] == size
-        assert counted.totals()["down"]["payload"] == 10 * 8 + 300 * 2
+        assert counted.total().bytes["down"]["message"] == size
+        assert counted.total().bytes["down"]["payload"] == 10 * 8 + 300 * 2
 
     def test_of_a_common_mask_key_belong_to_the_stream(self) -> None:
         broadcast = Broadcast(plan_of(300, 10, key=bytes(16)), Downlink())
@@ -181,8 +181,8 @@ class TestCountedBytes:
 
         broadcast.count_simulated([(3, 1)], {}, counted)
 
-        assert counted.by_stream()[0]["down"]["payload"] == 10 * 8 + 300 * 2 + 16
-        assert counted.totals()["down"]["message"] == len(round_to(broadcast, (3, 1)))
+        assert counted.total().streams[0]["down"]["payload"] == 10 * 8 + 300 * 2 + 16
+        assert counted.total().bytes["down"]["message"] == len(round_to(broadcast, (3, 1)))
 
     def test_belong_to_the_device_if_it_is_alone_on_the_stream(self) -> None:
         broadcast = Broadcast(plan_of(300, 10), Downlink())
@@ -190,10 +190,10 @@ class TestCountedBytes:
 
         broadcast.count_simulated([(3,)], {}, counted)
 
-        assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
+        assert counted.total().devices["down"]["message"][3] == len(round_to(broadcast, [3]))
         # The model has 10 float64 values, and the permutation 300 entries of 2 bytes.
-        assert counted.by_device()["down"]["payload"][3] == 680
-        assert counted.by_stream() == []
+        assert counted.total().devices["down"]["payload"][3] == 680
+        assert counted.total().streams == []
 
     def test_of_tasks_belong_to_each_device(self) -> None:
         plan = plan_of(20_000, 10)
@@ -203,12 +203,12 @@ class TestCountedBytes:
 
         broadcast.count_simulated([devices], {}, counted)
 
-        own = counted.by_device()["down"]["message"]
+        own = counted.total().devices["down"]["message"]
         # A task is a varint, which has 7 bits per byte.
         assert [own[device] for device in devices] == [1, 1, 2, 3]
         shared = len(round_to(broadcast, devices)) - 7
         # The model has 10 float64 values, and the permutation 20,000 entries of 2 bytes.
-        assert counted.by_stream()[0]["down"] == {"payload": 80 + 40_000, "message": shared}
+        assert counted.total().streams[0]["down"] == {"payload": 80 + 40_000, "message": shared}
 
     def test_of_last_accepted_replies_belong_to_each_device(self) -> None:
         rounds = [0, 1, 127, 128, 16383, 16384, 2**21, 2**28]
@@ -220,11 +220,11 @@ class TestCountedBytes:
         broadcast.count_simulated([tuple(range(8))], {}, counted)
 
         # Of each device's bytes one is its task, and four are the checksum.
-        own = counted.by_device()["down"]["message"]
+        own = counted.total().devices["down"]["message"]
         assert [size - 5 for size in own] == [1, 1, 1, 2, 2, 3, 4, 5]
         size = len(round_to(broadcast, range(8)))
-        assert counted.totals()["down"]["message"] == size
-        assert counted.by_stream()[0]["down"]["message"] == size - sum(own)
+        assert counted.total().bytes["down"]["message"] == size
+        assert counted.total().streams[0]["down"]["message"] == size - sum(own)
 
     def test_of_last_accepted_replies_belong_to_a_single_device(self) -> None:
         plan = replace(plan_of(8, 10), last_accepted=(LastAccepted(2),) * 8)
@@ -233,8 +233,8 @@ class TestCountedBytes:
 
         broadcast.count_simulated([(3,)], {}, counted)
 
-        assert counted.by_device()["down"]["message"][3] == len(round_to(broadcast, [3]))
-        assert counted.by_device()["down"]["payload"][3] == 10 * 8 + 8
+        assert counted.total().devices["down"]["message"][3] == len(round_to(broadcast, [3]))
+        assert counted.total().devices["down"]["payload"][3] == 10 * 8 + 8
 
     def test_of_devices_that_take_no_part_are_none(self) -> None:
         keys = tuple(bytes([device]) * 16 for device in range(8))
@@ -244,8 +244,8 @@ class TestCountedBytes:
 
         broadcast.count_simulated([(0, 1, 6, 7)], {}, counted)
 
-        assert counted.by_device()["down"]["payload"] == [0, 16, 0, 0, 0, 0, 16, 0]
-        assert counted.totals()["down"]["message"] == len(round_to(broadcast, (0, 1, 6, 7)))
+        assert counted.total().devices["down"]["payload"] == [0, 16, 0, 0, 0, 0, 16, 0]
+        assert counted.total().bytes["down"]["message"] == len(round_to(broadcast, (0, 1, 6, 7)))
         round = round_for(plan, [0, 1, 6, 7])
         assert round.slots == [1, 2]
         assert round.mask_keys == keys[1] + keys[6]

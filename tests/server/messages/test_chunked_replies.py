@@ -19,8 +19,8 @@ from comlad.algorithms.compression import Payload
 from comlad.errors import Status
 from comlad.rounds import RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount
 from comlad.wire._pieces import MAX_MESSAGE_BYTES, MIN_CHUNK_BYTES
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox, reply_bound
 from comlad_server.setup import PreparedRun
 
@@ -114,9 +114,9 @@ class TestAReplyInChunks:
 
         feed(inbox, stream, messages)
 
-        assert counted.totals()["up"]["message"] == request.ByteSize()
-        assert counted.totals()["up"]["payload"] == len(stream) * 8 * Q
-        own = counted.by_device()["up"]["message"]
+        assert counted.total().bytes["up"]["message"] == request.ByteSize()
+        assert counted.total().bytes["up"]["payload"] == len(stream) * 8 * Q
+        own = counted.total().devices["up"]["message"]
         for device, part in zip(stream, request.reply.parts, strict=True):
             alone = len(stream) == 1
             assert own[device] == (request.ByteSize() if alone else part.ByteSize())
@@ -139,7 +139,9 @@ class TestAReplyInChunks:
 
         assert f"plan {plan.plan_id ^ 1}" in reason
         assert inbox.replies.stray == [(2, reason)]
-        assert counted.totals()["up"]["message"] == len(reply_to(with_another_id(plan), [vector()]))
+        assert counted.total().bytes["up"]["message"] == len(
+            reply_to(with_another_id(plan), [vector()])
+        )
         assert not inbox.is_flooding((2,))
         assert feed(inbox, (2,), chunks(plan)) == []
         assert list(inbox.replies.cohort.accepted) == [2]

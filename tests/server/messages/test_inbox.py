@@ -27,7 +27,7 @@ from comlad.errors import Status
 from comlad.problems import PROBLEMS
 from comlad.rounds import LastAccepted, RoundPlan
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount, Direction
+from comlad_server.ledger import ByteCount, Direction
 from comlad_server.messages import Inbox, reply_bound
 from comlad_server.messages._inbox import plan_bound
 from comlad_server.setup import PreparedRun, prepare
@@ -216,7 +216,7 @@ class TestSimulatedReplies:
     def result(self, inbox: Inbox, counted: ByteCount) -> object:
         replies = inbox.replies
         accepted = {i: row.tobytes() for i, row in accepted_vectors(replies).items()}
-        return accepted, replies.cohort.rejected, counted.to_json()
+        return accepted, replies.cohort.rejected, counted.accounts()
 
     def assert_same_result(
         self, prepared: PreparedRun, streams: Sequence[Stream], payloads: Sequence[Payload | None]
@@ -278,10 +278,10 @@ class TestCountedBytes:
 
         inbox.receive((3,), data)
 
-        by_device = counted.by_device()["up"]
+        by_device = counted.total().devices["up"]
         assert by_device["message"] == [0, 0, 0, len(data), 0]
         assert by_device["payload"] == [0, 0, 0, 1 + 4 * 4, 0]  # a bitmap, four float32
-        assert counted.by_stream() == []
+        assert counted.total().streams == []
 
     @pytest.mark.parametrize("stream", [(3,), (3, 1), (0, 1, 2, 3, 4)])
     def test_add_up_to_the_size_of_the_message(self, stream: Stream) -> None:
@@ -291,7 +291,7 @@ class TestCountedBytes:
 
         inbox.receive(stream, data)
 
-        assert counted.totals()["up"]["message"] == len(data)
+        assert counted.total().bytes["up"]["message"] == len(data)
 
     def test_of_each_part_belong_to_its_device(self) -> None:
         prepared = small()
@@ -301,9 +301,9 @@ class TestCountedBytes:
 
         inbox.receive((3, 1), data)
 
-        assert counted.by_device()["up"]["message"] == [0, two.ByteSize(), 0, one.ByteSize(), 0]
+        assert counted.total().devices["up"]["message"] == [0, two.ByteSize(), 0, one.ByteSize(), 0]
         shared = len(data) - one.ByteSize() - two.ByteSize()
-        assert counted.by_stream()[0]["up"] == {"payload": 0, "message": shared}
+        assert counted.total().streams[0]["up"] == {"payload": 0, "message": shared}
 
     def test_of_masked_payloads_are_those_of_the_values(self) -> None:
         prepared = small("compressor.index=common")
@@ -311,7 +311,7 @@ class TestCountedBytes:
 
         inbox.receive((3,), reply_of(prepared, plan, (3,)))
 
-        assert counted.by_device()["up"]["payload"] == [0, 0, 0, 4 * 4, 0]
+        assert counted.total().devices["up"]["payload"] == [0, 0, 0, 4 * 4, 0]
 
     def test_of_payloads_do_not_depend_on_the_processes(self) -> None:
         prepared = small()
@@ -322,8 +322,8 @@ class TestCountedBytes:
             alone.receive((device,), reply_of(prepared, plan, (device,)))
         together.receive((4, 2, 0, 1, 3), reply_of(prepared, plan, (4, 2, 0, 1, 3)))
 
-        payloads = counted_alone.by_device()["up"]["payload"]
-        assert counted_together.by_device()["up"]["payload"] == payloads
+        payloads = counted_alone.total().devices["up"]["payload"]
+        assert counted_together.total().devices["up"]["payload"] == payloads
 
     @pytest.mark.parametrize("stream", [(3,), (3, 1)])
     def test_include_rejected_messages_and_rejections(self, stream: Stream) -> None:
@@ -331,8 +331,8 @@ class TestCountedBytes:
 
         (rejected,) = inbox.receive(stream, b"\xff\xff\xff")
 
-        assert counted.totals()["up"]["message"] == 3
-        assert counted.totals()["down"]["message"] == len(rejected)
+        assert counted.total().bytes["up"]["message"] == 3
+        assert counted.total().bytes["down"]["message"] == len(rejected)
 
 
 @pytest.mark.parametrize(

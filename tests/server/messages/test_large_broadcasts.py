@@ -14,10 +14,11 @@ from comlad.errors import MessageError
 from comlad.rounds import Assignment, RoundPlan
 from comlad.rounds.stages import Downlink
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount, parse_response
+from comlad.wire import parse_response
 from comlad.wire._chunks import Assembly
 from comlad.wire._pieces import MAX_MESSAGE_BYTES
 from comlad_device.connection.round_decoder import RoundDecoder
+from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast
 
 N = 300
@@ -141,11 +142,12 @@ def test_continues_a_round_from_an_offset(offset: int) -> None:
     whole = bytes(downloaded([each for each, _ in messages_to(broadcast, (3,))]) or b"")
     start = pb.TrainResponse(chunk=pb.Chunk(plan_id=7, data=whole[:offset])).SerializeToString()
 
-    rest = [each for each, _ in broadcast.messages((3,), None, lambda: count, offset)]
+    messages = broadcast.messages((3,), None, lambda sent: sent.add_to(count), offset)
+    rest = [message for message, _ in messages]
 
     assert downloaded([start, *rest]) == memoryview(whole)
     assert broadcast.size((3,), None) == len(whole)
-    assert count.totals()["down"]["payload"] == len(whole) - offset  # the framing counts first
+    assert count.total().bytes["down"]["payload"] == len(whole) - offset  # the framing counts first
 
 
 @pytest.mark.parametrize("devices", [(3,), (3, 1)])
@@ -160,9 +162,9 @@ class TestCountedBytes:
         Broadcast(plan, Downlink()).count_simulated([devices], {}, all_bytes)
 
         chunks = [pb.TrainResponse.FromString(each).chunk.data for each in sent(plan, devices)]
-        assert all_bytes.totals()["down"]["message"] == sum(map(len, chunks))
+        assert all_bytes.total().bytes["down"]["message"] == sum(map(len, chunks))
         keys = 16 * len(devices) if change else 0
-        assert all_bytes.totals()["down"]["payload"] == 8 * Q + 2 * N + keys
+        assert all_bytes.total().bytes["down"]["payload"] == 8 * Q + 2 * N + keys
 
     def test_are_counted_when_each_message_is_sent(
         self, devices: tuple[int, ...], change: dict[str, Any]
@@ -176,20 +178,17 @@ class TestCountedBytes:
         byte_counts = iter([now, now])
 
         for number, (message, _) in enumerate(
-            broadcast.messages(devices, None, lambda: next(byte_counts, then))
+            broadcast.messages(devices, None, lambda sent: sent.add_to(next(byte_counts, then)))
         ):
             if number == 0:
                 chunk = pb.TrainResponse.FromString(message).chunk
-                assert now.totals()["down"]["message"] == len(chunk.data)
+                assert now.total().bytes["down"]["message"] == len(chunk.data)
 
         for byte_count in (now, then):
-            assert (
-                0 < byte_count.totals()["down"]["payload"] <= byte_count.totals()["down"]["message"]
-            )
-        list(broadcast.messages(devices, None, lambda: both))
-        assert both.totals() == all_bytes.totals()
-        assert both.by_device() == all_bytes.by_device()
-        assert both.by_stream() == all_bytes.by_stream()
+            down = byte_count.total().bytes["down"]
+            assert 0 < down["payload"] <= down["message"]
+        list(broadcast.messages(devices, None, lambda sent: sent.add_to(both)))
+        assert both.accounts() == all_bytes.accounts()
 
 
 class TestDownload:

@@ -108,7 +108,7 @@ class TestAFlood:
 
         assert len(rejections) < 20
         assert len(inbox.replies.stray) < 20
-        assert counted.totals()["up"]["message"] == len(data)
+        assert counted.total().bytes["up"]["message"] == len(data)
 
     def test_is_not_one_rejection_for_each_device(self) -> None:
         inbox, plan, _ = open_inbox(small("devices.count=100", "devices.byzantine=0"))

@@ -8,6 +8,7 @@ import pytest
 from support.expected_errors import raises
 from support.run_events import CLAIMED, experiment_of, round_event, scraped
 
+from comlad_server.ledger import ByteCount, Layer, Purpose
 from comlad_server.monitoring._http import MAX_CONNECTIONS, BoundedServer
 from comlad_server.monitoring._prometheus import serve_metrics
 from comlad_server.monitoring._tracker import StatusTracker
@@ -45,6 +46,21 @@ def test_have_the_reason_of_a_failure_but_not_its_text() -> None:
     assert "patient" not in str(samples)
 
 
+def test_have_the_bytes_outside_of_rounds() -> None:
+    tracker = StatusTracker(experiment_of(2))
+    tracker.observe(round_event(0, 2, {"payload": 100, "message": 120, "tcp": 150}))
+    joins = ByteCount(2)
+    for device in range(2):  # each event has the total so far
+        joins.add_measured(Layer.TCP, (device,), up=700, down=0, purpose=Purpose.SETUP)
+        tracker.observe({"event": "traffic", "unrecorded": joins.accounts()})
+
+    samples = samples_of(tracker)
+
+    assert samples["comlad_purpose_bytes_total", "up", "tcp", "setup"] == 2 * 700
+    assert samples["comlad_bytes_total", "up", "tcp"] == 2 * (700 + 150)
+    assert samples["comlad_round_bytes", "up", "tcp"] == 150
+
+
 def test_have_the_numbers_of_the_run() -> None:
     tracker = StatusTracker(experiment_of(2))
     tracker.observe({"event": "ready", "devices": [0], "peer": "ipv4:127.0.0.1:1"})
@@ -65,6 +81,14 @@ def test_have_the_numbers_of_the_run() -> None:
         ("comlad_round_seconds_total", "replies"): 0.16,
         ("comlad_round_seconds_total", "close"): 0.04,
         ("comlad_round_seconds_total", "record"): 0.02,
+        ("comlad_round_bytes", "up", "payload"): 100,
+        ("comlad_round_bytes", "up", "message"): 120,
+        ("comlad_round_bytes", "down", "payload"): 1000,
+        ("comlad_round_bytes", "down", "message"): 1200,
+        ("comlad_purpose_bytes_total", "up", "payload", "rounds"): 400,
+        ("comlad_purpose_bytes_total", "up", "message", "rounds"): 480,
+        ("comlad_purpose_bytes_total", "down", "payload", "rounds"): 4000,
+        ("comlad_purpose_bytes_total", "down", "message", "rounds"): 4800,
         ("comlad_bytes_total", "up", "payload"): 400,
         ("comlad_bytes_total", "up", "message"): 480,
         ("comlad_bytes_total", "down", "payload"): 4000,

@@ -17,6 +17,7 @@ from comlad.rounds import MetricReport, ServerState
 from comlad.rounds.stages import Failure, FailureReason
 from comlad.wire import Utilization
 from comlad_server.coordinator import Membership
+from comlad_server.ledger import Account, Purpose
 from comlad_server.records import (
     AssignmentRecord,
     AuditRecord,
@@ -88,6 +89,7 @@ class TestRoundRecord:
             device_bytes={"up": {"payload": [8, 0, 0, 0, 0]}},
             metrics={"loss": 0.25, "recall": 0.75},
             stream_bytes=[{"devices": [0, 1], "up": {"message": 10}, "down": {}}],
+            purposes={Purpose.SETUP: Account.empty(5)},
             framing={"up": {"messages": 1}},
             replies={"norm": [0.5, None]},
             assignment=AssignmentRecord(tasks=[0, 1], permutation=[1, 0]),

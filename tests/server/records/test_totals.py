@@ -64,18 +64,19 @@ def test_keeps_the_measurements_of_the_last_accepted_reply() -> None:
 @pytest.mark.parametrize(
     ("rounds", "expected"),
     [
-        ([TCP, NO_TCP, TCP], {"payload": 3, "message": 6}),
-        ([NO_TCP, TCP], {"payload": 2, "message": 4}),
+        ([TCP, NO_TCP, TCP], {"payload": 3, "message": 6, "tcp": 6}),
+        ([NO_TCP, TCP], {"payload": 2, "message": 4, "tcp": 3}),
         ([NO_DEVICE, TCP, NO_DEVICE, TCP], {"payload": 2, "message": 4, "tcp": 6}),
     ],
 )
-def test_has_the_layers_that_were_counted_in_all_rounds_with_messages(
+def test_has_the_layers_that_were_counted_in_any_round(
     rounds: list[dict[str, int]], expected: dict[str, int]
 ) -> None:
     totals = totals_of(*(round_event(t, 3, own) for t, own in enumerate(rounds)))
 
-    assert totals.bytes["up"] == {layer: 3 * count for layer, count in expected.items()}
-    assert totals.device_bytes["up"] == {layer: [count] * 3 for layer, count in expected.items()}
+    recorded = totals.ledger.recorded()
+    assert recorded.bytes["up"] == {layer: 3 * count for layer, count in expected.items()}
+    assert recorded.devices["up"] == {layer: [count] * 3 for layer, count in expected.items()}
 
 
 def test_keeps_the_range_of_each_metric_until_a_rollback_discards_its_models() -> None:

@@ -39,7 +39,7 @@ class Watchdog(RoundHook):
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
         self.calls.append("opened")
         self.round = plan.round
-        return replace(plan, plan_id=7)
+        return replace(plan, plan_id=7 + plan.round)
 
     def received(self, device: int, values: Buffer, indices: bytes, attached: Attachments) -> None:
         self.calls.append("received")

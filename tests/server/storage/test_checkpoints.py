@@ -11,10 +11,8 @@ import pytest
 from support.disk import Disk
 from support.expected_errors import raises
 from support.samples import fresh_rng, small
-from support.summaries import summary_with
 
 from comlad.problems import Data
-from comlad.wire import ByteCount, Direction, Traffic
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import ScriptPeriod
 from comlad_server.session import Session, Snapshot
@@ -181,26 +179,15 @@ def test_both_older_checkpoints_stay_until_the_new_one_is_complete(
 
 def test_the_servers_totals_add_up_over_restarts() -> None:
     snapshot = Snapshot(0, {})
-    lost_round = ByteCount(1)
-    lost_round.add_message(Direction.UP, [(0,)], size=50)
     table: dict[str, Any] = {"seconds": 2.5}
 
     for _ in range(2):
-        totals = ServerTotals(1)
-        totals.restore(Checkpoint(snapshot, 0, table), summary=None)
+        totals = ServerTotals()
+        totals.restore(Checkpoint(snapshot, 0, table))
         totals.strangers += 3
-        totals.setup.add_tcp((0,), (100, 200))
-        totals.setup.add_retransmitted((0,), 7)
-        totals.setup.add_link((0,), Traffic(300, 400, 1, 1))
-        totals.unfinished.add_bytes(lost_round.to_json())
         table = json.loads(json.dumps(totals.to_table()))
 
-    assert (table["seconds"], table["strangers"]) == (2.5, 6)
-    assert table["traffic"]["unfinished"]["bytes"]["up"]["message"] == 100
-    assert table["traffic"]["setup"] == {
-        "up": {"tcp": 2 * (100 + 7), "retransmitted": 14, "link": 600},
-        "down": {"tcp": 400, "link": 800},
-    }
+    assert table == {"seconds": 2.5, "strangers": 6}
 
 
 def flipped(data: bytes, place: int) -> bytes:
@@ -404,23 +391,3 @@ def test_restores_large_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
     assert np.array_equal(arrays["model"], model)
     assert np.array_equal(arrays["downlink/model"], -model)
-
-
-@pytest.mark.parametrize("has_checkpoint", [True, False])
-def test_the_bytes_of_a_summary_replace_those_of_the_checkpoint(has_checkpoint: bool) -> None:
-    def traffic(size: int) -> dict[str, Any]:
-        lost_round = ByteCount(1)
-        lost_round.add_message(Direction.UP, [(0,)], size=size)
-        setup = {"up": {"tcp": size}, "down": {"tcp": 2 * size}}
-        return {"setup": setup, "unfinished": lost_round.to_json()}
-
-    table = {"seconds": 2.5, "strangers": 3, "traffic": traffic(10)}
-    checkpoint = Checkpoint(Snapshot(0, {}), 0, table) if has_checkpoint else None
-    totals = ServerTotals(1)
-
-    totals.restore(checkpoint, summary_with(**traffic(100)))
-    totals.setup.add_tcp((0,), (1, 2))
-
-    assert totals.setup_bytes() == {"up": {"tcp": 101}, "down": {"tcp": 202}}
-    assert totals.unfinished.bytes["up"]["message"] == 100
-    assert (totals.seconds, totals.strangers) == ((2.5, 3) if has_checkpoint else (0, 0))

@@ -10,10 +10,18 @@ from support.run_events import round_event
 from support.samples import small
 from support.summaries import summary_with
 
-from comlad_server.records import Participation, RoundRecord, SshHost
+from comlad_server.ledger import Accounts, ByteCount, Layer, Purpose
+from comlad_server.records import (
+    Participation,
+    RoundRecord,
+    SshHost,
+    read_hosts,
+    read_traffic_file,
+    with_host_traffic,
+)
 from comlad_server.session import Session, Snapshot
 from comlad_server.storage.checkpoints import Checkpoint, Checkpoints, find_checkpoint
-from comlad_server.storage.result_files import Results, read_hosts, record_host
+from comlad_server.storage.result_files import Results, record_host
 
 PREPARED = small("rounds=100")
 EXPERIMENT = PREPARED.experiment
@@ -220,10 +228,95 @@ def test_a_resumed_run_keeps_its_totals_and_the_bytes_of_its_lost_rounds(tmp_pat
     with Results(tmp_path, EXPERIMENT, saved) as results:
         assert results.rounds_bytes() == saved.rounds_bytes
         assert results.totals.strangers == 3
-        assert results.totals.unfinished.bytes["up"] == {"payload": 5 * 10, "message": 5 * 20}
+        recovery = results.unrecorded[Purpose.RECOVERY]
+        assert recovery.bytes["up"] == {"payload": 5 * 10, "message": 5 * 20}
+
+
+def handshake() -> Accounts:
+    count = ByteCount(5)
+    count.add_measured(Layer.TCP, (0,), up=100, down=200, purpose=Purpose.SETUP)
+    return count.accounts()
+
+
+class TestTrafficFile:
+    @pytest.mark.parametrize("saved", [(), (3,)], ids=["no checkpoint", "checkpoint"])
+    def test_has_each_lost_round_once_after_two_resumes(
+        self, tmp_path: Path, saved: tuple[int, ...]
+    ) -> None:
+        interrupted_run(tmp_path, *saved, rounds=sum(saved))
+        resumed = find_checkpoint(tmp_path, PREPARED)
+        with Results(tmp_path, EXPERIMENT, resumed, resume=True) as results:
+            lost = round_event(results.rounds, 5)["record"]
+            results.save_unrecorded(handshake())
+            results.add_round(lost)
+
+        for _ in range(2):
+            Results(tmp_path, EXPERIMENT, resumed, resume=True).close()
+
+        expected = {**handshake(), Purpose.RECOVERY: lost.accounts[Purpose.ROUNDS]}
+        assert read_traffic_file(tmp_path) == expected
+
+    def test_omits_lost_rounds_that_were_simulated(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 3, rounds=5)
+
+        resume(tmp_path).close()
+
+        assert not (tmp_path / "traffic.json").exists()
+
+    def test_is_removed_by_a_new_run(self, tmp_path: Path) -> None:
+        with Results(tmp_path, EXPERIMENT) as results:
+            results.save_unrecorded(handshake())
+
+        with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+            assert results.unrecorded == {}
+
+        assert not (tmp_path / "traffic.json").exists()
+
+    def test_does_not_destroy_a_users_file(self, tmp_path: Path) -> None:
+        (tmp_path / "traffic.json").write_text('{"cars": 3}')
+
+        with Results(tmp_path, EXPERIMENT, overwrite=True) as results:
+            results.save_unrecorded(handshake())
+
+        assert read_traffic_file(tmp_path) == handshake()
+        assert '{"cars": 3}' in [path.read_text() for path in tmp_path.glob("traffic*")]
+
+    def test_takes_over_the_bytes_of_an_earlier_versions_checkpoint(self, tmp_path: Path) -> None:
+        interrupted_run(tmp_path, 3, rounds=3)
+        resumed = find_checkpoint(tmp_path, PREPARED)
+        assert resumed is not None
+        lost = round_event(3, 5)["record"]
+        traffic = {
+            "setup": {"up": {"tcp": 107, "retransmitted": 7}, "down": {"tcp": 200}},
+            "unfinished": {"bytes": lost.bytes, "devices": lost.device_bytes},
+        }
+
+        Results(tmp_path, EXPERIMENT, replace(resumed, totals={"traffic": traffic})).close()
+
+        unrecorded = read_traffic_file(tmp_path)
+        assert unrecorded is not None
+        assert unrecorded[Purpose.SETUP].no_device["up"]["tcp"] == 107
+        assert unrecorded[Purpose.RECOVERY].bytes == lost.bytes
 
 
 class TestHosts:
+    def test_only_the_first_upload_to_each_is_setup(self, tmp_path: Path) -> None:
+        first = SshHost("a", [0], has_tunnel=False)
+        second = SshHost("b", [1, 2], has_tunnel=False)
+        interrupted_run(tmp_path, 3, rounds=3)
+        record_host(tmp_path, first, uploaded_bytes=1000)
+        record_host(tmp_path, first, uploaded_bytes=20)  # it has reconnected
+
+        with resume(tmp_path):
+            record_host(tmp_path, first, uploaded_bytes=3)
+            record_host(tmp_path, second, uploaded_bytes=500)
+
+        accounts = with_host_traffic({}, read_hosts(tmp_path))
+        (shared,) = accounts[Purpose.SETUP].streams
+        assert accounts[Purpose.SETUP].devices["down"]["tcp"][0] == 1000
+        assert (shared["devices"], shared["down"]["tcp"]) == ([1, 2], 500)
+        assert accounts[Purpose.RECOVERY].bytes["down"]["tcp"] == 20 + 3
+
     def test_accumulate_over_a_resume(self, tmp_path: Path) -> None:
         interrupted_run(tmp_path, 3, rounds=3)
         record_host(tmp_path, SshHost("b", [2, 3], has_tunnel=True))

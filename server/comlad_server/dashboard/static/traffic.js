@@ -9,16 +9,16 @@ function renderTraffic({ traffic }) {
   find('traffic').hidden = !traffic?.saving;
   if (!traffic?.saving) return;
 
-  const { up, down, float32, setup, saving, saving_with_setup: withSetup } = traffic;
+  const { up, down, float32, setup, float32_setup: float32Setup, saving, saving_with_setup: withSetup } = traffic;
   const hasSetup = hasValue(setup);
   write(find('saving'), savingText(saving));
   write(find('saving-share'), shareText(saving));
   write(find('setup-saving'), hasSetup ? savingText(withSetup) : '–');
   write(find('setup-share'), hasSetup ? shareText(withSetup) : 'setup not measured');
 
-  const longest = Math.max(up + down, float32) + (setup ?? 0);
+  const longest = Math.max(up + down + (setup ?? 0), float32 + (float32Setup ?? 0));
   fillBar(find('run-bar'), [up, down, setup ?? 0], longest);
-  fillBar(find('float32-bar'), [float32 / 2, float32 / 2, setup ?? 0], longest);
+  fillBar(find('float32-bar'), [float32 / 2, float32 / 2, float32Setup ?? 0], longest);
   write(find('up-key'), `payload up ${bytes(up)}`);
   write(find('down-key'), `payload down ${bytes(down)}`);
   write(find('setup-key'), hasSetup ? `setup ${bytes(setup)}` : '');
@@ -39,10 +39,12 @@ function trafficNote({ parameters, overhead, layer, setup, has_shared_downloads:
   const protocols = layer === 'tcp' ? 'message and TCP' : 'message';
   return [
     `The baseline sends ${plural(parameters, 'parameter')} each way, per device and round.`,
-    'Both bars count only accepted updates, at the size of an honest one.',
-    hasValue(setup) && 'Setup is the TCP traffic outside of rounds, such as the dataset.',
+    'The bars show the median device, without configured attackers.',
+    hasValue(setup) && (layer === 'tcp'
+      ? 'Setup is the one-time traffic, such as the dataset and the first model.'
+      : 'Setup is only the first model: handshakes and data were not measured.'),
     `The bars omit ${bytes(overhead)} of ${protocols} overhead.`,
     hasTunnel && 'The TCP bytes omit the overhead of SSH tunnels.',
-    isShared && 'Devices in one process share a download, which also lowers the traffic.',
+    isShared && 'Devices in one process share a download, so each is estimated to get an equal part.',
   ].filter(Boolean).join(' ');
 }

@@ -11,10 +11,11 @@ from comlad.algorithms.attacks._reversed import SignFlip
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.rounds import Assignment, StateHistory, device_messages, process_groups
-from comlad.wire import Direction, decode_welcome, encode_dataset, parse_response, reply_messages
+from comlad.wire import decode_welcome, encode_dataset, parse_response, reply_messages
 from comlad_device.connection.round_decoder import ModelCopy, RoundDecoder
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.coordinator import events
+from comlad_server.ledger import Direction, DownloadPurposes, OutgoingMessage
 from comlad_server.messages import encode_welcome, is_empty_reply
 from comlad_server.records import Participation
 from comlad_server.session import ClosedRound, OpenRound, Session
@@ -86,11 +87,18 @@ class Process:
         self.history = StateHistory()
         self.model_id = copy.id if copy else None
 
-    def reply(self, opened: OpenRound, missing: frozenset[int]) -> list[bytes]:
+    def reply(
+        self, opened: OpenRound, missing: frozenset[int], downloads: DownloadPurposes
+    ) -> list[bytes]:
         """The messages of the reply to a round; none if no device participates."""
         if opened.plan.slots_for(self.devices) == ():
             return []
-        sent = opened.broadcast.messages(self.devices, self.model_id, lambda: opened.byte_count)
+        purpose = downloads.begin(self.devices, opened.broadcast, self.model_id)
+
+        def count(message: OutgoingMessage) -> None:
+            message._replace(purpose=purpose).add_to(opened.byte_count)
+
+        sent = opened.broadcast.messages(self.devices, self.model_id, count)
         (assignment,) = [self.decoder.decode(message) for message, _ in sent]
         assert isinstance(assignment, Assignment)
         self.model_id = opened.broadcast.model_id
@@ -109,7 +117,9 @@ def run_round(
     session: Session, processes: Sequence[Process], missing: frozenset[int], rng: random.Random
 ) -> ClosedRound:
     opened = session.open_round()
-    replies = {process.devices: process.reply(opened, missing) for process in processes}
+    replies = {
+        process.devices: process.reply(opened, missing, session.downloads) for process in processes
+    }
     order = rng.sample(list(replies), len(replies))
     for stream, data in [(each, sent) for each in order for sent in replies[each]]:
         if is_empty_reply(data):
@@ -124,7 +134,7 @@ def run_round(
 def byte_table(closed: ClosedRound) -> Mapping[str, Any]:
     """The counted bytes. The uplink's framing is left out: the number of chunks may differ."""
     byte_count = closed.opened.byte_count
-    return byte_count.to_json() | {"framing": byte_count.framing()["down"]}
+    return {"purposes": byte_count.accounts(), "framing": byte_count.framing()["down"]}
 
 
 @pytest.mark.parametrize(

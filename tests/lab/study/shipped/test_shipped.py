@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support.long_cases import long_except
+from support.study_samples import figures
 
 import comlad_lab.study.shipped
 from comlad.algorithms.aggregation import PREAGGREGATORS
@@ -36,6 +37,7 @@ def random_result(rng: np.random.Generator, rounds: int, initial_loss: float) ->
     names = ("loss", "accuracy", "gradient_norm", "estimate_error", "attack_success_rate")
     falling = np.geomspace(1, 1e-4, count)
     layers = {layer: 1000 * rounds for layer in ("payload", "message", "tcp", "link")}
+    per_round = figures(payload=100, message=100, tcp=100, link=100)
     metrics = {name: (falling * rng.uniform(0.5, 1, count)).tolist() for name in names}
     metrics["loss"][0] = initial_loss
     return RunResult(
@@ -45,8 +47,7 @@ def random_result(rng: np.random.Generator, rounds: int, initial_loss: float) ->
         seconds=np.linspace(0, rounds, count).tolist(),
         traffic=np.linspace(0, 2000 * rounds, count).astype(int).tolist(),
         bytes={"up": layers, "down": layers},
-        payload={"up": 100.0, "down": 100.0},
-        update_share=dict.fromkeys(("up", "down"), 1 / (10 * rounds)),
+        round_bytes={"up": per_round, "down": per_round},
         members=10,
         bits=(64.0, 64.0),
     )

@@ -1,32 +1,31 @@
-import json
+from copy import deepcopy
 
 import pytest
 
-from comlad.wire import ByteCount, Direction, Layer, MessagePart, Traffic
+from comlad_server.ledger import ByteCount, Direction, Layer, MessagePart
 
 UP = Direction.UP
 DOWN = Direction.DOWN
-MESSAGE = Layer.MESSAGE
 
 
 def test_starts_with_zeros() -> None:
     byte_count = ByteCount(2)
 
-    assert byte_count.totals() == {
+    assert byte_count.total().bytes == {
         "up": {"payload": 0, "message": 0},
         "down": {"payload": 0, "message": 0},
     }
-    assert byte_count.by_stream() == []
+    assert byte_count.total().streams == []
 
 
 def test_counts_a_stream_of_one_device_for_that_device() -> None:
     byte_count = ByteCount(4)
 
-    byte_count.add(UP, MESSAGE, (3,), 10)
+    byte_count.add_message(UP, [(3,)], 10)
     byte_count.add_message(UP, [(3,)], 5, parts=[MessagePart(0, 0, 5)])
 
-    assert byte_count.by_device()["up"]["message"] == [0, 0, 0, 15]
-    assert byte_count.by_stream() == []
+    assert byte_count.total().devices["up"]["message"] == [0, 0, 0, 15]
+    assert byte_count.total().streams == []
 
 
 def test_counts_a_slot_for_its_device() -> None:
@@ -34,7 +33,7 @@ def test_counts_a_slot_for_its_device() -> None:
 
     byte_count.add_message(DOWN, [(3, 1)], 12, parts=[MessagePart(1, 10, 12)])
 
-    assert byte_count.by_device()["down"]["payload"] == [0, 10, 0, 0]
+    assert byte_count.total().devices["down"]["payload"] == [0, 10, 0, 0]
 
 
 def test_counts_shared_bytes_once_for_the_stream() -> None:
@@ -43,24 +42,24 @@ def test_counts_shared_bytes_once_for_the_stream() -> None:
     byte_count.add_message(DOWN, [(3, 1)], 102, parts=[MessagePart(0, 0, 2)])
 
     # Slot 0 is device 3, which owns 2 of the 102 bytes. The other 100 are shared.
-    assert byte_count.by_device()["down"]["message"] == [0, 0, 0, 2]
-    assert byte_count.by_stream() == [
+    assert byte_count.total().devices["down"]["message"] == [0, 0, 0, 2]
+    assert byte_count.total().streams == [
         {
             "devices": [3, 1],
             "up": {"payload": 0, "message": 0},
             "down": {"payload": 0, "message": 100},
         }
     ]
-    assert byte_count.totals()["down"]["message"] == 102
+    assert byte_count.total().bytes["down"]["message"] == 102
 
 
 def test_counts_more_bytes_than_32_bits_hold() -> None:
     byte_count = ByteCount(1)
 
     for _ in range(3):
-        byte_count.add(UP, MESSAGE, (0,), 2**31)
+        byte_count.add_message(UP, [(0,)], 2**31)
 
-    assert byte_count.totals()["up"]["message"] == 3 * 2**31
+    assert byte_count.total().bytes["up"]["message"] == 3 * 2**31
 
 
 # A frame has up to 2**14 bytes on the uplink and 2**22 on the downlink. gRPC's prefix takes 5.
@@ -83,12 +82,13 @@ def test_adds_each_term_to_its_own_layer_and_direction(stream: tuple[int, ...]) 
 
     for _ in range(2):
         byte_count.add_message(UP, [stream], 50, payload=10, parts=[MessagePart(0, 20, 25)])
-        byte_count.add_tcp(stream, (100, 200))
-        byte_count.add_retransmitted(stream, 7)
-        byte_count.add_link(stream, Traffic(300, 400, up_packets=3, down_packets=4))
+        byte_count.add_measured(Layer.TCP, stream, up=100, down=200)
+        byte_count.add_retransmitted(7)  # they are part of the 100 TCP bytes
+        byte_count.add_measured(Layer.LINK, stream, up=300, down=400)
+        byte_count.add_packets(up=3, down=4)
 
-    assert byte_count.totals() == {
-        "up": {"payload": 2 * (10 + 20), "message": 100, "tcp": 2 * (100 + 7), "link": 600},
+    assert byte_count.total().bytes == {
+        "up": {"payload": 2 * (10 + 20), "message": 100, "tcp": 200, "link": 600},
         "down": {"payload": 0, "message": 0, "tcp": 400, "link": 800},
     }
     assert byte_count.framing() == {
@@ -99,35 +99,35 @@ def test_adds_each_term_to_its_own_layer_and_direction(stream: tuple[int, ...]) 
 
 class TestTcp:
     def test_is_absent_if_it_was_not_measured(self) -> None:
-        assert "tcp" not in ByteCount(1).totals()["up"]
-        assert "tcp" not in ByteCount(1).by_device()["up"]
+        assert "tcp" not in ByteCount(1).total().bytes["up"]
+        assert "tcp" not in ByteCount(1).total().devices["up"]
 
     def test_is_reported_if_it_was_measured(self) -> None:
         byte_count = ByteCount(2)
 
-        byte_count.add_tcp((0,), (100, 900))
-        byte_count.add_tcp((1,), (0, 0))
+        byte_count.add_measured(Layer.TCP, (0,), up=100, down=900)
+        byte_count.add_measured(Layer.TCP, (1,), up=0, down=0)
 
-        assert byte_count.totals()["up"]["tcp"] == 100
-        assert byte_count.by_device()["down"]["tcp"] == [900, 0]
+        assert byte_count.total().bytes["up"]["tcp"] == 100
+        assert byte_count.total().devices["down"]["tcp"] == [900, 0]
 
     def test_is_not_split_by_device_on_a_shared_connection(self) -> None:
         byte_count = ByteCount(3)
 
-        byte_count.add_tcp((0,), (100, 900))
-        byte_count.add_tcp((1, 2), (10, 90))
+        byte_count.add_measured(Layer.TCP, (0,), up=100, down=900)
+        byte_count.add_measured(Layer.TCP, (1, 2), up=10, down=90)
 
-        assert byte_count.totals()["up"]["tcp"] == 110
-        assert "tcp" not in byte_count.by_device()["up"]
-        assert byte_count.by_stream()[0]["down"] == {"payload": 0, "message": 0, "tcp": 90}
+        assert byte_count.total().bytes["up"]["tcp"] == 110
+        assert byte_count.total().devices["up"]["tcp"] == [100, 0, 0]
+        assert byte_count.total().streams[0]["down"] == {"payload": 0, "message": 0, "tcp": 90}
 
 
 def test_does_not_change_an_earlier_table() -> None:
     byte_count = ByteCount(3)
-    byte_count.add(UP, MESSAGE, (0, 2), 9)
-    table = byte_count.to_json()
-    before = json.dumps(table)
+    byte_count.add_message(UP, [(0, 2)], 9)
+    table = byte_count.accounts()
+    before = deepcopy(table)
 
     byte_count.add_message(UP, [(0, 2)], 9)
 
-    assert json.dumps(table) == before
+    assert table == before

@@ -1,12 +1,15 @@
 """Count the link layer's bytes: all packets, at the size at which they cross a wire.
 
-A network interface counts too few bytes in two cases:
+A device's link bytes are the TCP bytes of its own connection, plus a header for each segment. The
+rest of a network interface's traffic belongs to no device, and is counted when the server stops.
+
+That rest needs the total on the wire. An interface counts too few bytes in two cases:
 
 - With segmentation offload, a virtual interface counts up to 64 kB as one packet with one header.
 - It never sees the uplink packets that were lost on their way.
 
 The TCP connections supply the missing bytes. Their kernel counters are in MTU-sized segments, and
-the devices report their retransmissions. The result is the larger of two counts:
+the devices report their retransmissions. The total is the larger of two counts:
 
 - The interface's bytes, plus a header for each segment that exceeds its packet count.
 - The connections' TCP bytes, plus a header for each segment, plus the options with which devices
@@ -14,8 +17,7 @@ the devices report their retransmissions. The result is the larger of two counts
   to no counted connection. For example, a device answers each packet of a broken connection with a
   reset.
 
-Neither count depends on the offload settings. Both are totals since the start, so a packet counts
-once even if an interface and a connection report it in different rounds.
+Neither count depends on the offload settings.
 Lost acknowledgments remain uncounted, as do some headers of lost packets, and of short uploads to a
 virtual machine.
 """
@@ -24,16 +26,24 @@ import logging
 import math
 import socket
 import sys
-from collections.abc import Collection, Iterator
 from contextlib import suppress
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.system.tcp import TcpCounter, normalize_address
-from comlad.wire import Traffic
-from comlad_server.connections._stream import Stream
 
 logger = logging.getLogger(__name__)
+
+
+class Traffic(NamedTuple):
+    """The bytes and packets of a connection or a network interface, including all headers."""
+
+    up_bytes: int
+    down_bytes: int
+    up_packets: int
+    down_packets: int
+
 
 _NO_TRAFFIC = Traffic(0, 0, 0, 0)
 # The kernel's segment counters wrap around at this value.
@@ -71,80 +81,55 @@ class LinkCounter:
         self._interfaces: dict[str, _Interface] = {}  # by name
         self._connections: WeakKeyDictionary[TcpCounter, _Connection] = WeakKeyDictionary()
 
-    def add(self, stream: Stream) -> None:
-        """Find a stream's interface; it has none if the peer is local or the address is unknown."""
-        if not stream.tcp or not self._is_available:
+    def add(self, tcp: TcpCounter) -> None:
+        """Find a connection's interface. A local peer or an unknown address has none."""
+        if not self._is_available or tcp in self._connections:
             return
-        name = _find_interface(*stream.tcp.addresses)
+        name = _find_interface(*tcp.addresses)
         if not name:
             return
 
-        stream.interface = name
         if name not in self._interfaces:
-            counters = self._initial_counters.get(name, _NO_TRAFFIC)
-            self._interfaces[name] = _Interface(stream.devices, counters, _is_ethernet(name))
+            self._interfaces[name] = _Interface(_is_ethernet(name))
         interface = self._interfaces[name]
-        # Keep devices whose stream has ended: their packets may still be in flight.
-        if not set(stream.devices).issubset(interface.devices):
-            interface.devices = tuple(sorted({*interface.devices, *stream.devices}))
+        header_bytes = _header_bytes(tcp, is_ethernet=interface.is_ethernet)
+        self._connections[tcp] = _Connection(interface, header_bytes)
 
-        if stream.tcp not in self._connections:
-            header_bytes = _header_bytes(stream.tcp, is_ethernet=interface.is_ethernet)
-            self._connections[stream.tcp] = _Connection(interface, header_bytes)
+    def count(self, tcp: TcpCounter, retransmitted: int) -> Traffic | None:
+        """Return a connection's traffic since the last call; None if it has no interface.
 
-    def update(self, tcp: TcpCounter, retransmitted: int) -> None:
-        """Read a connection's counters for the next `count`.
-
-        Args:
-            tcp: The connection. It is ignored unless its stream has an interface.
-            retransmitted: The bytes that the device has reported since the last call.
+        `retransmitted` is the number of bytes that the device has reported since then.
         """
-        if connection := self._connections.get(tcp):
-            connection.update(tcp, retransmitted)
+        connection = self._connections.get(tcp)
+        return None if connection is None else connection.count(tcp, retransmitted)
 
-    def count(
-        self, streams: Collection[Stream], others: Collection[Stream]
-    ) -> Iterator[tuple[tuple[int, ...], Traffic | None]]:
-        """Yield the devices behind each interface and its new traffic (None if unknown).
-
-        An interface that also carries one of the `others` is left for a later call, so that its
-        count stays comparable with the TCP counts of `streams`.
-        """
-        for stream in streams:
-            if stream.interface is None:
-                yield stream.devices, None
-
-        names = {stream.interface for stream in streams if stream.interface}
-        names -= {stream.interface for stream in others}
+    def rest(self) -> tuple[int, int]:
+        """The (up, down) bytes of the interfaces beyond those that `count` has returned."""
         counters: dict[str, Traffic] = {}
-        if names:
-            with suppress(OSError):
-                counters = _read_counters()
-        for name in sorted(names):
+        with suppress(OSError):
+            counters = _read_counters()
+
+        up = 0
+        down = 0
+        for name in self._interfaces.keys() & counters.keys():  # an interface may have been removed
             interface = self._interfaces[name]
-            if name in counters:
-                yield interface.devices, interface.count(counters[name])
-            else:  # the interface was removed, or cannot be read
-                yield interface.devices, None
+            total = _difference(counters[name], self._initial_counters.get(name, _NO_TRAFFIC))
+            if min(total) >= 0:  # otherwise the interface was replaced
+                up += interface.up.rest(total.up_bytes, total.up_packets)
+                down += interface.down.rest(total.down_bytes, total.down_packets)
+        return up, down
 
 
 class _Flow:
-    """The traffic of one interface in one direction."""
+    """The traffic of one interface's connections in one direction."""
 
     def __init__(self) -> None:
-        # The totals of the connections.
         self.lost_bytes = 0  # the part of the TCP bytes that the devices have reported
         self.max_sack_bytes = 0
         self.lost_segments = 0  # the part of the segments that never reached the interface
         self._tcp_bytes = 0
         self._segments = 0
         self._header_bytes = 0
-        # The totals of the interface.
-        self._interface_bytes = 0
-        self._interface_packets = 0
-        # The totals that `count` has returned.
-        self._counted_bytes = 0
-        self._counted_packets = 0
 
     def add_segments(self, segments: int, tcp_bytes: int, header_bytes: int) -> None:
         """Add a connection's new traffic; `header_bytes` is the size of each segment's headers."""
@@ -152,52 +137,31 @@ class _Flow:
         self._segments += segments
         self._header_bytes += segments * header_bytes
 
-    def count(self, interface_bytes: int, interface_packets: int) -> tuple[int, int]:
-        """Add the interface's new traffic, and return the new bytes and packets on the wire."""
-        self._interface_bytes += interface_bytes
-        self._interface_packets += interface_packets
-
+    def rest(self, interface_bytes: int, interface_packets: int) -> int:
+        """The bytes on the wire that the connections lack, given the interface's totals."""
         mean_header = self._header_bytes / max(1, self._segments)
-        missing_packets = max(0, self._segments - self._interface_packets)
-        from_interface = self._interface_bytes + round(mean_header * missing_packets)
+        missing_packets = max(0, self._segments - interface_packets)
+        from_interface = interface_bytes + round(mean_header * missing_packets)
 
         # Only the interface counts SACK options and the packets of no connection. Its surplus also
         # contains duplicate packets, which the connections have already counted.
-        known_packets = min(self._interface_packets, self._segments - self.lost_segments)
-        other_packets = self._interface_packets - known_packets
+        known_packets = min(interface_packets, self._segments - self.lost_segments)
+        other_packets = interface_packets - known_packets
         expected = self._tcp_bytes - self.lost_bytes + round(mean_header * known_packets)
-        surplus = max(0, self._interface_bytes - expected)
+        surplus = max(0, interface_bytes - expected)
         max_surplus = self.max_sack_bytes + round(mean_header * other_packets)
-        from_connections = self._tcp_bytes + self._header_bytes + min(surplus, max_surplus)
-
-        new_bytes = max(0, max(from_interface, from_connections) - self._counted_bytes)
-        new_packets = max(0, self._segments + other_packets - self._counted_packets)
-        self._counted_bytes += new_bytes
-        self._counted_packets += new_packets
-        return new_bytes, new_packets
+        counted = self._tcp_bytes + self._header_bytes
+        from_connections = counted + min(surplus, max_surplus)
+        return max(from_interface, from_connections) - counted
 
 
 class _Interface:
-    """A network interface, and the devices behind it."""
+    """A network interface that carries connections of devices."""
 
-    def __init__(self, devices: tuple[int, ...], counters: Traffic, is_ethernet: bool) -> None:
-        self.devices = devices
+    def __init__(self, is_ethernet: bool) -> None:
         self.is_ethernet = is_ethernet
         self.up = _Flow()
         self.down = _Flow()
-        self._last_counters = counters
-
-    def count(self, counters: Traffic) -> Traffic | None:
-        """Return the traffic since the last call, given the interface's current counters."""
-        pairs = zip(self._last_counters, counters, strict=True)
-        increase = Traffic(*(new - old for old, new in pairs))
-        self._last_counters = counters
-        if min(increase) < 0:  # the interface was replaced, so its last traffic is unknown
-            return None
-
-        up_bytes, up_packets = self.up.count(increase.up_bytes, increase.up_packets)
-        down_bytes, down_packets = self.down.count(increase.down_bytes, increase.down_packets)
-        return Traffic(up_bytes, down_bytes, up_packets, down_packets)
 
 
 class _Connection:
@@ -215,7 +179,8 @@ class _Connection:
         self._downlink_losses = 0  # in segments
         self._added = _NO_TRAFFIC  # the TCP bytes and segments that the interface already has
 
-    def update(self, tcp: TcpCounter, retransmitted: int) -> None:
+    def count(self, tcp: TcpCounter, retransmitted: int) -> Traffic:
+        """Return the new traffic, including its headers."""
         info = tcp.read()
         self._retransmitted += retransmitted
         self._interface.up.lost_bytes += retransmitted
@@ -237,7 +202,7 @@ class _Connection:
             down_packets=self._segments_sent,
         )
 
-        new = Traffic(*(now - before for before, now in zip(self._added, total, strict=True)))
+        new = _difference(total, self._added)
         self._added = total
         self._interface.up.add_segments(new.up_packets, new.up_bytes, self._header_bytes)
         self._interface.down.add_segments(new.down_packets, new.down_bytes, self._header_bytes)
@@ -252,6 +217,15 @@ class _Connection:
         if downlink_losses > self._downlink_losses:
             self._interface.up.max_sack_bytes += _MAX_SACK_OPTION * new.up_packets
         self._downlink_losses = downlink_losses
+
+        return new._replace(
+            up_bytes=new.up_bytes + new.up_packets * self._header_bytes,
+            down_bytes=new.down_bytes + new.down_packets * self._header_bytes,
+        )
+
+
+def _difference(later: Traffic, earlier: Traffic) -> Traffic:
+    return Traffic(*(new - old for new, old in zip(later, earlier, strict=True)))
 
 
 def _unwrap(counter: int, previous_total: int) -> int:

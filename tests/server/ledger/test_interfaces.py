@@ -8,19 +8,14 @@ import psutil
 import pytest
 from support.expected_errors import raises
 
-from comlad.system.tcp import ConnectionIndex, TcpInfo
-from comlad.wire import Traffic
-from comlad_server.connections import interfaces
-from comlad_server.connections._stream import Stream
-from comlad_server.connections.interfaces import LinkCounter
+from comlad.system.tcp import ConnectionIndex, TcpCounter, TcpInfo
+from comlad_server.ledger import interfaces
+from comlad_server.ledger.interfaces import LinkCounter, Traffic
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="links are counted on Linux only")
 
 
 NEW_CONNECTION = TcpInfo(*[0] * len(TcpInfo._fields))._replace(options=1, max_segment_size=1000)
-
-
-async def write(_: bytes) -> None: ...
 
 
 class Counters(dict[str, Traffic]):
@@ -40,75 +35,63 @@ def counters(monkeypatch: pytest.MonkeyPatch) -> Counters:
     return counters
 
 
-def stream(interface: str, *devices: int) -> Stream:
-    stream = Stream(devices, write)
-    stream.tcp = Mock(addresses=(interface, "192.0.2.1"))  # the name stands for its address
-    stream.tcp.read.return_value = NEW_CONNECTION
-    return stream
+def connection_on(interface: str, **totals: int) -> Mock:
+    tcp = Mock(addresses=(interface, "192.0.2.1"))  # the name stands for its address
+    tcp.read.return_value = NEW_CONNECTION._replace(**totals)
+    return tcp
 
 
-def counter_of(*streams: Stream) -> LinkCounter:
+def counter_of(*connections: TcpCounter) -> LinkCounter:
     links = LinkCounter()
-    for stream in streams:
-        links.add(stream)
+    for tcp in connections:
+        links.add(tcp)
     return links
 
 
 class TestLinkCounter:
-    def test_charges_an_interface_to_its_only_stream(self, counters: Counters) -> None:
-        counters.carry("veth3", 1000, 1000)
-        left = stream("veth3", 3)
-        right = stream("veth7", 7, 5)
+    def test_counts_each_connection_of_a_shared_interface(self, counters: Counters) -> None:
+        left = connection_on("eth0", **uploaded(100, 1))
+        right = connection_on("eth0", sent=900, segments_sent=1)
         links = counter_of(left, right)
+
+        counters.carry("eth0", 5000, 5000)
+
+        # Each packet has 66 bytes of headers.
+        assert links.count(left, 0) == Traffic(166, 0, 1, 0)
+        assert links.count(right, 0) == Traffic(0, 966, 0, 1)
+        assert links.rest() == (5000 - 166, 5000 - 966)
+
+    def test_the_rest_has_only_the_new_bytes_of_used_interfaces(self, counters: Counters) -> None:
+        counters.carry("veth3", 1000, 1000)
+        links = counter_of(connection_on("veth3"), connection_on("veth7"))
 
         counters.carry("veth3", 100, 900)
         counters.carry("veth7", 10, 90)
+        counters.carry("eth0", 1, 9)
 
-        assert list(links.count([left, right], [])) == [
-            ((3,), Traffic(100, 900, 2, 1)),
-            ((7, 5), Traffic(10, 90, 2, 1)),
-        ]
+        assert links.rest() == (100 + 10, 900 + 90)
 
-    def test_charges_a_shared_interface_to_all_its_devices_together(
-        self, counters: Counters
-    ) -> None:
-        streams = [stream("eth0", 2), stream("eth0", 0, 1)]
-        links = counter_of(*streams)
-
-        counters.carry("eth0", 100, 900)
-
-        assert list(links.count(streams, [])) == [((0, 1, 2), Traffic(100, 900, 2, 1))]
-
-    def test_counts_an_interface_later_if_other_streams_use_it(self, counters: Counters) -> None:
-        early = stream("eth0", 0)
-        late = stream("eth0", 1)
-        links = counter_of(early, late)
-        counters.carry("eth0", 100, 900)
-
-        assert list(links.count([late], [early])) == []
-        ((_, traffic),) = links.count([early, late], [])
-        assert traffic == Traffic(100, 900, 2, 1)
-
-    def test_counts_traffic_once(self, counters: Counters) -> None:
-        only = stream("eth0", 0)
+    @pytest.mark.usefixtures("counters")
+    def test_counts_traffic_once(self) -> None:
+        only = connection_on("eth0", **uploaded(100, 1))
         links = counter_of(only)
-        counters.carry("eth0", 100, 900)
 
-        list(links.count([only], []))
+        links.count(only, 0)
 
-        assert list(links.count([only], [])) == [((0,), Traffic(0, 0, 0, 0))]
+        assert links.count(only, 0) == Traffic(0, 0, 0, 0)
 
-    def test_does_not_know_the_traffic_of_a_removed_interface(self, counters: Counters) -> None:
+    def test_a_removed_interface_loses_only_its_rest(self, counters: Counters) -> None:
         counters.carry("veth0", 100, 900)
-        only = stream("veth0", 0)
+        only = connection_on("veth0", **uploaded(100, 1))
         links = counter_of(only)
 
         del counters["veth0"]
 
-        assert list(links.count([only], [])) == [((0,), None)]
+        assert links.count(only, 0) == Traffic(100 + 66, 0, 1, 0)
+        assert links.rest() == (0, 0)
 
     @pytest.mark.parametrize("is_readable_at_first", [False, True])
-    def test_does_not_know_the_traffic_if_the_counters_were_unreadable(
+    def test_has_no_rest_if_the_counters_were_unreadable(
         self, counters: Counters, monkeypatch: pytest.MonkeyPatch, is_readable_at_first: bool
     ) -> None:
         counters.carry("eth0", 100, 900)
@@ -116,14 +99,14 @@ class TestLinkCounter:
             [{}, PermissionError()] if is_readable_at_first else [PermissionError(), counters]
         )
         monkeypatch.setattr(interfaces, "_read_counters", Mock(side_effect=readings))
-        only = stream("eth0", 0)
+        only = connection_on("eth0")
+        links = counter_of(only)
 
-        assert list(counter_of(only).count([only], [])) == [((0,), None)]
+        assert (links.count(only, 0) is not None) == is_readable_at_first
+        assert links.rest() == (0, 0)
 
     def test_does_not_know_the_traffic_of_an_unknown_connection(self) -> None:
-        only = Stream((0,), write)
-
-        assert list(counter_of(only).count([only], [])) == [((0,), None)]
+        assert LinkCounter().count(connection_on("eth0"), 0) is None
 
     def test_needs_linux(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sys, "platform", "darwin")
@@ -136,21 +119,16 @@ class Wire:
     """One connection on an interface. Its headers have 66 bytes, and its segments 1,000."""
 
     def __init__(self, counters: Counters, name: str = "eth0") -> None:
-        self.stream = stream(name, 0)
-        self.links = counter_of(self.stream)
+        self.tcp = connection_on(name)
+        self.links = counter_of(self.tcp)
         self._counters = counters
         self._name = name
 
     def count(self, interface: Traffic, claimed: int = 0, **tcp: int) -> Traffic | None:
-        """Set the totals of the interface and of the connection, and return the new traffic."""
-        connection = self.stream.tcp
-        assert isinstance(connection, Mock)
-        connection.read.return_value = NEW_CONNECTION._replace(**tcp)
+        """Set the totals of the interface and of the connection, and count the connection."""
+        self.tcp.read.return_value = NEW_CONNECTION._replace(**tcp)
         self._counters[self._name] = interface
-
-        self.links.update(connection, claimed)
-        ((_, traffic),) = self.links.count([self.stream], [])
-        return traffic
+        return self.links.count(self.tcp, claimed)
 
 
 def uploaded(size: int, segments: int) -> dict[str, int]:
@@ -162,65 +140,79 @@ class TestPacketsThatTheInterfaceMisses:
     def test_every_segment_has_a_header(self, counters: Counters, packets: int) -> None:
         size = 10_000 + 66 * packets
         interface = Traffic(size, size, packets, packets)
+        wire = Wire(counters)
 
-        traffic = Wire(counters).count(
-            interface, sent=10_000, segments_sent=10, **uploaded(10_000, 10)
-        )
+        traffic = wire.count(interface, sent=10_000, segments_sent=10, **uploaded(10_000, 10))
 
         # Ten segments have 10 * 66 bytes of headers.
         assert traffic == Traffic(10_660, 10_660, 10, 10)
+        assert wire.links.rest() == (0, 0)
 
     @pytest.mark.parametrize(("name", "header"), [("eth0", 66), ("wg0", 52), ("fd00::1", 86)])
     def test_the_header_depends_on_the_protocols(
         self, counters: Counters, name: str, header: int
     ) -> None:
         interface = Traffic(0, 10_000 + header, 0, 1)
+        wire = Wire(counters, name)
 
-        traffic = Wire(counters, name).count(interface, sent=10_000, segments_sent=10)
+        traffic = wire.count(interface, sent=10_000, segments_sent=10)
 
         # TCP with timestamps has 32 bytes, IPv4 20, IPv6 40, and Ethernet 14. wg0 has no Ethernet.
         assert traffic == Traffic(0, 10_000 + 10 * header, 0, 10)
+        assert wire.links.rest() == (0, 0)
 
     def test_keeps_the_tcp_options_that_only_the_interface_saw(self, counters: Counters) -> None:
-        traffic = Wire(counters).count(Traffic(10_078, 0, 1, 0), **uploaded(10_000, 10))
+        wire = Wire(counters)
+        traffic = wire.count(Traffic(10_078, 0, 1, 0), **uploaded(10_000, 10))
 
         # Ten headers of 66 bytes, plus the 78 - 66 bytes of options.
-        assert traffic == Traffic(10_672, 0, 10, 0)
+        assert traffic == Traffic(10_660, 0, 10, 0)
+        assert wire.links.rest() == (12, 0)
 
     def test_splits_a_large_packet_that_tcp_counts_as_one_segment(self, counters: Counters) -> None:
-        traffic = Wire(counters).count(Traffic(9_566, 0, 1, 0), **uploaded(9_500, 1))
+        wire = Wire(counters)
+        traffic = wire.count(Traffic(9_566, 0, 1, 0), **uploaded(9_500, 1))
 
         # 9,500 bytes need ten segments, each with a header of 66 bytes.
         assert traffic == Traffic(10_160, 0, 10, 0)
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_packets_once_if_tcp_has_merged_them(self, counters: Counters) -> None:
         interface = Traffic(10_660, 0, 10, 0)
+        wire = Wire(counters)
 
-        assert Wire(counters).count(interface, **uploaded(10_000, 7)) == interface
+        assert wire.count(interface, **uploaded(10_000, 7)) == interface
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_a_lost_packet(self, counters: Counters) -> None:
         interface = Traffic(10_660, 0, 10, 0)
+        wire = Wire(counters)
 
-        traffic = Wire(counters).count(interface, claimed=1000, **uploaded(10_000, 10))
+        traffic = wire.count(interface, claimed=1000, **uploaded(10_000, 10))
 
         # Ten received packets and the lost packet have 1,066 bytes each.
         assert traffic == Traffic(11_726, 0, 11, 0)
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_a_retransmission_on_the_downlink(self, counters: Counters) -> None:
         interface = Traffic(0, 10_066, 0, 1)  # the lost packet never reached the interface
+        wire = Wire(counters)
 
-        traffic = Wire(counters).count(interface, sent=11_000, retransmitted=1000, segments_sent=11)
+        traffic = wire.count(interface, sent=11_000, retransmitted=1000, segments_sent=11)
 
         assert traffic == Traffic(0, 11_000 + 11 * 66, 0, 11)
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_a_lost_packet_and_the_sack_options(self, counters: Counters) -> None:
         interface = Traffic(10_660 + 120, 0, 10, 0)
+        wire = Wire(counters)
 
-        traffic = Wire(counters).count(
+        traffic = wire.count(
             interface, claimed=1000, segments_retransmitted=1, **uploaded(10_000, 10)
         )
 
-        assert traffic == Traffic(11_726 + 120, 0, 11, 0)
+        assert traffic == Traffic(11_726, 0, 11, 0)
+        assert wire.links.rest() == (120, 0)
 
     @pytest.mark.parametrize("lost", [0, 1])
     def test_a_lost_packet_does_not_hide_the_resets_of_a_broken_connection(
@@ -228,18 +220,22 @@ class TestPacketsThatTheInterfaceMisses:
     ) -> None:
         resets = 5  # of 54 bytes each, because they have no timestamps
         interface = Traffic(10_660 + 54 * resets, 0, 10 + resets, 0)
+        wire = Wire(counters)
 
-        traffic = Wire(counters).count(interface, claimed=1000 * lost, **uploaded(10_000, 10))
+        traffic = wire.count(interface, claimed=1000 * lost, **uploaded(10_000, 10))
 
-        assert traffic == Traffic(interface.up_bytes + 1066 * lost, 0, 10 + resets + lost, 0)
+        assert traffic == Traffic(10_660 + 1066 * lost, 0, 10 + lost, 0)
+        assert wire.links.rest() == (54 * resets, 0)
 
     def test_counts_a_needless_retransmission_once(self, counters: Counters) -> None:
         wire = Wire(counters)
         interface = Traffic(11_726, 0, 11, 0)
         tcp = uploaded(10_000, 11) | {"segments_retransmitted": 1, "segments_duplicated": 1}
 
-        assert wire.count(interface, **tcp) == interface
-        assert wire.count(interface, claimed=1000, **tcp) == Traffic(0, 0, 0, 0)
+        # The kernel counts the duplicate's segment, and the device reports its data later.
+        assert wire.count(interface, **tcp) == Traffic(10_726, 0, 11, 0)
+        assert wire.count(interface, claimed=1000, **tcp) == Traffic(1000, 0, 0, 0)
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_a_queued_packet_once(self, counters: Counters) -> None:
         wire = Wire(counters)
@@ -247,21 +243,24 @@ class TestPacketsThatTheInterfaceMisses:
 
         assert wire.count(Traffic(0, 0, 0, 0), sent=1000, segments_sent=1) == packet
         assert wire.count(packet, sent=1000, segments_sent=1) == Traffic(0, 0, 0, 0)
+        assert wire.links.rest() == (0, 0)
 
     def test_follows_a_segment_counter_that_wraps_around(self, counters: Counters) -> None:
         wire = Wire(counters)
         wire.count(Traffic(0, 0, 0, 0), segments_sent=2**32 - 1)
 
         assert wire.count(Traffic(0, 0, 0, 0), segments_sent=2) == Traffic(0, 198, 0, 3)
+        assert wire.links.rest() == (0, 0)
 
     def test_counts_a_connection_once_if_a_new_stream_reuses_it(self, counters: Counters) -> None:
         wire = Wire(counters)
         interface = Traffic(10_066, 0, 1, 0)
         wire.count(interface, **uploaded(10_000, 10))
 
-        wire.links.add(wire.stream)
+        wire.links.add(wire.tcp)
 
         assert wire.count(interface, **uploaded(10_000, 10)) == Traffic(0, 0, 0, 0)
+        assert wire.links.rest() == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -313,11 +312,9 @@ def test_a_peer_on_a_different_interface_of_this_host_is_local(
 @pytest.mark.parametrize("host", sorted(own_addresses()))
 def test_a_connection_within_this_host_has_no_interface(host: str) -> None:
     with connection(host) as peer:
-        local = Stream((0,), write)
-        local.tcp = ConnectionIndex().find(peer)
-        links = counter_of(local)
+        tcp = ConnectionIndex().find(peer)
 
-        assert local.tcp is not None
-        assert local.tcp.addresses == (host, peer.split(":")[1])
-        assert list(links.count([local], [])) == [((0,), None)]
-        local.tcp.close()
+        assert tcp is not None
+        assert tcp.addresses == (host, peer.split(":")[1])
+        assert counter_of(tcp).count(tcp, 0) is None
+        tcp.close()

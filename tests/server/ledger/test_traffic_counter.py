@@ -1,95 +1,103 @@
 """Each term of a connection's byte count, with kernel counters that the test sets."""
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
 from support.simulated_clock import simulate
 
-from comlad.system.tcp import CongestionControl, ConnectionIndex, TcpCounter, TcpInfo
+from comlad.system.tcp import ConnectionIndex, TcpCounter, TcpInfo
 from comlad.v1 import training_pb2 as pb
-from comlad.wire import ByteCount, Direction
-from comlad_server.connections import _traffic
 from comlad_server.connections._stream import Stream
-from comlad_server.connections._traffic import TrafficCounter
-from comlad_server.connections.interfaces import LinkCounter
-from comlad_server.records import Totals
-from comlad_server.records.notices import RunNotices
+from comlad_server.ledger import (
+    Account,
+    ByteCount,
+    Direction,
+    OutgoingMessage,
+    Purpose,
+    traffic_counter,
+)
+from comlad_server.ledger.interfaces import LinkCounter
+from comlad_server.ledger.traffic_counter import TrafficCounter
 
-# Its state is "closed", so a connection is released as soon as its stream ends.
-NO_TRAFFIC = TcpInfo(*[0] * len(TcpInfo._fields))
+# The kernel's numbers for two states of a connection.
+ESTABLISHED = 1
+CLOSED = 7
+NO_TRAFFIC = TcpInfo(*[0] * len(TcpInfo._fields))._replace(state=ESTABLISHED)
 
 
 async def write(_: bytes) -> None: ...
 
 
-class Link(ExitStack):
-    """The successive connections of one device while a round is open; `close` disconnects it."""
+class Link:
+    """The successive connections of device 0 while a round is open."""
 
     def __init__(self) -> None:
-        super().__init__()
-        self.setup = ByteCount(1)
-        self.round = ByteCount(1)
-        self.traffic = TrafficCounter(self.setup, lambda _: None, RunNotices(lambda _: None))
+        self.round = ByteCount(2)
+        self.links = Mock(LinkCounter)
+        self.links.count.return_value = None
+        self.links.rest.return_value = (0, 0)
+        self.traffic = TrafficCounter(2, links=self.links)
         self.traffic.begin_round(0, self.round)
 
     def connect(self, *, is_ready: bool = True) -> None:
-        self.close()
         self.tcp = Mock(TcpCounter, is_remote=False)
         self.tcp.read.return_value = NO_TRAFFIC
         self.stream = Stream((0,), write, "ipv4:192.0.2.1:1234")
-        self.enter_context(self.traffic.counting(self.stream))
+        self.traffic.add(self.stream)
         if is_ready:
-            self.traffic.mark_ready(self.stream, [self.stream])
+            self.traffic.mark_ready(self.stream)
+
+    def disconnect(self) -> None:
+        self.set_counters(state=CLOSED)
+        self.traffic.remove(self.stream)
 
     def set_counters(self, **totals: int) -> None:
         self.tcp.read.return_value = self.tcp.read()._replace(**totals)
 
     def count(self) -> None:
-        self.traffic.count([self.stream], [self.stream], self.round)
+        self.traffic.count([self.stream])
 
     def claim(self, **report: int) -> int:
         """Report retransmissions, and return the round's total of retransmitted bytes."""
         request = pb.ReportRetransmissionsRequest(**report)
         self.traffic.count_retransmissions(self.stream.peer, request)
+        self.count()
         return self.round.framing()["up"]["retransmitted"]
 
 
 @pytest.fixture
-def link(monkeypatch: pytest.MonkeyPatch) -> Iterator[Link]:
-    with Link() as link:
-        monkeypatch.setattr(ConnectionIndex, "find", lambda *_: link.tcp)
-        monkeypatch.setattr(CongestionControl, "apply", lambda *_: None)
-        yield link
+def link(monkeypatch: pytest.MonkeyPatch) -> Link:
+    link = Link()
+    monkeypatch.setattr(ConnectionIndex, "find", lambda *_: link.tcp)
+    monkeypatch.setattr(TrafficCounter, "_schedule_sweep", lambda _: None)  # it needs an event loop
+    return link
 
 
-def up_and_down(count: ByteCount, layer: str = "tcp") -> tuple[int, int]:
-    totals = count.totals()
-    return totals["up"][layer], totals["down"][layer]
+def up_and_down(account: Account, layer: str = "tcp") -> tuple[int, int]:
+    return account.bytes["up"][layer], account.bytes["down"][layer]
 
 
 def test_charges_each_byte_once_to_the_setup_or_the_round(link: Link) -> None:
     link.connect(is_ready=False)
     link.set_counters(received=10, sent=20)
-    link.traffic.mark_ready(link.stream, [link.stream])
+    link.traffic.mark_ready(link.stream)
     link.set_counters(received=110, sent=220, retransmitted=50)  # `sent` includes these 50
     link.count()
     link.traffic.end_round()
     link.set_counters(received=111, sent=222)
-    link.close()
+    link.disconnect()
 
-    assert up_and_down(link.round) == (100, 200)
-    assert up_and_down(link.setup) == (11, 22)
+    assert up_and_down(link.round.total()) == (100, 200)
+    assert up_and_down(link.traffic.unrecorded()[Purpose.SETUP]) == (11, 22)
 
 
 def test_charges_a_stream_that_never_becomes_ready_to_the_setup(link: Link) -> None:
     link.connect(is_ready=False)
     link.set_counters(received=10, sent=20)
-    link.close()
+    link.disconnect()
 
-    assert up_and_down(link.setup) == (10, 20)
+    assert up_and_down(link.traffic.unrecorded()[Purpose.SETUP]) == (10, 20)
 
 
 @pytest.mark.parametrize(("position", "messages"), [(149, 0), (150, 1), (249, 1), (250, 2)])
@@ -98,14 +106,15 @@ def test_counts_a_message_once_its_last_byte_has_left(
 ) -> None:
     link.connect()
     link.set_counters(sent=37, retransmitted=7, unsent=20)  # the messages start at 37 − 7 + 20 = 50
+    message = OutgoingMessage((0,), size=100, payload=80, parts=())
     for _ in range(2):
-        link.traffic.count_call_message(link.stream, 0, Direction.DOWN, size=100, payload=80)
+        link.traffic.count_when_sent(link.stream.peer, message)
 
     link.set_counters(sent=position + 7)
     link.count()
 
-    assert up_and_down(link.round, "message") == (0, 100 * messages)
-    assert up_and_down(link.round, "payload") == (0, 80 * messages)
+    assert up_and_down(link.round.total(), "message") == (0, 100 * messages)
+    assert up_and_down(link.round.total(), "payload") == (0, 80 * messages)
 
 
 def test_a_device_can_claim_at_most_the_bytes_that_have_arrived(link: Link) -> None:
@@ -116,18 +125,16 @@ def test_a_device_can_claim_at_most_the_bytes_that_have_arrived(link: Link) -> N
     counted = [link.claim(bytes=total) for total in (30, 10, 30, 99, 101, 10**9)]
 
     assert counted == [30, 30, 30, 99, 100, 100]
-    assert up_and_down(link.round) == (200, 0)
+    assert up_and_down(link.round.total()) == (200, 0)
 
 
 def test_the_link_count_gets_only_the_accepted_claim(link: Link) -> None:
     link.connect()
-    links = Mock(LinkCounter)
-    link.traffic.links = links
     link.set_counters(received=100)
 
     link.claim(bytes=101)
 
-    links.update.assert_called_once_with(link.tcp, 100)
+    link.links.count.assert_called_with(link.tcp, 100)
 
 
 # TCP acknowledges the SYN as one byte, so 100 received bytes explain at most 101.
@@ -137,34 +144,51 @@ def test_counts_the_bytes_that_a_broken_connection_has_lost(
 ) -> None:
     link.connect()
     link.set_counters(received=100)
+    link.disconnect()
     link.connect()
 
     assert link.claim(bytes=3, previous_sent=140, previous_acknowledged=acknowledged) == 3 + lost
 
 
 @pytest.mark.parametrize("has_record", [False, True])
-def test_only_a_round_without_a_record_is_unfinished(link: Link, has_record: bool) -> None:
+def test_only_a_round_without_a_record_is_recovery(link: Link, has_record: bool) -> None:
     link.connect()
     link.set_counters(received=100)
-    link.traffic.count_call_message(link.stream, 0, Direction.UP, size=60)
+    link.traffic.counter(link.stream).add_message(Direction.UP, [(0,)], size=60)
     if has_record:
         link.traffic.forget_round(0)
-    unfinished = Totals(1)
 
-    link.traffic.close([], unfinished)
+    link.traffic.close()
 
-    assert unfinished.bytes.get("up", {}).get("tcp", 0) == (0 if has_record else 100)
+    unrecorded = {purpose: up_and_down(each) for purpose, each in link.traffic.unrecorded().items()}
+    assert unrecorded == ({} if has_record else {Purpose.RECOVERY: (100, 0)})
 
 
-def test_a_second_stream_on_a_connection_makes_the_tcp_count_unknown(link: Link) -> None:
+def test_two_streams_share_a_connection_only_while_both_are_open(link: Link) -> None:
     link.connect()
-    streams = [link.stream, Stream((0,), write, link.stream.peer)]
+    second = Stream((1,), write, link.stream.peer)
 
-    with link.traffic.counting(streams[1]):
-        link.traffic.count(streams, streams, link.round)
+    link.set_counters(received=100)
+    link.traffic.add(second)
+    link.set_counters(received=120)
+    link.traffic.remove(second)
+    link.set_counters(received=123)
+    link.count()
 
-    assert streams[1].tcp is None
-    assert "tcp" not in link.round.totals()["up"]
+    total = link.round.total()
+    (shared,) = total.streams
+    assert total.devices["up"]["tcp"] == [100 + 3, 0]
+    assert (shared["devices"], shared["up"]["tcp"]) == ([0, 1], 20)
+
+
+def test_the_rest_of_an_interface_belongs_to_no_device(link: Link) -> None:
+    link.links.rest.return_value = (42, 84)
+
+    link.traffic.close()
+
+    unrequested = link.traffic.unrecorded()[Purpose.UNREQUESTED]
+    assert up_and_down(unrequested, "link") == (42, 84)
+    assert unrequested.no_device == unrequested.bytes
 
 
 # Devices report every 0.25 s, and the round trip takes 0.2 s. The reports are therefore due
@@ -196,7 +220,7 @@ def test_waits_briefly_for_the_last_bytes_of_remote_devices(
 
     async def settle() -> None:
         loop = asyncio.get_running_loop()
-        monkeypatch.setattr(_traffic, "time", Mock(monotonic=loop.time))
+        monkeypatch.setattr(traffic_counter, "time", Mock(monotonic=loop.time))
         loop.call_at(drains_at, lambda: link.set_counters(unsent=0))
         await link.traffic.settle(ended_at, is_interrupted=is_interrupted)
 
