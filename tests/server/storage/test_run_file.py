@@ -10,6 +10,7 @@ import comlad
 from comlad.experiment import Experiment, read_experiment
 from comlad.rounds.stages import ScriptSettings
 from comlad_server.cli import _without_unused_command
+from comlad_server.ledger import ByteCount, Layer, Purpose
 from comlad_server.storage.result_files import Results
 from comlad_server.storage.run_file import RUN_FILE, RunInfo
 
@@ -44,6 +45,19 @@ def test_a_run_without_a_checkpoint_keeps_its_id_only_if_it_is_resumed(tmp_path:
 
     assert resumed == first
     assert len({first, *others}) == 4
+
+
+def test_a_run_without_a_checkpoint_keeps_its_bytes_as_long_as_its_id(tmp_path: Path) -> None:
+    handshake = ByteCount(2)
+    handshake.add_measured(Layer.TCP, (0,), up=100, down=200, purpose=Purpose.SETUP)
+    with Results(tmp_path, SCRIPTS, resume=True) as results:
+        results.save_unrecorded(handshake.accounts())
+
+    # A resumed run may change [script], but a different seed starts a new run.
+    with Results(tmp_path, with_settings(lr=1), resume=True) as results:
+        assert results.unrecorded == handshake.accounts()
+    with Results(tmp_path, replace(SCRIPTS, seed=1), resume=True) as results:
+        assert results.unrecorded == {}
 
 
 def test_the_checkpoint_keeps_the_id_which_does_not_affect_the_results(tmp_path: Path) -> None:
