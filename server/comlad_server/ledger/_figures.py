@@ -3,8 +3,9 @@
 The median covers the devices with an accepted update, except for the configured attackers. If most
 of them are honest, it lies between the counts of two honest devices.
 
-A device without a count, such as one that rejoins in every round, sorts last. It can therefore
-neither remove a figure nor leave the median to the other attackers.
+A device without a count, such as one that rejoins in every round, is not covered either. It may be
+honest, so any substitute for its count would act like one more attacker. A figure is absent unless
+most devices have a count.
 """
 
 import math
@@ -148,13 +149,16 @@ class DeviceCosts:
         kernel_rates = rates[:, _TCP:]
         kernel_rates[kernel_rates == 0] = np.inf  # the layer was not measured for this device
         rates.sort()
-        lower, upper = _middle(len(devices))
-        totals = (rates[:, :, lower] + rates[:, :, upper]) / 2 * self._participations.sum()
+        participations = float(self._participations.sum())
 
-        result = {}
-        for direction, row in zip(DIRECTIONS, totals.tolist(), strict=True):
-            layers = zip(LAYERS, row, strict=True)
-            result[direction] = {layer: round(size) for layer, size in layers if size < math.inf}
+        result: dict[str, dict[str, int]] = {direction: {} for direction in DIRECTIONS}
+        for direction, layer in np.ndindex(rates.shape[:2]):
+            row = rates[direction, layer]
+            known = row[row < math.inf]
+            if 2 * len(known) > len(devices):
+                lower, upper = _middle(len(known))
+                median = float(known[lower] + known[upper]) / 2
+                result[DIRECTIONS[direction]][LAYERS[layer]] = round(median * participations)
         return result
 
     def rounds_per_device(self) -> float:
@@ -188,16 +192,15 @@ class DeviceCosts:
         figures: dict[str, dict[str, Figure]] = {direction: {} for direction in DIRECTIONS}
         for direction, layer in np.ndindex(counts.shape[:2]):
             row = counts[direction, layer]
-            ranked = devices[np.argsort(row[devices], kind="stable")]
-            middle = ranked[list(_middle(len(ranked)))]
-            median = float(row[middle].mean())
-            if median == math.inf:
+            known = devices[row[devices] < math.inf]
+            if 2 * len(known) <= len(devices):
                 continue
-            known = row[ranked][row[ranked] < math.inf]
+            ranked = known[np.argsort(row[known], kind="stable")]
+            middle = ranked[list(_middle(len(ranked)))]
             figures[DIRECTIONS[direction]][LAYERS[layer]] = Figure(
-                median=median,
-                low=float(known[0]),
-                high=float(known[-1]),
+                median=float(row[middle].mean()),
+                low=float(row[ranked[0]]),
+                high=float(row[ranked[-1]]),
                 is_estimate=bool(shared[direction, layer, middle].any()),
             )
         return figures
