@@ -5,8 +5,9 @@ network. One seed determines the experiment, the attackers and the faults, so a 
 exactly. Read the modules in this order:
 
 - `scenario` and `methods`: the experiment and the sites of a seed;
-- `faults`, `endings` and `attackers`: the accidents and the misuses of the protocol;
+- `faults`, `endings`, `attackers` and `wasted_bytes`: accidents and misuses of the protocol;
 - `oracles` and `limits`: the promises and their stated limits, as checks;
+- `byte_counts`, `byte_medians` and `downloads`: the checks of the ledger;
 - `simulation`: one run, from the first fault to the verdict;
 - `programs`, `network` and `machine`: the simulated world;
 - `bugs`: known bugs that can be put back, to test the simulator itself.

@@ -1,7 +1,7 @@
 """Attackers: real device clients whose outgoing messages are dropped, delayed or replaced.
 
 A tactic applies to one kind of message. To add one, write a coroutine and list it in `TACTICS`.
-Attackers keep attacking after the faults have stopped.
+Attackers keep attacking after the faults have stopped. `wasted_bytes` has further tactics.
 """
 
 import asyncio
@@ -14,6 +14,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad.wire import DECLINED, WORKING, is_diagnostics, is_utilization
 from comlad_server.messages import ends_reply
 from simulator.network import Call
+from simulator.wasted_bytes import WASTEFUL_TACTICS, Waste
 
 
 class Attacker:
@@ -21,6 +22,7 @@ class Attacker:
 
     Attributes:
         wants_to_stay_away: The site does not connect unless a first start needs it.
+        waste: Performs the tactics that inflate the site's traffic.
     """
 
     def __init__(self, tactics: Sequence[str], rng: Random, log: Callable[[str], None]) -> None:
@@ -28,17 +30,19 @@ class Attacker:
         self.wants_to_stay_away = False
         self.has_lied_in_ready = False
         self.earlier_replies: list[bytes] = []
+        self.waste = Waste(rng)
         self._tactics = tactics
         self._log = log
         self._attack_rate = rng.choice([0.5, 0.8, 1.0])
 
     async def intercept(self, call: Call, message: bytes) -> None:
+        message = self.waste.filter_request(call, message)
         kind = _kind_of(message)
-        names = [name for name in self._tactics if TACTICS[name].kind == kind]
+        names = [name for name in self._tactics if _tactic(name).kind == kind]
         if names and self.rng.random() < self._attack_rate:
             name = self.rng.choice(names)
             self._log(f"attacks: {name}")
-            await TACTICS[name].apply(self, call, message)
+            await _tactic(name).apply(self, call, message)
         else:
             await call.send(message)
         if kind == "reply":
@@ -132,6 +136,13 @@ async def _falsify_metrics(attacker: Attacker, call: Call, message: bytes) -> No
 class Tactic(NamedTuple):
     kind: str  # of the messages that it replaces
     apply: Callable[[Attacker, Call, bytes], Awaitable[None]]
+
+
+def _tactic(name: str) -> Tactic:
+    if name in TACTICS:
+        return TACTICS[name]
+    apply = WASTEFUL_TACTICS[name]
+    return Tactic("reply", lambda attacker, call, message: apply(attacker.waste, call, message))
 
 
 TACTICS = {

@@ -13,13 +13,20 @@ from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
+from comlad_server.connections.service import TrainingService
 from comlad_server.coordinator import Coordinator, TallyPolicy, events
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
 from comlad_server.coordinator._round_closing import RoundWait
 from comlad_server.coordinator._start import StartPolicy
 from comlad_server.coordinator._stragglers import DelayAccount
+from comlad_server.ledger import ConfiguredAttackers, DownloadPurposes, Purpose
+from comlad_server.ledger._figures import DeviceCosts
+from comlad_server.ledger.traffic_counter import TrafficCounter
+from comlad_server.records import read_traffic_file
+from comlad_server.security.limits import DownloadLimit
 from comlad_server.storage.join_file import JoinFile
+from comlad_server.storage.result_files import Results
 
 _Patch = AbstractContextManager[object]
 
@@ -184,6 +191,61 @@ def _later_joins_not_saved() -> _Patch:
     return patch.object(JoinFile, "append", lambda *_: None)
 
 
+def _mean_of_devices() -> _Patch:
+    """The figures average all devices, instead of the two in the middle."""
+    original = DeviceCosts._figures
+
+    def figures(*arguments: Any) -> Any:
+        with patch("comlad_server.ledger._figures._middle", range):
+            return original(*arguments)
+
+    return patch.object(DeviceCosts, "_figures", figures)
+
+
+def _studies_compare_totals() -> _Patch:
+    """Without a median, the ledger falls back on the sum of all devices."""
+    return patch.object(DeviceCosts, "whole_run", lambda _: {})
+
+
+def _listed_attackers_count() -> _Patch:
+    return patch.object(ConfiguredAttackers, "in_round", lambda *_: frozenset())
+
+
+def _bytes_lost_at_resume() -> _Patch:
+    """A resumed server forgets the bytes of the rounds that it repeats."""
+
+    def only_saved(results: Results, _: int) -> Any:
+        return read_traffic_file(results.directory) or {}
+
+    return patch.object(Results, "_unrecorded_after_restart", only_saved)
+
+
+def _rejoins_saved_only_at_end() -> _Patch:
+    return patch.object(TrafficCounter, "_schedule_sweep", lambda _: None)
+
+
+def _rounds_counted_twice() -> _Patch:
+    """At the end of a run, the recorded rounds also count as unfinished."""
+    return patch.object(TrafficCounter, "forget_round", lambda *_: None)
+
+
+def _refetch_counts_as_round() -> _Patch:
+    return patch.object(DownloadPurposes, "begin", lambda *_: Purpose.ROUNDS)
+
+
+def _padding_counts_as_round() -> _Patch:
+    return patch.object(TrainingService, "_count_unrequested", lambda *_: None)
+
+
+def _unlimited_downloads() -> _Patch:
+    return patch.object(DownloadLimit, "take_excess", lambda *_: False)
+
+
+def _downloads_never_forgiven() -> _Patch:
+    """The limit covers the whole run, so an honest device must pause after a single cut."""
+    return patch.object(DownloadLimit, "begin_round", lambda _: None)
+
+
 BUGS: dict[str, Callable[[], _Patch]] = {
     "absence-lowers-f": _absence_lowers_f,
     "result-of-older-model": _result_of_older_model,
@@ -207,4 +269,14 @@ BUGS: dict[str, Callable[[], _Patch]] = {
     "start-of-older-round": _start_of_older_round,
     "restart-counts-as-duplicate": _restart_counts_as_duplicate,
     "later-joins-not-saved": _later_joins_not_saved,
+    "mean-of-devices": _mean_of_devices,
+    "studies-compare-totals": _studies_compare_totals,
+    "listed-attackers-count": _listed_attackers_count,
+    "bytes-lost-at-resume": _bytes_lost_at_resume,
+    "rejoins-saved-only-at-end": _rejoins_saved_only_at_end,
+    "rounds-counted-twice": _rounds_counted_twice,
+    "refetch-counts-as-round": _refetch_counts_as_round,
+    "padding-counts-as-round": _padding_counts_as_round,
+    "unlimited-downloads": _unlimited_downloads,
+    "downloads-never-forgiven": _downloads_never_forgiven,
 }

@@ -34,6 +34,7 @@ class JoinOracle:
 
     def __init__(self, scenario: Scenario, violate: Callable[[str], None]) -> None:
         self._attackers = scenario.attackers
+        self._listed_attackers = scenario.listed_attackers
         self._violate = violate
         self._duplicated: set[int] = set()  # the devices for which a second process was started
         self._latest: dict[int, Mapping[str, Any]] = {}  # this server's "joined" events
@@ -94,9 +95,10 @@ class JoinOracle:
 
     def _check_warnings(self, summary: Summary) -> None:
         records = joins_by_device(summary.joined)
-        # The experiments configure no attackers.
+        confessed = {device for device in records if "byzantine" in records[device].roles}
         expected = {
-            "roles-differ": {device for device in records if "byzantine" in records[device].roles},
+            "roles-differ": confessed
+            - self._listed_attackers,  # an external attack may claim any role
             "comlad-versions-differ": {
                 device
                 for device in records

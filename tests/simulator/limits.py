@@ -1,4 +1,4 @@
-"""The limits of the progress promises, as docs/concepts/threat-model.md states them.
+"""The limits of the promises, as docs/concepts/threat-model.md states them.
 
 The simulator draws the cases beyond these limits too. The oracles then excuse only the outcome that
 the threat model names, and still check all safety promises.
@@ -23,6 +23,11 @@ def honest_devices_suffice(
     needed = max(2 * f + 3 if uses_krum else 2 * f + 1, devices.required_replies)
     has_enough = devices.participants - f - skipping_count >= needed
     return has_enough and attackers.isdisjoint(devices.always_await)
+
+
+def honest_devices_bound_medians(covered: Set[int], attackers: Set[int]) -> bool:
+    """Return True if most of the devices that the medians of byte counts cover are honest."""
+    return 2 * len(covered & attackers) < len(covered)
 
 
 def wait_for_needed_device_s(devices: Devices) -> float:

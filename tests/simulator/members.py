@@ -23,6 +23,8 @@ class MemberOracle:
         self._violate = violate
         self._uses_scripts = scenario.uses_scripts
         self._first_count = scenario.devices["count"]
+        # The samples are split among the devices that the experiment does not list as attackers.
+        self._data_owners = sorted(set(range(self._first_count)) - scenario.listed_attackers)
         self._sites = {device: site for site in scenario.sites for device in site.devices}
         self._retired: set[int] = set()
 
@@ -53,9 +55,11 @@ class MemberOracle:
         weights = dict(zip(tally.devices, tally.weights.tolist(), strict=True))
         for device, weight in weights.items():
             site = self._sites[device]
+            if not site.is_honest:
+                continue
             count = site.samples_in(round)
             if not self._uses_scripts:  # the server has split the samples itself
-                count = subset_size(device, self._first_count)
+                count = subset_size(self._data_owners.index(device), len(self._data_owners))
             is_capped = weight < count and weight == max(weights.values())
-            if site.is_honest and weight != count and not is_capped:
+            if weight != count and not is_capped:
                 self._violate(f"device {device} has {count} samples, but the weight {weight}")

@@ -57,11 +57,11 @@ def draw_method(seed: int, tables: Tables, dimension: int) -> tuple[Tables, int]
     return tables, dimension
 
 
-def subset_size(device: int, device_count: int) -> int:
-    """The number of samples that a device gets of the built-in problem with a data file."""
+def subset_size(subset: int, subset_count: int) -> int:
+    """The number of samples in one subset of the built-in problem with a data file."""
     training_count = _SAMPLES - _SAMPLES // 5  # the server holds out a fifth
-    subsets = np.arange(training_count) * device_count // training_count
-    return int(np.count_nonzero(subsets == device))
+    subsets = np.arange(training_count) * subset_count // training_count
+    return int(np.count_nonzero(subsets == subset))
 
 
 def is_accepted(tables: Tables, dimension: int) -> bool:

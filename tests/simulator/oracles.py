@@ -30,16 +30,22 @@ from comlad.errors import RoundError
 from comlad.experiment import Experiment, write_experiment
 from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import ScriptError
+from comlad_server.connections.connections import Connections
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
 from comlad_server.records import RoundRecord, standing_bans
 from comlad_server.rounds import Replies
+from comlad_server.security.limits import DownloadLimit
 from comlad_server.session import ClosedRound, OpenRound, Session
 from comlad_server.storage.audit_files import read_findings
+from comlad_server.storage.recorder import RunRecorder
 from comlad_server.storage.run_file import RUN_FILE
+from simulator.byte_counts import ByteOracle
+from simulator.downloads import DownloadOracle
 from simulator.joins import JoinOracle
 from simulator.limits import honest_devices_suffice, wait_for_needed_device_s
 from simulator.machine import is_alive, now
 from simulator.members import MemberOracle
+from simulator.network import Listener
 from simulator.overlap import StartOracle
 from simulator.run_changes import Facts, FactsOracle
 from simulator.scenario import Scenario, Site
@@ -83,6 +89,7 @@ class Oracles:
         facts: Checks what the scripts know about their run.
         subsets: Checks the subsets and the seeds of the scripts.
         joins: Checks the records of who took part.
+        traffic: Checks the byte counts and their medians.
         may_blame_server: A fault has made several of the server's recomputations wrong.
     """
 
@@ -94,7 +101,9 @@ class Oracles:
         self.subsets = TaskOracle(partial(self._violate, "script tasks"))
         self.members = MemberOracle(scenario, partial(self._violate, "membership"))
         self.joins = JoinOracle(scenario, partial(self._violate, "join records"))
+        self.traffic = ByteOracle(scenario, self._violate)
         self.may_blame_server = False
+        self._downloads = DownloadOracle(partial(self._violate, "downloads"))
         self._starts = StartOracle(scenario, partial(self._violate, "overlap"))
         self._verdicts = VerdictOracle(scenario, partial(self._violate, "promise 4"))
         self._devices = devices
@@ -182,7 +191,9 @@ class Oracles:
     def crashed(self, name: str, error: BaseException) -> None:
         self._violate("crash", f"{name}: {''.join(traceback.format_exception(error))}")
 
-    def server_started(self, directory: Path, experiment: Experiment) -> None:
+    def server_started(self, directory: Path, experiment: Experiment, listener: Listener) -> None:
+        self.traffic.server_started(directory, listener)
+        self._downloads.server_started(listener)
         if not directory.exists():  # a new run, which knows nothing about the attackers
             self._exposed.clear()
         self._experiment = experiment
@@ -209,7 +220,9 @@ class Oracles:
         kind = event["event"]
         self._note_suspension(event)
         self.joins.server_logged(event)
+        self.traffic.server_logged(event)
         if kind == "round":
+            self._downloads.recorded(event["record"])
             self._check_recorded_tasks(event["record"])
             self._verdicts.recorded(event["record"])
         elif kind == "summary":
@@ -298,6 +311,12 @@ class Oracles:
             (Coordinator, "handle", self._handled),
             (Coordinator, "close", self._tallied),
             (Session, "finish_closing", self._closed),
+            (Connections, "join", self.traffic.admitted),
+            (Session, "begin_closing", self.traffic.closing),
+            (RunRecorder, "finish", self.traffic.summarized),
+            (Session, "open_round", self._downloads.opened),
+            (Connections, "join", self._downloads.admitted),
+            (DownloadLimit, "take_excess", self._downloads.limited),
         ]
         with ExitStack() as stack:
             for owner, name, observer in observers:
@@ -601,6 +620,7 @@ class Oracles:
             self.verdict.set_result(f"{name}: {problem}")
 
     def _finish(self) -> None:
+        self.traffic.server_killed()  # the end of the simulation kills a server that still runs
         if not self.verdict.done():
             self.verdict.set_result(None)
 

@@ -49,7 +49,7 @@ from simulator.attackers import Attacker
 from simulator.datasets import draw_sample_sources
 from simulator.joins import has_certificates, with_false_claims
 from simulator.machine import Process, is_alive, now
-from simulator.network import TIMEOUT_S, Call, Connection, Link, Listener
+from simulator.network import TIMEOUT_S, Call, Connection, KernelCounter, Link, Listener
 from simulator.oracles import Oracles
 from simulator.run_changes import Facts
 from simulator.scenario import Site
@@ -173,9 +173,13 @@ class Server(Program):
         def join(connections: Connections, stream: Any, **_: bool) -> Any:
             return real_join(connections, stream, replace=may_replace)
 
+        def find_counter(_: object, peer: str) -> KernelCounter | None:
+            connection = self.listener.connection_of(peer)
+            return None if connection is None else KernelCounter(connection)
+
         with (
             patch.object(Connections, "join", join),
-            patch("comlad.system.tcp.ConnectionIndex.find", lambda *_: None),
+            patch("comlad.system.tcp.ConnectionIndex.find", find_counter),
             patch("comlad_server._server.listen", lambda *_: (self.listener, _ADDRESS)),
             patch("comlad_server._server.ConnectionSlots", lambda *_, **__: slots),
             patch("comlad_device.connection.reconnect.explain_failure", lambda *_: no_server),
@@ -187,7 +191,7 @@ class Server(Program):
     async def _run(self) -> bool:
         self.listener = Listener(self.process)
         self._stop = asyncio.Future()
-        self._oracles.server_started(self.directory, self._prepared.experiment)
+        self._oracles.server_started(self.directory, self._prepared.experiment, self.listener)
         options = ServerOptions(
             listen=_ADDRESS,
             out=self.directory,
@@ -226,6 +230,7 @@ class Server(Program):
             self.after_event()
 
     def _disconnect(self, peers_notice_s: float) -> None:
+        self._oracles.traffic.server_killed()
         self.listener.crash(peers_notice_s)
 
 
@@ -271,14 +276,20 @@ class Device(Program):
         listener = self._server.listener
         if not listener.is_listening or not is_alive():
             return None
-        return Connection(self.link, listener, attacker and self._intercept)
+        return Connection(
+            self.link, listener, self.site.devices, None if attacker is None else self
+        )
 
-    async def _intercept(self, call: Call, message: bytes) -> None:
+    async def intercept(self, call: Call, message: bytes) -> None:
         """Send an attacker's message. Most of its Joins have false claims."""
         assert self._attacker is not None
         if starts_with_event(message, "join") and self._claim_rng.random() < 0.7:
             message = with_false_claims(message, self._claim_rng)
         await self._attacker.intercept(call, message)
+
+    def filter_response(self, call: Call, message: bytes) -> bytes | None:
+        assert self._attacker is not None
+        return self._attacker.waste.filter_response(call, message)
 
     async def _run(self) -> bool:
         site = self.site

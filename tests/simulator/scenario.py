@@ -6,6 +6,7 @@ from typing import Any
 
 from simulator.attackers import TACTICS
 from simulator.methods import VALIDATION_LOSS, draw_method, is_accepted
+from simulator.wasted_bytes import WASTEFUL_TACTICS
 
 _Table = dict[str, Any]
 
@@ -92,6 +93,11 @@ class Scenario:
         return {device for site in self.sites if not site.is_honest for device in site.devices}
 
     @property
+    def listed_attackers(self) -> set[int]:
+        """The attackers that the experiment names."""
+        return set(self.devices.get("byzantine", ()))
+
+    @property
     def uses_krum(self) -> bool:
         return bool(self.tables.get("aggregator") == {"kind": "krum"})
 
@@ -145,6 +151,8 @@ def draw_scenario(seed: int) -> Scenario:
 
     groups = _draw_groups(rng, honest, uses_scripts) + _draw_groups(rng, attackers, uses_scripts)
     sites = [_draw_site(rng, group, group[0] in attackers, tables) for group in sorted(groups)]
+    sites = _draw_waste(Random(f"waste {seed}"), sites)
+    tables = _draw_listed_attackers(Random(f"listed {seed}"), tables, dimension, sites)
     sites = _draw_hard_case(Random(f"hard case {seed}"), sites, tables)
     return Scenario(tables, tuple(sites), dimension, checkpoint_every=rng.choice([1, 2, 3]))
 
@@ -298,6 +306,31 @@ def _draw_risky_setting(
     if rng.random() >= 0.15:
         return tables
     variant = tables | {"devices": devices | rng.choice(settings)}
+    return variant if is_accepted(variant, dimension) else tables
+
+
+def _draw_waste(rng: Random, sites: list[Site]) -> list[Site]:
+    """In some experiments, let the attackers inflate their traffic, often as their only misuse."""
+    if rng.random() >= 0.45:
+        return sites
+
+    def with_waste(site: Site) -> Site:
+        kept = rng.choice([(), site.tactics])
+        added = rng.sample(sorted(WASTEFUL_TACTICS), rng.randint(1, 3))
+        return replace(site, tactics=(*kept, *added))
+
+    return [site if site.is_honest else with_waste(site) for site in sites]
+
+
+def _draw_listed_attackers(
+    rng: Random, tables: _Table, dimension: int, sites: list[Site]
+) -> _Table:
+    """In some experiments, name one of the attacking sites in `devices.byzantine`."""
+    attackers = [site for site in sites if not site.is_honest]
+    if not attackers or rng.random() >= 0.3:
+        return tables
+    devices = tables["devices"] | {"byzantine": list(rng.choice(attackers).devices)}
+    variant = tables | {"devices": devices, "attack": {"command": ["attacker"]}}
     return variant if is_accepted(variant, dimension) else tables
 
 

@@ -10,6 +10,7 @@ from comlad.experiment._presets import PRESETS
 from simulator.endings import may_crash_after_last_round
 from simulator.scenario import Scenario, draw_scenario
 from simulator.simulation import simulate
+from simulator.wasted_bytes import WASTEFUL_TACTICS
 
 pytestmark = pytest.mark.long
 
@@ -59,6 +60,15 @@ def test_draws_an_honest_skip_while_an_attacker_feigns_work(scenarios: list[Scen
     with_skips = [each for each in scenarios if any(s.is_honest and s.skips for s in each.sites)]
 
     assert any("endless working" in site.tactics for each in with_skips for site in each.sites)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_draws_every_wasteful_tactic(scenarios: list[Scenario], is_listed: bool) -> None:
+    matching = [each for each in scenarios if bool(each.listed_attackers) == is_listed]
+
+    tactics = {tactic for each in matching for site in each.sites for tactic in site.tactics}
+
+    assert tactics >= WASTEFUL_TACTICS.keys()
 
 
 def test_kills_the_server_in_every_stage_of_its_ending() -> None:

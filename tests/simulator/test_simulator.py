@@ -16,7 +16,7 @@ _MAX_SEEDS = 3000
 _FIRST_SEEDS = {
     "ban-for-missing-state": 579,
     "decline-ends-wait": 433,
-    "endless-final-wait": 495,
+    "endless-final-wait": 727,
     "outdated-script-continues": 80,
     "result-of-older-model": 1751,
     "result-of-older-settings": 84,

@@ -6,7 +6,7 @@ from typing import Any
 from simulator.machine import is_alive, now
 
 # These events and fields depend on the host, or say nothing about the protocol.
-_HIDDEN_EVENTS = {"summary", "listening", "arithmetic_match", "unfinished", "round"}
+_HIDDEN_EVENTS = {"summary", "listening", "arithmetic_match", "unfinished", "round", "traffic"}
 _HIDDEN_FIELDS = {"event", "file", "directory", "peer"}
 
 
