@@ -86,7 +86,8 @@ class Scenario:
     @property
     def codes_scripts(self) -> bool:
         """True if the server assigns data subsets to scripts."""
-        return self.uses_scripts and "coding" in self.tables
+        has_coding = "coding" in self.tables or self.tables.get("preset") == "low-bandwidth"
+        return self.uses_scripts and has_coding
 
     @property
     def attackers(self) -> set[int]:
