@@ -37,6 +37,10 @@ class _Round:
     def total(self, device: int, direction: str, layer: str) -> float:
         return sum(self.count(purpose, device, direction, layer) for purpose in self._shares)
 
+    def with_setup(self, device: int, direction: str, layer: str) -> float:
+        purposes = ("rounds", "setup", "recovery")
+        return sum(self.count(purpose, device, direction, layer) for purpose in purposes)
+
     def is_regular(self, device: int, direction: str, layer: str) -> bool:
         """Return True if the device's update counts, and no setup or recovery affects its bytes."""
         directions = ("up", "down") if layer == "tcp" else (direction,)
@@ -54,6 +58,7 @@ class HonestCounts:
     def __init__(self, scenario: Scenario, files: ByteFiles) -> None:
         self._files = files
         self._rounds = [_Round(line) for line in files.lines]
+        self._per_round = scenario.tables["devices"].get("per_round", 0)
         self._listed = scenario.listed_attackers
         self._asked = {device for round in self._rounds for device in round.asked}
         self._accepted = {device for round in self._rounds for device in round.accepted}
@@ -75,15 +80,16 @@ class HonestCounts:
                 yield from self._check_figure(f"{direction} {layer} of {purpose}", figure, counts)
 
     def check_whole_run(self, totals: Json) -> Iterator[str]:
-        """Check that a total is the number of participations times an honest device's rate."""
+        """Check that a total is the planned number of updates times an honest device's rate."""
         participations = Counter(device for round in self._rounds for device in round.asked)
+        planned = sum(max(len(round.asked), self._per_round) for round in self._rounds)
         if self._asked <= self._listed:  # there is no median
             return
         for direction, layer, total in _items(totals):
             counts = []
             for device in self._asked - self._attackers:
                 own = sum(round.total(device, direction, layer) for round in self._rounds)
-                counts.append(own / participations[device] * participations.total())
+                counts.append(own / participations[device] * planned)
             name = f"{direction} {layer} of the whole run"
             yield from _outside(name, total, counts, tolerance=0.5)  # a total is an integer
 
@@ -102,6 +108,9 @@ class HonestCounts:
             regular = [round for round in self._rounds if round.is_regular(*key)]
             if regular:
                 means[device] = fmean(round.count("rounds", *key) for round in regular)
+            else:
+                accepted = [round for round in self._rounds if device in round.accepted]
+                means[device] = fmean(round.with_setup(*key) for round in accepted)
         return means
 
 

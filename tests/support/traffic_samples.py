@@ -5,6 +5,8 @@ from typing import Any
 from comlad_server.ledger import ByteCount, Direction, Layer, Ledger, Purpose, RoundRoles
 from comlad_server.records import to_json_values
 
+ESTIMATE_NOTE = "~ estimated: devices that share a connection get equal parts of it"
+
 
 def sample_traffic() -> Any:
     """The key `traffic` of summary.json after one round of three devices.

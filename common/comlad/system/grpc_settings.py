@@ -57,6 +57,6 @@ def keepalive_options(keepalive_s: float, max_outage_s: float) -> list[tuple[str
         ("grpc.keepalive_time_ms", round(1000 * keepalive_s)),
         # gRPC also sets the socket's TCP_USER_TIMEOUT to this value.
         ("grpc.keepalive_timeout_ms", round(1000 * max_outage_s)),
-        # Flow control sends its own pings, whose default timeout of 60 s would end a longer outage.
+        # All pings also have this timeout, whose default of 60 s would end a longer outage.
         ("grpc.http2.ping_timeout_ms", round(1000 * max_outage_s)),
     ]

@@ -52,6 +52,11 @@ _OPTIONS: list[tuple[str, Any]] = [
     ("grpc.use_local_subchannel_pool", 1),
     # Despite its name, this is the timeout of an attempt. It matches the server's TLS timeout.
     ("grpc.min_reconnect_backoff_ms", 10_000),
+    # Fix the flow-control window. gRPC adapts it with pings, whose number per round depends on the
+    # round's duration. A slow attacker could then raise the traffic of the honest devices.
+    ("grpc.http2.bdp_probe", 0),
+    ("grpc.http2.lookahead_bytes", _MAX_RECEIVED_BYTES),
+    ("grpc.http2.max_frame_size", 2**22),
     # By default, pings stop while a stream is waiting for a round.
     ("grpc.http2.max_pings_without_data", 0),
 ]

@@ -11,8 +11,13 @@ TUNNEL_MARK = "‡"
 # The server counts these layers at its own socket, which then leads only to `ssh`.
 TUNNELED_LAYERS = ("tcp", "link")
 
-ESTIMATE_MARK = "~"
-ESTIMATE_NOTE = f"{ESTIMATE_MARK} estimated: devices that share a connection get equal parts of it"
+# These marks precede the figures that are estimates, and those that include setup.
+_ESTIMATE_MARK = "~"
+_SETUP_MARK = "°"
+_NOTES = {
+    _ESTIMATE_MARK: "estimated: devices that share a connection get equal parts of it",
+    _SETUP_MARK: "includes setup or recovery, because the median device had no round without them",
+}
 
 
 def describe_traffic(summary: Summary) -> list[str]:
@@ -32,12 +37,11 @@ def describe_traffic(summary: Summary) -> list[str]:
     if parts and traffic.purposes.keys() != {Purpose.ROUNDS}:
         text = f"{marked_layer(layer, summary)}: {', '.join(parts)}"
         if without_device := _two_way(traffic.total.no_device, layer):
-            text += f" ({readable_bytes(without_device)} of no device)"
+            text += f" ({readable_bytes(without_device)} unattributed)"
         lines.append(f"  purposes  {text}")
 
     device_lines = list(_median_device_lines(summary))
-    if any(ESTIMATE_MARK in line for line in device_lines):
-        device_lines.append(ESTIMATE_NOTE)
+    device_lines += explain_figure_marks(device_lines)
     for position, line in enumerate(device_lines):
         label = "" if position else "device"
         lines.append(f"  {label:<8}  {line}")
@@ -62,7 +66,7 @@ def _median_device_lines(summary: Summary) -> Iterator[str]:
 
 
 def _describe_figure(figure: Figure) -> str:
-    text = mark_estimate(readable_bytes(figure.median), figure)
+    text = figure_marks(figure) + readable_bytes(figure.median)
     low = readable_bytes(figure.low)
     high = readable_bytes(figure.high)
     return text if low == high else f"{text} ({low} to {high})"
@@ -76,9 +80,20 @@ def _two_way(counts: Bytes, layer: str) -> int:
     return sum(layers.get(layer, 0) for layers in counts.values())
 
 
-def mark_estimate(text: str, *figures: Figure) -> str:
-    """Put `ESTIMATE_MARK` before a number if any of its figures is an estimate."""
-    return ESTIMATE_MARK + text if any(figure.is_estimate for figure in figures) else text
+def figure_marks(*figures: Figure) -> str:
+    """The marks of a number that is based on these figures; usually empty."""
+    marks = ""
+    if any(figure.is_estimate for figure in figures):
+        marks += _ESTIMATE_MARK
+    if any(figure.includes_setup for figure in figures):
+        marks += _SETUP_MARK
+    return marks
+
+
+def explain_figure_marks(texts: Iterable[str]) -> list[str]:
+    """The footnote of each mark of `figure_marks` that occurs in these texts."""
+    joined = "".join(texts)
+    return [f"{mark} {note}" for mark, note in _NOTES.items() if mark in joined]
 
 
 def format_range(*figures: Figure) -> str:

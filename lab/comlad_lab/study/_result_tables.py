@@ -14,13 +14,12 @@ from comlad_lab.output.figures import ROUND_PARTS
 from comlad_lab.output.labels import latex_text
 from comlad_lab.output.tables import Table
 from comlad_lab.output.traffic import (
-    ESTIMATE_MARK,
-    ESTIMATE_NOTE,
     TUNNEL_MARK,
     TUNNELED_LAYERS,
+    explain_figure_marks,
     explain_tunnel_mark,
+    figure_marks,
     format_range,
-    mark_estimate,
 )
 from comlad_lab.study._cells import ROUND_BYTES, TESTED_SEEDS, Cell, Cells
 from comlad_lab.study._claims import Claim
@@ -188,7 +187,9 @@ def caption(cells: Cells, mark: str = "Bold") -> str:
         text += " Bytes up and down: payload per round and device."
     if "two_way_saving" in cells.values:
         text += " Two-way saving: compared with uncompressed float32 in both directions."
-    text += _setup_caption(cells)
+    if setup := _setup_caption(cells):
+        text += setup + _upload_caption(cells.results)
+    text += _payload_caveats(cells)
     if any(cell.is_tunneled for row in cells.table.values() for cell in row.values()):
         text += f" {explain_tunnel_mark(cells.results.tunneled_hosts)}."
     if "seconds" in cells.values and cells.results.seconds_name != "seconds":
@@ -227,6 +228,29 @@ def _setup_caption(cells: Cells) -> str:
         first = f"up to {readable_bytes(max(counts))} per device for the first model or update"
         return f" Savings exclude {first}, and the other setup bytes, which were not measured."
     return " Savings exclude the setup bytes, which were not measured in these runs."
+
+
+def _upload_caption(results: StudyResults) -> str:
+    """State the upload that all runs share. Charging it to the first method would be unfair."""
+    if not results.uploaded_bytes:
+        return ""
+    size = readable_bytes(results.uploaded_bytes)
+    return f" Before the runs, the hosts also received {size} of software and files in total."
+
+
+def _payload_caveats(cells: Cells) -> str:
+    """Say if any payload per round is an estimate, or includes the first model."""
+    if not {*SAVINGS, *ROUND_BYTES} & set(cells.values):
+        return ""
+
+    runs = cells.results.finished
+    payloads = [layers["payload"] for run in runs for layers in run.round_bytes.values()]
+    text = ""
+    if any(figure.is_estimate for figure in payloads):
+        text += " Where devices share a download, each is estimated to get an equal part."
+    if any(figure.includes_setup for figure in payloads):
+        text += " Some runs are too short to separate the first model from the bytes per round."
+    return text
 
 
 def search_table(results: StudyResults) -> tuple[Table, str]:
@@ -442,11 +466,9 @@ def traffic_table(results: StudyResults) -> tuple[Table, str]:
         text += " Failed runs are not included."
     if has_tcp:
         text += f" Range: their lowest and highest tcp bytes. Setup: {_SETUP_MEANING}."
-    if results.uploaded_bytes:
-        size = readable_bytes(results.uploaded_bytes)
-        text += f" Before the runs, the hosts also received {size} of software and files in total."
-    if any(cell.startswith(ESTIMATE_MARK) for row in rows for cell in row[len(axes) :]):
-        text += f" {ESTIMATE_NOTE}."
+    text += _upload_caption(results)
+    for note in explain_figure_marks(cell for row in rows for cell in row[len(axes) :]):
+        text += f" {note}."
     if results.tunneled_hosts:
         text += f" {explain_tunnel_mark(results.tunneled_hosts)}."
     return Table([*axes, "", *headings], rows, text_columns=len(axes) + 1), text
@@ -464,7 +486,7 @@ def _traffic_cells(runs: Sequence[RunResult], direction: str, layers: Sequence[s
         figures = figures_in(tables, layer)
         if not figures:
             return "–"
-        text = mark_estimate(formatted(fmean(figure.median for figure in figures)), *figures)
+        text = figure_marks(*figures) + formatted(fmean(figure.median for figure in figures))
         return text + tunnel_mark if layer in TUNNELED_LAYERS else text
 
     per_round = [run.round_bytes for run in runs]

@@ -91,7 +91,8 @@ class RunResult:
 
     `rounds`, `uplink`, `traffic`, `seconds` and each of `metrics` are curves with one entry per
     evaluation. In `uplink` and `traffic`, each device counts with the bytes of the median device,
-    so that no attacker can make a method look cheaper or dearer. Both include the first model.
+    so that no attacker can make a method look cheaper or more expensive. Both include the first
+    model.
 
     Attributes:
         rounds: The number of rounds completed at each evaluation, starting at 0.
@@ -505,16 +506,13 @@ class Evaluations:
         self._add_site_metrics(record.sites)
 
         sent = totals.ledger.whole_run()
-        # The median can fall when a device first takes part, but an axis must not.
-        uplink = max(sent["up"]["message"], self._latest.uplink)
-        traffic = max(outermost(sent["up"]) + outermost(sent["down"]), self._latest.traffic)
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
         self._latest = CurvePoint(
             rounds=totals.rounds,
             metrics=totals.metrics,
-            uplink=uplink,
+            uplink=sent["up"]["message"],
             seconds=seconds,
-            traffic=traffic,
+            traffic=outermost(sent["up"]) + outermost(sent["down"]),
         )
         if record.metrics:
             self._server_points.append(self._latest)
@@ -601,7 +599,18 @@ class Evaluations:
             if point.rounds in self._site_metric_points:
                 metrics.update(self._site_metric_points[point.rounds].metrics)
             curve.append(point._replace(metrics=metrics))
-        return curve
+        return _with_rising_bytes(curve)
+
+
+def _with_rising_bytes(curve: Sequence[CurvePoint]) -> list[CurvePoint]:
+    """Limit each point's bytes to those of the next, whose median may cover more devices."""
+    points = list(curve)
+    for position in reversed(range(len(points) - 1)):
+        point, later = points[position : position + 2]
+        points[position] = point._replace(
+            uplink=min(point.uplink, later.uplink), traffic=min(point.traffic, later.traffic)
+        )
+    return points
 
 
 def _attack_start(experiment: Mapping[str, Any]) -> int:

@@ -62,6 +62,7 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
         "saving": finite(two_way_saving(float32_round_bytes(parameters), round_payload)),
         "saving_with_setup": saving_with_setup,
         "has_shared_downloads": per_round["down"]["payload"].is_estimate,
+        "includes_setup": any(layers["payload"].includes_setup for layers in per_round.values()),
     }
 
 

@@ -3,13 +3,13 @@
 The median covers the devices with an accepted update, except for the configured attackers. If most
 of them are honest, it lies between the counts of two honest devices.
 
-A device without a count, such as one that rejoins in every round, is not covered either. It may be
-honest, so any substitute for its count would act like one more attacker. A figure is absent unless
-most devices have a count.
+Each of these devices has a count at every layer that was measured for it, however it behaves. A
+layer has a figure if it was measured for most of them.
 """
 
 import math
 from collections.abc import Collection, Mapping, Set
+from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -31,8 +31,11 @@ from comlad_server.ledger._accounts import (
 _Table = NDArray[np.float64]
 _Mask = NDArray[np.bool_]
 
+_PAYLOAD = int(Layer.PAYLOAD)
 _MESSAGE = int(Layer.MESSAGE)
 _TCP = int(Layer.TCP)
+# The purposes that can take the place of a round's regular messages.
+_IRREGULAR = (Purpose.SETUP, Purpose.RECOVERY)
 
 
 class Figure(Struct, frozen=True, omit_defaults=True):
@@ -42,6 +45,7 @@ class Figure(Struct, frozen=True, omit_defaults=True):
     low: float  # the smallest count of any device that the median covers
     high: float
     is_estimate: bool = False  # the median device has an equal part of bytes that it shares
+    includes_setup: bool = False  # the median device has had no regular round
 
 
 # By direction and layer. A layer is absent unless most devices have a count for it.
@@ -62,6 +66,7 @@ class RoundRoles(NamedTuple):
     asked: Collection[int]  # the participants, including the missing and rejected ones
     accepted: Collection[int]
     attackers: Set[int]  # as the experiment configures them
+    planned: int = 0  # [devices] per_round, which absent devices can keep a round from reaching
 
 
 class ConfiguredAttackers:
@@ -78,56 +83,85 @@ class ConfiguredAttackers:
         return self._first
 
 
+@dataclass(slots=True)
+class _Sums:
+    """Sums over the rounds. The last axis is the device id, and the names are checkpoint keys."""
+
+    regular_bytes: _Table
+    regular_rounds: _Table
+    accepted_bytes: _Table  # in the accepted rounds, including setup and recovery
+    shared_bytes: _Table  # the estimated part of `accepted_bytes`
+    all_bytes: _Table  # of all rounds and purposes
+    asked_rounds: NDArray[np.float64]
+    accepted_rounds: NDArray[np.float64]
+    participations: NDArray[np.float64]  # including those as an attacker
+
+
 class DeviceCosts:
     """Each device's bytes in the rounds in which it was not a configured attacker.
 
     A round is *regular* for a device if it accepted the device's update, and the device had no
-    setup or recovery messages in it. Any other round says nothing about the method's cost.
+    setup or recovery messages in it.
     """
 
     def __init__(self, devices: int) -> None:
         shape = (len(DIRECTIONS), len(LAYERS), devices)
-        self._regular_bytes = np.zeros(shape)
-        self._regular_rounds = np.zeros(shape)
-        self._shared_bytes = np.zeros(shape)  # the estimated part of `_regular_bytes`
-        self._all_bytes = np.zeros(shape)  # of all rounds and purposes
-        self._asked_rounds = np.zeros(devices)
-        self._accepted_rounds = np.zeros(devices)
-        self._participations = np.zeros(devices)  # including those as an attacker
+        self._sums = _Sums(
+            regular_bytes=np.zeros(shape),
+            regular_rounds=np.zeros(shape),
+            accepted_bytes=np.zeros(shape),
+            shared_bytes=np.zeros(shape),
+            all_bytes=np.zeros(shape),
+            asked_rounds=np.zeros(devices),
+            accepted_rounds=np.zeros(devices),
+            participations=np.zeros(devices),
+        )
+        self._planned_updates = 0
 
     def add(self, accounts: Accounts, roles: RoundRoles) -> None:
         """Add the next round."""
+        sums = self._sums
         is_asked = self._mask(roles.asked)
         is_honest = ~self._mask(roles.attackers)
         is_accepted = self._mask(roles.accepted) & is_honest
-        self._participations += is_asked
-        self._asked_rounds += is_asked & is_honest
-        self._accepted_rounds += is_accepted
+        sums.participations += is_asked
+        sums.asked_rounds += is_asked & is_honest
+        sums.accepted_rounds += is_accepted
+        self._planned_updates += max(len(roles.asked), roles.planned)
 
         counts = {}
-        shared = {}
         for purpose, account in accounts.items():
-            counts[purpose], shared[purpose] = _by_device(account, is_asked)
-            self._all_bytes += counts[purpose] * is_honest
-        if Purpose.ROUNDS not in counts:
-            return
+            counts[purpose], shared = _by_device(account, is_asked)
+            sums.all_bytes += counts[purpose] * is_honest
+            if purpose is Purpose.ROUNDS or purpose in _IRREGULAR:
+                sums.accepted_bytes += counts[purpose] * is_accepted
+                sums.shared_bytes += shared * is_accepted
 
-        is_regular = _is_regular(counts) & is_accepted
-        self._regular_rounds += is_regular
-        self._regular_bytes += counts[Purpose.ROUNDS] * is_regular
-        self._shared_bytes += shared[Purpose.ROUNDS] * is_regular
+        if Purpose.ROUNDS in counts:
+            is_regular = _is_regular(counts) & is_accepted
+            sums.regular_rounds += is_regular
+            sums.regular_bytes += counts[Purpose.ROUNDS] * is_regular
 
     def per_round(self) -> Figures:
-        """The bytes per round and device: the median of each device's mean over regular rounds."""
-        means = np.full_like(self._regular_bytes, np.inf)
-        has_rounds = self._regular_rounds > 0
-        np.divide(self._regular_bytes, self._regular_rounds, out=means, where=has_rounds)
-        return self._figures(means, self._shared_bytes)
+        """The bytes per round and device: the median of each device's mean over regular rounds.
+
+        A device without a regular round has the mean over its accepted rounds instead. It may be
+        honest, so leaving it out would strengthen the attackers.
+        """
+        sums = self._sums
+        has_regular = sums.regular_rounds > 0
+        sizes = np.where(has_regular, sums.regular_bytes, sums.accepted_bytes)
+        rounds = np.where(has_regular, sums.regular_rounds, sums.accepted_rounds)
+        means = sizes / np.maximum(rounds, 1)
+        kernel_means = means[:, _TCP:]
+        kernel_means[kernel_means == 0] = np.inf  # the layer was not measured for this device
+        return self._figures(means, sums.shared_bytes, ~has_regular)
 
     def per_device(self, account: Account) -> Figures:
         """The median device's bytes in an account, such as that of the setup."""
-        everyone = np.ones(len(self._asked_rounds), bool)
-        figures = self._figures(*_by_device(account, everyone))
+        everyone = np.ones(len(self._sums.asked_rounds), bool)
+        counts, shared = _by_device(account, everyone)
+        figures = self._figures(counts, shared, np.zeros(counts.shape, bool))
         return {
             direction: {layer: layers[layer] for layer in account.bytes[direction]}
             for direction, layers in figures.items()
@@ -139,53 +173,62 @@ class DeviceCosts:
         This covers all purposes within rounds, such as the first model and audits. The result is
         empty if no honest device has taken part.
         """
-        devices = np.flatnonzero(self._accepted_rounds)
+        devices = np.flatnonzero(self._sums.accepted_rounds)
         if not len(devices):
-            devices = np.flatnonzero(self._asked_rounds)
+            devices = np.flatnonzero(self._sums.asked_rounds)
         if not len(devices):
             return {}
 
-        rates = self._all_bytes[:, :, devices] / self._asked_rounds[devices]
+        rates = self._sums.all_bytes[:, :, devices] / self._sums.asked_rounds[devices]
         kernel_rates = rates[:, _TCP:]
-        kernel_rates[kernel_rates == 0] = np.inf  # the layer was not measured for this device
+        # Such a layer was not measured, or only since an in-process run was resumed on a network.
+        kernel_rates[kernel_rates <= rates[:, [_MESSAGE]]] = np.inf
         rates.sort()
-        participations = float(self._participations.sum())
+        known_counts = np.isfinite(rates).sum(axis=2).tolist()
 
         result: dict[str, dict[str, int]] = {direction: {} for direction in DIRECTIONS}
-        for direction, layer in np.ndindex(rates.shape[:2]):
-            row = rates[direction, layer]
-            known = row[row < math.inf]
-            if 2 * len(known) > len(devices):
-                lower, upper = _middle(len(known))
-                median = float(known[lower] + known[upper]) / 2
-                result[DIRECTIONS[direction]][LAYERS[layer]] = round(median * participations)
+        for direction, name in enumerate(DIRECTIONS):
+            for layer, known in enumerate(known_counts[direction]):
+                if 2 * known > len(devices):
+                    row = rates[direction, layer]
+                    lower, upper = _middle(known)
+                    median = float(row[lower] + row[upper]) / 2
+                    result[name][LAYERS[layer]] = round(median * self._planned_updates)
         return result
 
     def rounds_per_device(self) -> float:
         """The mean number of rounds in which a device was asked to reply, if it ever was."""
-        return float(self._participations.sum() / max(np.count_nonzero(self._participations), 1))
+        participations = self._sums.participations
+        return float(participations.sum() / max(np.count_nonzero(participations), 1))
 
     def grow_to(self, devices: int) -> None:
         """Make room for new devices."""
-        for name, array in vars(self).items():
+        grown = {}
+        for name, array in asdict(self._sums).items():
             zeros = np.zeros((*array.shape[:-1], devices - array.shape[-1]))
-            setattr(self, name, np.concatenate([array, zeros], axis=-1))
+            grown[name] = np.concatenate([array, zeros], axis=-1)
+        self._sums = _Sums(**grown)
 
     def to_json(self) -> dict[str, Any]:
         """All sums as JSON values, for a checkpoint."""
-        return {name.lstrip("_"): array.tolist() for name, array in vars(self).items()}
+        sums = {name: array.tolist() for name, array in asdict(self._sums).items()}
+        return {**sums, "planned_updates": self._planned_updates}
 
     @classmethod
     def from_json(cls, table: Mapping[str, Any], devices: int) -> Self:
         """The inverse of `to_json`; raises ValueError if a sum has the wrong shape."""
         costs = cls(devices)
-        for name, array in vars(costs).items():
-            array[...] = np.reshape(table.get(name.lstrip("_"), ()), array.shape)
+        sums = {
+            name: np.array(table.get(name, ()), float).reshape(zeros.shape)
+            for name, zeros in asdict(costs._sums).items()
+        }
+        costs._sums = _Sums(**sums)
+        costs._planned_updates = int(table.get("planned_updates", 0))
         return costs
 
-    def _figures(self, counts: _Table, shared: _Table) -> Figures:
+    def _figures(self, counts: _Table, shared: _Table, includes_setup: _Mask) -> Figures:
         """Summarize the devices' counts, in which infinity stands for an unknown count."""
-        devices = np.flatnonzero(self._accepted_rounds)
+        devices = np.flatnonzero(self._sums.accepted_rounds)
         if not len(devices):
             return {}
 
@@ -202,11 +245,12 @@ class DeviceCosts:
                 low=float(row[ranked[0]]),
                 high=float(row[ranked[-1]]),
                 is_estimate=bool(shared[direction, layer, middle].any()),
+                includes_setup=bool(includes_setup[direction, layer, middle].any()),
             )
         return figures
 
     def _mask(self, devices: Collection[int]) -> _Mask:
-        count = len(self._asked_rounds)
+        count = len(self._sums.asked_rounds)
         if len(devices) == count:
             return np.ones(count, bool)
         mask = np.zeros(count, bool)
@@ -237,9 +281,9 @@ def _by_device(account: Account, is_asked: _Mask) -> tuple[_Table, _Table]:
 def _is_regular(counts: Mapping[Purpose, _Table]) -> _Mask:
     """Find the counts of a round that were measured, and that no setup or recovery affects."""
     is_regular = counts[Purpose.ROUNDS] > 0
-    is_regular[:, 0] = is_regular[:, _MESSAGE]  # a message may have an empty payload
+    is_regular[:, _PAYLOAD] = is_regular[:, _MESSAGE]  # a message may have an empty payload
 
-    for purpose in (Purpose.SETUP, Purpose.RECOVERY):
+    for purpose in _IRREGULAR:
         if purpose in counts:
             is_unaffected = counts[purpose][:, _MESSAGE] == 0  # by direction and device
             is_regular &= is_unaffected[:, np.newaxis]

@@ -86,6 +86,7 @@ class TrafficCounter:
         self._connections: dict[str, _Connection] = {}  # by peer
         self._peers_outside: set[str] = set()  # those without a stream that is ready
         self._groups: dict[int, set[tuple[int, ...]]] = defaultdict(set)  # by their first device
+        self._unread_peers: set[str] = set()  # those with messages since the last `count`
         self._losses = LossReports()
         # The next join of these devices counts as recovery.
         self._set_up_devices = total_of(self._earlier, devices).receivers("tcp")
@@ -100,9 +101,15 @@ class TrafficCounter:
         self._rounds_without_record[round] = byte_count
 
     def count(self, streams: Iterable[CountedStream], byte_count: ByteCount | None = None) -> None:
-        """Read the connections of these streams, by default for the open round."""
-        for stream in streams:
-            if connection := self._connections.get(stream.peer):
+        """Read the connections of these streams, by default for the open round.
+
+        Any other connection is read too if it has carried a message, so that no record has message
+        bytes without their TCP bytes.
+        """
+        peers = self._unread_peers.union(stream.peer for stream in streams)
+        self._unread_peers.clear()
+        for peer in peers:
+            if connection := self._connections.get(peer):
                 self._read(connection, byte_count)
 
     def end_round(self) -> None:
@@ -166,7 +173,10 @@ class TrafficCounter:
         """Return the counter for a stream's messages, by default those of the open round."""
         byte_count = byte_count or self._current
         connection = self._connections.get(stream.peer)
-        return byte_count if connection is None else _MeteredCount(byte_count, connection.meter)
+        if connection is None:
+            return byte_count
+        self._unread_peers.add(stream.peer)
+        return _MeteredCount(byte_count, connection.meter)
 
     def count_when_sent(self, peer: str, message: OutgoingMessage) -> None:
         """Count a message once it has left this host. Call this before passing it to gRPC."""

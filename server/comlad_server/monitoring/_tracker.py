@@ -129,7 +129,8 @@ class StatusTracker:
             case "started" | "round":
                 if "record" in event:
                     record = event["record"]
-                    self._totals.add(record, self._attackers.in_round(record.round))
+                    attackers = self._attackers.in_round(record.round)
+                    self._totals.add(record, attackers, self._devices.per_round)
                 # A round is recorded after it has closed, so its devices may have left since.
                 if not self._waits_for_all or any(
                     each.connected for each in self._totals.by_device

@@ -92,6 +92,15 @@ def saved_devices(saved: Mapping[str, Any]) -> Devices:
     return dataclasses.replace(read_fields(Devices, table), trusted=trusted)
 
 
+def first_record(record: RoundRecord, saved: Mapping[str, Any]) -> RoundRecord:
+    """Count round 0 as setup if it has sent the first model, but its record has no purposes."""
+    downlink = saved.get("downlink", {})
+    is_incremental = downlink.get("delta") or downlink.get("bits")
+    if record.purposes or not is_incremental:
+        return record
+    return replace(record, purposes={Purpose.SETUP: record.accounts[Purpose.ROUNDS]})
+
+
 def asynchronous_record(record: RoundRecord, line: bytes) -> RoundRecord:
     """Leave out the devices that were still computing, so that they do not count as accepted.
 

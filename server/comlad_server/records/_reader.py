@@ -13,7 +13,12 @@ from comlad.errors import ConfigError
 from comlad.system.locks import is_locked
 from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records._device_review import DeviceReview
-from comlad_server.records._earlier import asynchronous_record, current_summary, saved_devices
+from comlad_server.records._earlier import (
+    asynchronous_record,
+    current_summary,
+    first_record,
+    saved_devices,
+)
 from comlad_server.records._metrics import site_metrics
 from comlad_server.records._round_record import RoundRecord
 from comlad_server.records._status import RunState, RunStatus
@@ -73,14 +78,17 @@ class RunReader:
 
             has_figures = self.summary is not None and bool(self.summary.traffic.per_round)
             with_device_bytes = self._with_device_bytes or not has_figures
-            attackers = ConfiguredAttackers(saved_devices(self.experiment), self.experiment["seed"])
+            devices = saved_devices(self.experiment)
+            attackers = ConfiguredAttackers(devices, self.experiment["seed"])
             for line in lines:
                 if not line.endswith(b"\n"):  # it is still being written
                     break
                 record = RoundRecord.from_text(line, with_device_bytes=with_device_bytes)
                 if is_asynchronous:
                     record = asynchronous_record(record, line)
-                self.totals.add(record, attackers.in_round(record.round))
+                if record.round == 0:
+                    record = first_record(record, self.experiment)
+                self.totals.add(record, attackers.in_round(record.round), devices.per_round)
                 self._position += len(line)
                 self._last_line = line
                 if record.assignment is not None:

@@ -9,14 +9,13 @@ from typing import Any
 import pytest
 import tomli_w
 from support.cluster import DIGITS, SMALL, summary_in, write_experiment_file
-from support.traffic_samples import sample_traffic
+from support.traffic_samples import ESTIMATE_NOTE, sample_traffic
 from support.viewing import report as write_report
 
 from comlad.config import format_ids
 from comlad.errors import ConfigError
 from comlad_lab.cli import main as comlad
 from comlad_lab.engines.replay import replay_run
-from comlad_lab.output.traffic import ESTIMATE_NOTE
 from comlad_server.records import RunReader
 
 Report = Callable[..., dict[str, Any]]
@@ -110,7 +109,7 @@ def test_shows_the_median_device_and_the_purposes(tmp_path: Path, report: Report
         "rounds 270 660 60 150",
         "unrequested 0 40 0 0",
         "total 270 1,000 60 9,150",
-        "of no device 0 40 0 0",
+        "unattributed 0 40 0 0",
     ]
 
 

@@ -1,9 +1,9 @@
 """The lines about traffic in the summary that a run prints."""
 
 from support.summaries import summary_with
-from support.traffic_samples import sample_traffic
+from support.traffic_samples import ESTIMATE_NOTE, sample_traffic
 
-from comlad_lab.output.traffic import ESTIMATE_NOTE, describe_traffic
+from comlad_lab.output.traffic import describe_traffic
 
 
 def test_has_the_totals_the_purposes_and_the_median_device() -> None:
@@ -12,7 +12,7 @@ def test_has_the_totals_the_purposes_and_the_median_device() -> None:
     assert lines == [
         "  up        payload 240 B, message 270 B, tcp 1.00 kB",
         "  down      payload 0 B, message 60 B, tcp 9.15 kB",
-        "  purposes  tcp: setup 9.30 kB, rounds 810 B, unrequested 40 B (40 B of no device)",
+        "  purposes  tcp: setup 9.30 kB, rounds 810 B, unrequested 40 B (40 B unattributed)",
         "  device    per round: up 110 B (100 B to 450 B), down 50 B; median tcp bytes",
         "            setup, once: up ~100 B, down ~3.00 kB; median tcp bytes",
         f"            {ESTIMATE_NOTE}",

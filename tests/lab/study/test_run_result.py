@@ -1,4 +1,4 @@
-"""The cache key of a run depends on the contents of its data."""
+"""The cache key of a run depends on the contents of its data, and its byte axes never fall."""
 
 from pathlib import Path
 from typing import Any
@@ -7,7 +7,7 @@ import pytest
 from support.samples import tables
 
 from comlad.experiment import read_experiment
-from comlad_lab.study._run_result import result_key
+from comlad_lab.study._run_result import CurvePoint, _with_rising_bytes, result_key
 
 ON_DEVICES = {"data": "devices", "test": "test.csv"}
 
@@ -75,3 +75,13 @@ def test_has_a_different_key_after_an_edit_of_a_trace(tmp_path: Path) -> None:
         keys.append(result_key(experiment, "processes"))
 
     assert keys[0] == keys[2] != keys[1]
+
+
+def test_an_early_median_of_few_devices_does_not_raise_the_later_bytes() -> None:
+    sizes = [0, 10**9, 200, 300]  # an attacker was one of the two participants of round 0
+    curve = [CurvePoint(rounds, {}, uplink=size, traffic=size) for rounds, size in enumerate(sizes)]
+
+    rising = _with_rising_bytes(curve)
+
+    assert [point.uplink for point in rising] == [0, 200, 200, 300]
+    assert [point.traffic for point in rising] == [0, 200, 200, 300]

@@ -112,3 +112,33 @@ def test_continues_from_a_checkpoint_with_more_devices() -> None:
 
     assert per_round(ledger) == Figure(150, low=150, high=200)
     assert ledger.summary().total.devices["down"]["message"] == [300, 300, 200]
+
+
+@pytest.mark.parametrize(("size", "median"), [(1, 100), (10**9, 110)])
+def test_a_device_without_a_count_does_not_help_an_attacker(size: int, median: int) -> None:
+    count = ByteCount(4)
+    for device, down in enumerate([100, 110, size]):  # device 3 has no TCP count
+        count.add_measured(Layer.TCP, (device,), up=50, down=down)
+    ledger = Ledger(4)
+
+    ledger.add_round(count.accounts(), {}, RoundRoles(range(4), range(4), attackers=set()))
+
+    # The middle one of the three known counts is honest, whichever size the attacker has.
+    assert ledger.summary().per_round["down"]["tcp"].median == median
+    assert ledger.whole_run()["down"]["tcp"] == 4 * median
+
+
+def test_devices_with_only_a_first_round_still_outvote_an_attacker() -> None:
+    ledger = ledger_of(downloads([500, 500, 500], Purpose.SETUP))
+    ledger.add_round(downloads([0, 100, 10**9]).accounts(), {}, RoundRoles([1, 2], [1, 2], set()))
+
+    assert per_round(ledger) == Figure(500, low=100, high=10**9, includes_setup=True)
+
+
+def test_a_short_draw_does_not_make_a_run_cheaper() -> None:
+    ledger = Ledger(3)
+    roles = RoundRoles([0, 1], [0, 1], attackers=set(), planned=3)
+
+    ledger.add_round(downloads([100, 100, 0]).accounts(), {}, roles)
+
+    assert ledger.whole_run()["down"]["message"] == 3 * 100

@@ -225,3 +225,15 @@ def test_waits_briefly_for_the_last_bytes_of_remote_devices(
         await link.traffic.settle(ended_at, is_interrupted=is_interrupted)
 
     assert simulate(settle()) == pytest.approx(expected_s, abs=0.06)  # it polls every 0.05 s
+
+
+def test_a_round_has_the_tcp_bytes_of_a_message_from_an_unsampled_device(link: Link) -> None:
+    link.connect()
+    link.set_counters(received=114)
+    link.traffic.counter(link.stream).add_message(
+        Direction.UP, [(0,)], 100, purpose=Purpose.UNREQUESTED
+    )
+
+    link.traffic.count([])
+
+    assert link.round.accounts()[Purpose.UNREQUESTED].bytes["up"]["tcp"] == 114

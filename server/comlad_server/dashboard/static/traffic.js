@@ -35,7 +35,8 @@ function fillBar(row, sizes, longest) {
 }
 
 /** The bytes that the bars leave out, and any cause of a saving other than compression. */
-function trafficNote({ parameters, overhead, layer, setup, has_shared_downloads: isShared, has_tunnel: hasTunnel }) {
+function trafficNote(traffic) {
+  const { parameters, overhead, layer, setup, has_shared_downloads: isShared, has_tunnel: hasTunnel } = traffic;
   const protocols = layer === 'tcp' ? 'message and TCP' : 'message';
   return [
     `The baseline sends ${plural(parameters, 'parameter')} each way, per device and round.`,
@@ -44,6 +45,7 @@ function trafficNote({ parameters, overhead, layer, setup, has_shared_downloads:
       ? 'Setup is the one-time traffic, such as the dataset and the first model.'
       : 'Setup is only the first model: handshakes and data were not measured.'),
     `The bars omit ${bytes(overhead)} of ${protocols} overhead.`,
+    traffic.includes_setup && 'The run is too short to separate the first model from the rounds.',
     hasTunnel && 'The TCP bytes omit the overhead of SSH tunnels.',
     isShared && 'Devices in one process share a download, so each is estimated to get an equal part.',
   ].filter(Boolean).join(' ');
