@@ -15,8 +15,8 @@ _COUNT_TOLERANCE = 1e-12
 _COUNTS = {"rounds", "bytes", *RunResult().totals} - {"seconds", "setup_bytes"}
 # The setup is measured at the TCP layer, where the number of HTTP/2 frames depends on timing.
 _SETUP_TOLERANCE = 0.1
-# A file without the column attack_arrived has averaged these columns over the attackers too, whose
-# encoded indices have slightly different sizes.
+# A file without the column attack_arrived may have means over all devices instead of medians.
+# The devices' encoded indices have slightly different sizes.
 _AVERAGED_COUNTS = {
     "uplink_bytes",
     "payload_bits",
