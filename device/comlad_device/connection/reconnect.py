@@ -45,6 +45,9 @@ _LOG_INTERVAL_S = 60.0  # the minimum interval between log lines about the same 
 
 # Rounds arrive in chunks, so the largest message is Welcome, with a key and an ID per device.
 _MAX_RECEIVED_BYTES = 2**24
+# The server may send this much per round trip. It equals the largest send buffer that Linux grants
+# by default, so a larger window would only cost memory.
+_WINDOW_BYTES = 2**22
 _OPTIONS: list[tuple[str, Any]] = [
     ("grpc.max_receive_message_length", _MAX_RECEIVED_BYTES),
     ("grpc.max_send_message_length", -1),
@@ -55,7 +58,7 @@ _OPTIONS: list[tuple[str, Any]] = [
     # Fix the flow-control window. gRPC adapts it with pings, whose number per round depends on the
     # round's duration. A slow attacker could then raise the traffic of the honest devices.
     ("grpc.http2.bdp_probe", 0),
-    ("grpc.http2.lookahead_bytes", _MAX_RECEIVED_BYTES),
+    ("grpc.http2.lookahead_bytes", _WINDOW_BYTES),
     ("grpc.http2.max_frame_size", 2**22),
     # By default, pings stop while a stream is waiting for a round.
     ("grpc.http2.max_pings_without_data", 0),
