@@ -22,12 +22,14 @@ class Attacker:
 
     Attributes:
         wants_to_stay_away: The site does not connect unless a first start needs it.
+        returns: The number of times that it has connected nevertheless.
         waste: Performs the tactics that inflate the site's traffic.
     """
 
     def __init__(self, tactics: Sequence[str], rng: Random, log: Callable[[str], None]) -> None:
         self.rng = rng
         self.wants_to_stay_away = False
+        self.returns = 0
         self.has_lied_in_ready = False
         self.earlier_replies: list[bytes] = []
         self.waste = Waste(rng)

@@ -60,6 +60,8 @@ from simulator.verdicts import FINAL_ROUND, reported_loss
 
 _ADDRESS = "127.0.0.1:5757"
 _RESTART_S = 2.0
+# Round 0 may wait for hours. A vanishing attacker's joins would then look like a busy loop.
+_QUICK_RETURNS = 100
 
 
 class Program:
@@ -270,6 +272,9 @@ class Device(Program):
             await asyncio.sleep(3600)
         if attacker is not None and attacker.wants_to_stay_away:
             while self._server.has_checkpoint:  # a first start may wait for everybody
+                await asyncio.sleep(60)
+            attacker.returns += 1
+            if attacker.returns > _QUICK_RETURNS:
                 await asyncio.sleep(60)
         await asyncio.sleep(max(self.link.stalled_until - now(), 0) + 2 * self.link.latency_s)
 
