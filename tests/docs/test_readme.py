@@ -70,6 +70,6 @@ def test_shows_the_payload_per_device_and_round(name: str) -> None:
 
     run = comlad.run(DIGITS / f"{name}.toml", progress=False)
 
-    replies = 10 * 100  # devices × rounds
-    measured = [run.summary["bytes"][way]["payload"] / replies for way in ("up", "down")]
+    per_round = run.summary["traffic"]["per_round"]
+    measured = [per_round[way]["payload"]["median"] for way in ("up", "down")]
     assert measured == pytest.approx([float(cell) for cell in shown], rel=0.01)

@@ -1,6 +1,7 @@
 """Accepted, missing, rejected and stray replies have the same counts wherever a run is shown."""
 
 import json
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -52,10 +53,8 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
             play(server, rounds)
             status_now = partial(printed, "watch", server.address, "--once")
             wait_until(lambda: status_now()["state"] == "waiting", "no device")  # noqa: B023
-            watched = status_now()
+            watched, live_dashboard = simultaneous_statuses(server, status_now)
             metrics = scraped(server.events()[1]["address"])
-            with urlopen(f"{server.events()[2]['url']}runs/out") as response:
-                live_dashboard = json.load(response)["status"]
             server.process.terminate()
             _, log = server.end()
         unfinished.append(purpose_bytes(summary_in(server.out), "recovery")["down"]["message"])
@@ -87,11 +86,27 @@ def test_a_resumed_run_has_the_same_counts_everywhere(
         assert " all 6 3 3 9 " in " ".join(text.split())
     assert (log.count("rejected reply of"), log.count("stray reply of")) == (1, 2)
     assert statuses[-1]["bytes"] == total_bytes(report) == total_bytes(summary)
-    assert watched["bytes"] == live_dashboard["bytes"]  # these do not have the open round yet
+    # The live statuses do not have the open round yet.
     in_open_round = total_bytes(summary)["down"]["message"] - watched["bytes"]["down"]["message"]
     assert in_open_round == unfinished[1] - unfinished[0] > 0
     assert metrics["comlad_bytes_total", "up", "message"] == total_bytes(summary)["up"]["message"]
     assert watched["loss"] == metrics["comlad_loss",] == summary["loss"]["final"]
+
+
+def simultaneous_statuses(server: Server, watch: Callable[[], Any]) -> list[Any]:
+    """Wait until a watcher and the dashboard show the same bytes, and return their statuses.
+
+    The last bytes of a closed connection may be counted between the two requests.
+    """
+    statuses: list[Any] = []
+
+    def agree() -> bool:
+        with urlopen(f"{server.events()[2]['url']}runs/out") as response:
+            statuses[:] = watch(), json.load(response)["status"]
+        return bool(statuses[0]["bytes"] == statuses[1]["bytes"])
+
+    wait_until(agree, "equal bytes in the watcher and the dashboard")
+    return statuses
 
 
 def play(server: Server, rounds: int) -> None:

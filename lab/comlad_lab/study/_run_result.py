@@ -494,6 +494,7 @@ class Evaluations:
     """
 
     def __init__(self) -> None:
+        self._was_networked = True  # in all rounds so far; a resume may change the engine
         self._latest = CurvePoint(rounds=0, metrics={})
         self._server_points: list[CurvePoint] = []
         self._site_metric_points: dict[
@@ -505,14 +506,19 @@ class Evaluations:
         # A round's site metrics describe the model before that round, so add them first.
         self._add_site_metrics(record.sites)
 
+        self._was_networked &= record.was_networked
         sent = totals.ledger.whole_run()
+        traffic = sum(
+            outermost(layers) if self._was_networked else layers["message"]
+            for layers in sent.values()
+        )
         seconds = totals.seconds if totals.simulated_seconds is None else totals.simulated_seconds
         self._latest = CurvePoint(
             rounds=totals.rounds,
             metrics=totals.metrics,
             uplink=sent["up"]["message"],
             seconds=seconds,
-            traffic=outermost(sent["up"]) + outermost(sent["down"]),
+            traffic=traffic,
         )
         if record.metrics:
             self._server_points.append(self._latest)

@@ -181,8 +181,7 @@ class DeviceCosts:
 
         rates = self._sums.all_bytes[:, :, devices] / self._sums.asked_rounds[devices]
         kernel_rates = rates[:, _TCP:]
-        # Such a layer was not measured, or only since an in-process run was resumed on a network.
-        kernel_rates[kernel_rates <= rates[:, [_MESSAGE]]] = np.inf
+        kernel_rates[kernel_rates == 0] = np.inf  # the layer was not measured for this device
         rates.sort()
         known_counts = np.isfinite(rates).sum(axis=2).tolist()
 

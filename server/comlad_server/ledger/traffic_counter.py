@@ -81,6 +81,7 @@ class TrafficCounter:
         self._outside = ByteCount(devices)  # the bytes outside of rounds
         self._current = self._outside  # the byte count of the open round, if there is one
         self._rounds_without_record: dict[int, ByteCount] = {}
+        self._has_had_round = False
 
         self._sockets = ConnectionIndex()
         self._connections: dict[str, _Connection] = {}  # by peer
@@ -98,6 +99,7 @@ class TrafficCounter:
     def begin_round(self, round: int, byte_count: ByteCount) -> None:
         """Charge traffic to this round from now on."""
         self._current = byte_count
+        self._has_had_round = True
         self._rounds_without_record[round] = byte_count
 
     def count(self, streams: Iterable[CountedStream], byte_count: ByteCount | None = None) -> None:
@@ -211,6 +213,8 @@ class TrafficCounter:
         meter = connection.meter
         lost = self._losses.accept(meter.devices[0], meter.tcp, report)
         meter.add_lost_bytes(lost)
+        if connection.ready and self._has_had_round and self._current is self._outside:
+            meter.note(Direction.UP, Purpose.ROUNDS, lost)  # the report has outlasted its round
         return lost
 
     # Results.

@@ -53,7 +53,7 @@ def test_measures_device_processes(tmp_path: Path, capsys: pytest.CaptureFixture
     words += ["--set", "devices.count=3"]
     main(["study", str(written(tmp_path)), *words])
 
-    assert "Bytes per round and device." in capsys.readouterr().out
+    assert "Bytes per round and device: the median" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("one_process")

@@ -237,3 +237,14 @@ def test_a_round_has_the_tcp_bytes_of_a_message_from_an_unsampled_device(link: L
     link.traffic.count([])
 
     assert link.round.accounts()[Purpose.UNREQUESTED].bytes["up"]["tcp"] == 114
+
+
+def test_losses_that_are_reported_after_the_last_round_are_not_setup(link: Link) -> None:
+    link.connect()
+    link.set_counters(received=100)
+    link.count()
+    link.traffic.end_round()
+
+    link.claim(bytes=30)
+
+    assert link.traffic.unrecorded()[Purpose.ROUNDS].bytes["up"]["tcp"] == 30
