@@ -202,8 +202,8 @@ class TrafficCounter:
         if connection.meter.devices:
             self._read(connection)
         connection.purpose = self.join_purpose(stream)
-        owners = dict.fromkeys((*connection.meter.devices, *self._owners_of([stream])))
-        self._set_owners(connection, tuple(owners))
+        owners = {*connection.meter.devices, *self._owners_of([stream])}
+        self._set_owners(connection, tuple(sorted(owners)))
 
     def count_retransmissions(self, peer: str, report: pb.ReportRetransmissionsRequest) -> int:
         """Count the bytes that a device reports as lost, and return the number that is accepted."""

@@ -248,3 +248,17 @@ def test_losses_that_are_reported_after_the_last_round_are_not_setup(link: Link)
     link.claim(bytes=30)
 
     assert link.traffic.unrecorded()[Purpose.ROUNDS].bytes["up"]["tcp"] == 30
+
+
+def test_the_order_of_downloads_on_a_connection_creates_no_new_entry(link: Link) -> None:
+    for port, devices in enumerate([(0, 1), (1, 0)]):
+        link.tcp = Mock(TcpCounter, is_remote=False)
+        link.tcp.read.return_value = NO_TRAFFIC
+        for device in devices:
+            link.traffic.add_call(f"ipv4:192.0.2.1:{port}", Stream((device,), write))
+        link.set_counters(sent=100)
+
+    link.traffic.close()
+
+    (shared,) = link.traffic.unrecorded()[Purpose.SETUP].streams
+    assert (shared["devices"], shared["down"]["tcp"]) == ([0, 1], 200)
