@@ -167,6 +167,7 @@ coverage: $(VENV)/.dev
 	$(BIN)/coverage html --directory out/coverage/html
 
 reference: $(VENV)/.dev
+	$(BIN)/python -m docs.site.examples
 	$(BIN)/python docs/site/configuration.py
 	$(BIN)/python docs/site/compatibility.py > docs/reference/compatibility.md
 	$(BIN)/python -m docs.site.algorithms > docs/reference/algorithms.md

@@ -47,9 +47,6 @@ _TARGET = r"(?<=\]\()(?!\w+:|#)(?P<target>[^)#\s]+)"
 # Code blocks are matched too, so that the links inside them are left alone.
 _LINK = re.compile(f"{_CODE_BLOCK}|{_TARGET}", re.MULTILINE | re.DOTALL)
 
-# A line that stands for the contents of a file of the repository.
-_INCLUDE = re.compile(r'^--8<-- "(.+)"\n', re.MULTILINE)
-
 
 def main(directory: Path) -> None:
     """Write the pages and Zensical's configuration to a directory, which is emptied first."""
@@ -100,8 +97,7 @@ def page_of(source: PurePosixPath) -> str:
     """The Markdown page for a file or directory."""
     path = ROOT / source
     if source.suffix == ".md":
-        text = path.read_text("utf-8")
-        return _INCLUDE.sub(lambda include: (ROOT / include[1]).read_text("utf-8"), text)
+        return path.read_text("utf-8")
 
     head = f"---\nsearch:\n  exclude: true\n---\n# {source}\n\n"
     if path.is_file():

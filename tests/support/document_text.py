@@ -9,9 +9,8 @@ _ROOT = Path(__file__).parents[2]
 
 
 def read_page(path: str | Path) -> str:
-    """The text of a page, with the files that it includes; `path` starts at the repository."""
-    text = (_ROOT / path).read_text("utf-8")
-    return re.sub(r'(?m)^--8<-- "(.+)"\n', lambda x: (_ROOT / x[1]).read_text("utf-8"), text)
+    """The text of a page; `path` starts at the repository."""
+    return (_ROOT / path).read_text("utf-8")
 
 
 def code_blocks(page: str, language: str) -> list[str]:
