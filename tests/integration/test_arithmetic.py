@@ -1,4 +1,4 @@
-"""Runs in which one device rounds differently: the table of docs/concepts/reproducibility.md."""
+"""Runs in which one device rounds differently."""
 
 import json
 import logging

@@ -252,7 +252,7 @@ def main() -> None:
     parser.add_argument("--trials", type=int, default=500)
     parser.add_argument("--framing", type=int, default=200)
     parser.add_argument(
-        "--mixed-hosts", action="store_true", help="the table of docs/concepts/reproducibility.md"
+        "--mixed-hosts", action="store_true", help="attack devices that round differently"
     )
     options = parser.parse_args()
     with threadpool_limits(1):

@@ -9,7 +9,7 @@ step numbers are ours. Byz-VR-DM21 follows the class `VRDoubleMomentumWorker` of
 reduce the variance, so plain Byz-DM21 follows the abstract and EF21-SGD2M (arXiv 2305.15155).
 
 No run uses this module. Tests check that both engines compute the same model as `byz_dm21`, bit for
-bit. docs/concepts/architecture.md maps each step to the production code.
+bit. CONTRIBUTING.md maps each step to the production code.
 
 comlad makes these choices, which may differ from the paper's:
 

@@ -5,7 +5,7 @@ Training: Compressive and Cyclic Gradient Coding", arXiv 2603.28780. Equation nu
 paper's, and step numbers are ours. Keeping all Q coordinates gives LAD, which is Algorithm 1.
 
 No run uses this module. Tests check that both engines compute the same model as `com_lad`, bit for
-bit. docs/concepts/architecture.md maps each step to the production code.
+bit. CONTRIBUTING.md maps each step to the production code.
 
 comlad differs from the paper in these details:
 

@@ -1,4 +1,4 @@
-"""The architecture page names code that exists, and maps every step of the papers to it."""
+"""CONTRIBUTING.md names code that exists, and maps every step of the papers to it."""
 
 import ast
 import re
@@ -8,10 +8,10 @@ import pytest
 from support.document_text import read_page
 
 ROOT = Path(__file__).parents[2]
-PAGE = read_page("docs/concepts/architecture.md")
-_, _, ROUND = PAGE.partition("## A round in the code")
-# A name and the path of its file, from "`Class.method` in [label](../../path)".
-DEFINITIONS = re.findall(r"`([\w.]+)` in \[[^]]+\]\(\.\./\.\./([^)]+)\)", ROUND)
+PAGE = read_page("CONTRIBUTING.md")
+[ROUND] = (section for section in PAGE.split("\n## ") if section.startswith("A round in the code"))
+# A name and the path of its file, from "[`Class.method`](path)".
+DEFINITIONS = re.findall(r"\[`([\w.]+)`\]\(([^)]+)\)", ROUND)
 
 
 def defined_names(path: Path) -> set[str]:
@@ -43,12 +43,12 @@ def test_labels_each_link_with_the_name_of_its_file() -> None:
     assert [label for label, path in links if not path.endswith(f"/{label}")] == []
 
 
-@pytest.mark.parametrize(("heading", "module"), [("Com-LAD", "com_lad"), ("Byz-DM21", "byz_dm21")])
-def test_maps_every_step_of_a_reference_implementation(heading: str, module: str) -> None:
+@pytest.mark.parametrize(("column", "module"), [(2, "com_lad"), (3, "byz_dm21")])
+def test_maps_every_step_of_a_reference_implementation(column: int, module: str) -> None:
     source = (ROOT / f"common/comlad/algorithms/{module}.py").read_text("utf-8")
-    _, _, rest = ROUND.partition(f"### {heading}\n")
-    section, _, _ = rest.partition("### ")
+    rows = [line.split("|") for line in ROUND.splitlines() if "| [`" in line]
+    cells = " ".join(row[column] for row in rows)
 
     steps = re.findall(r"# Step (\d+):", source)
     assert steps
-    assert re.findall(r"(?m)^\| (\d+) \|.*` in \[", section) == steps
+    assert re.findall(r"\d+", cells) == steps
