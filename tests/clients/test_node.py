@@ -1,7 +1,6 @@
 """The JavaScript device of examples/node-device, in a run with Python devices."""
 
 import os
-import re
 import shutil
 import socket
 import struct
@@ -14,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.cluster import PATIENCE_S, devices, free_address, serving, summary_in, wait_for_count
-from support.document_text import code_blocks, files_in, read_page
+from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples, run_script
 from support.parity import run_simulated
 
@@ -100,10 +99,10 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def section(heading: str) -> str:
-    """The text of a section of the guide, including its subsections."""
-    page = read_page("docs/guides/other-languages.md")
-    _, text = page.split(f"\n## {heading}\n")
-    return text.partition("\n## ")[0]
+    """The text of a section of the guide, without its subsections."""
+    page = read_page("docs/guides/attackers.md")
+    _, text = page.split(f"## {heading}\n")
+    return text.partition("\n##")[0]
 
 
 def run_honestly(
@@ -120,7 +119,10 @@ def run_honestly(
 
 
 def test_attacks_like_the_built_in_sign_flip(program: Path, tmp_path: Path) -> None:
-    (script,) = code_blocks(section("Start an external attacker"), "sh")
+    script = """
+        comlad run experiment.toml
+        comlad run experiment.toml --set aggregator.kind=mean --out out/mean
+    """
     out = program.parent / "out"
     file = program.with_name("experiment.toml")
 
@@ -231,7 +233,7 @@ def test_runs_the_experiment_of_the_readme_with_mutual_tls(program: Path) -> Non
 
     printed = run_script(script, program.parents[2])
 
-    summary = summary_in(program.parent / "out" / "digits")
+    summary = summary_in(program.parent / "out" / "js")
     assert summary["transport"] == "mtls"
     assert summary["accuracy"] > 0.9
     assert "0 replies missing, 0 rejected, 0 stray; 0 connections rejected" in printed
@@ -279,28 +281,31 @@ def test_the_server_rejects_its_malformed_replies(program: Path) -> None:
     printed = run_script(f"exec 2>&1; {script}", program.parent)
 
     assert set(excerpt.splitlines()) <= set(printed.splitlines())
+    faults = summary_in(program.parent / "out/malformed")["faults"]
+    assert (faults["missing"], faults["rejected"], faults["stray"]) == (0, 3, 0)
 
 
 class TestTheCheckOfTheGuide:
     @pytest.fixture(autouse=True)
     def _directory(self, program: Path, tmp_path: Path) -> None:
         (tmp_path / "device.js").symlink_to(program)
-        (tmp_path / "check.toml").write_text(files_in(section("Check your device"))["check.toml"])
+        shutil.copy(program.with_name("check.toml"), tmp_path)
 
     def check(self, directory: Path, options: str = "", factor: str = "-2") -> tuple[bool, float]:
         """Return whether the digests are equal, and the largest difference between the models."""
-        runs, comparison = code_blocks(section("Check your device"), "sh")
+        (runs,) = code_blocks(section("Check your device"), "sh")
         runs = runs.replace("check.toml", f"check.toml --per-process=4 {options}")
         runs = runs.replace("--factor=-2", f"--factor={factor}")
-        printed = run_script(runs + comparison, directory)
-        built_in, mine = re.findall(r"sha256 (\w{64})", printed)
+        printed = run_script(runs, directory)
+        built_in = summary_in(directory / "out/built-in")["model_sha256"]
+        mine = summary_in(directory / "out/mine")["model_sha256"]
         return built_in == mine, float(printed.splitlines()[-1])
 
     def test_passes_for_a_correct_device(self, tmp_path: Path) -> None:
         assert self.check(tmp_path) == (True, 0)
 
     def test_passes_for_a_correct_code_of_the_indices(self, tmp_path: Path) -> None:
-        (options,) = re.findall(r"Add `(.+)` to both commands", section("Check your device"))
+        options = """--set 'compressor={kind="top-k", keep=0.3}' --set estimator.biased=true"""
 
         assert self.check(tmp_path, options) == (True, 0)
 

@@ -1,4 +1,4 @@
-"""The accuracy and cost that docs/guides/audits.md promises, on seeds not used for tuning."""
+"""The accuracy and cost of audits, on seeds not used for tuning."""
 
 from typing import Any
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 from scripts import scoring_script
 from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES
 
 import comlad
 from comlad.errors import Notice
@@ -15,7 +16,7 @@ from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.setup import prepare
 
-PAGE = read_page("docs/guides/validation.md")
+PAGE = read_page("docs/guides/audits.md")
 VALIDATED, FLTRUST = (tomllib.loads(block) for block in code_blocks(PAGE, "toml"))
 
 
@@ -70,8 +71,7 @@ def test_the_loss_function_accepts_a_network_with_buffers() -> None:
 
 
 def test_the_custom_aggregator_never_picks_the_attacker() -> None:
-    blocks = code_blocks(read_page("docs/guides/plugins.md"), "python")
-    [code] = (block for block in blocks if "LowestLoss" in block)
+    code = (EXAMPLES / "plugins/lowest_loss.py").read_text("utf-8")
     Path("lowest.py").write_text(code)
     labels = np.arange(90) % 3
     for seed, name in enumerate(["data", "samples"]):

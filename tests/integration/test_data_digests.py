@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from support.breaking_link import BreakingLink
 from support.cluster import PATIENCE_S, SMALL, devices, serving, summary_in
-from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES
 from support.expected_errors import raises
 from support.loopback import loopback_server
 from support.parity import run_simulated
@@ -26,8 +26,7 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """An audited experiment with the problem of the plugin guide, whose host is `tmp_path`."""
-    blocks = code_blocks(read_page("docs/guides/plugins.md"), "python")
-    [code] = (block for block in blocks if "data_digest" in block)
+    code = (EXAMPLES / "plugins/sharded.py").read_text("utf-8")
     (tmp_path / "sharded.py").write_text(code)
     (tmp_path / "shards").mkdir()
     for subset in range(4):

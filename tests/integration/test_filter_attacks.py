@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -68,13 +67,19 @@ def test_the_filters_of_the_guide_give_the_models_of_the_built_in_attacks(tmp_pa
     file = copy_examples(tmp_path, rounds=5) / "attacker/experiment.toml"
     small = {"devices": {"count": 4, "byzantine": 1}, "aggregator": MEAN}
     file.write_text(tomli_w.dumps(tomllib.loads(file.read_text("utf-8")) | small), "utf-8")
-    section = read_page("docs/guides/other-languages.md").split("\n## ")[1]
+    blocks = code_blocks(read_page("docs/guides/attackers.md"), "sh")
+    [script] = (block for block in blocks if "flip.c" in block)
+    script += """
+        comlad run experiment.toml --engine inprocess --set attack.kind=sign-flip --out out/flip
+        comlad run experiment.toml --engine inprocess --set attack.kind=alie --set attack.z=1.5 \
+            --out out/alie
+    """
 
-    output = run_script("".join(code_blocks(section, "sh")), tmp_path)
+    run_script(script, tmp_path)
 
-    flip, built_in_flip, alie, built_in_alie = re.findall(r"model +sha256 (\w+)", output)
-    assert flip == built_in_flip == model_of(file)
-    assert alie == built_in_alie != flip
+    digests = {out.name: summary_in(out)["model_sha256"] for out in file.parent.glob("out/*/")}
+    assert digests["attacker"] == digests["flip"] == model_of(file)
+    assert digests["js"] == digests["alie"] != digests["flip"]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 from scripts.training_script import new_model
-from support.document_text import code_blocks, read_page
+from support.example_copies import EXAMPLES
 from support.loopback import run_on_loopback
 from support.parity import compare_engines, run_simulated
 from support.samples import tables
@@ -86,8 +86,7 @@ class Ones(Objective):
 
 @pytest.fixture(autouse=True)
 def _with_the_guides_components(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    blocks = code_blocks(read_page("docs/guides/plugins.md"), "python")
-    [code] = (block for block in blocks if "LayerTopK" in block)
+    code = (EXAMPLES / "plugins/layers.py").read_text("utf-8")
     (tmp_path / "layers.py").write_text(code + MORE_COMPONENTS)
     monkeypatch.chdir(tmp_path)
 
