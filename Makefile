@@ -62,7 +62,7 @@ help:
 	@echo "  make test          run the fast tests"
 	@echo "  make check         check formatting, lint, types, imports and .proto files"
 	@echo "  make format        format the sources"
-	@echo "  make reference     regenerate the reference pages and the JSON Schema"
+	@echo "  make reference     regenerate the reference, and the examples in the pages"
 	@echo "  make proto         regenerate the protobuf code"
 	@echo "  make clean         delete the virtual environments and out/"
 	@echo
@@ -168,9 +168,7 @@ coverage: $(VENV)/.dev
 
 reference: $(VENV)/.dev
 	$(BIN)/python -m docs.site.examples
-	$(BIN)/python docs/site/configuration.py
-	$(BIN)/python docs/site/compatibility.py > docs/reference/compatibility.md
-	$(BIN)/python -m docs.site.algorithms > docs/reference/algorithms.md
+	$(BIN)/python -m docs.site.reference
 
 # One resolution for all platforms and Python versions. PyTorch and its dependencies are left out,
 # because its builds differ between platforms; TORCH above selects its version.

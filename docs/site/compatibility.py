@@ -1,7 +1,4 @@
-"""Generate docs/reference/compatibility.md from the compatibility table.
-
-python docs/site/compatibility.py > docs/reference/compatibility.md
-"""
+"""Generate docs/reference/compatibility.md from the compatibility table."""
 
 import re
 
@@ -13,8 +10,6 @@ _HEAD = """\
 comlad's features can be combined freely, except as listed on this page. comlad refuses to start an
 experiment that breaks one of these rules, and prints the reason and the fix shown here.
 Combinations that work but [train poorly](../concepts/compression.md#presets) only get a warning.
-
-`python docs/site/compatibility.py` generates this page from the rules in comlad's code.
 
 | Training data | Robust aggregation, compression | Gradient coding | Audits | Privacy |
 |---|---|---|---|---|
@@ -77,7 +72,3 @@ def _section(title: str, relation: str, kind: str) -> str:
 def _with_code_spans(text: str) -> str:
     """Format the settings in a message as code."""
     return re.sub(f"(?:{_SETTING})(?:{_VALUE})?", r"`\g<0>`", text)
-
-
-if __name__ == "__main__":
-    print(page(), end="")

@@ -1,383 +1,101 @@
-"""Generate the JSON Schema of the experiment file, and the configuration reference from it.
+"""Generate the pages that list the keys of an experiment file.
 
-pydantic converts each dataclass to the schema of a table, with the descriptions in its docstring.
-This module adds what the dataclasses do not state: a table's keys depend on its `kind`.
-
-python docs/site/configuration.py  (or make reference)
+configuration.toml assigns the tables to pages. The keys come from the JSON Schema, and the
+description of each kind comes from its docstring.
 """
 
-import inspect
 import json
-import operator
-import re
+import tomllib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
-from dataclasses import MISSING, fields, is_dataclass
-from functools import cache, reduce
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from pathlib import Path
-from types import UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from string import Template
+from typing import NamedTuple
 
-from pydantic import BaseModel, ConfigDict, Field, create_model
-from pydantic.json_schema import GenerateJsonSchema
-
-from comlad.algorithms.aggregation import PREAGGREGATORS, Aggregation
-from comlad.algorithms.attacks import Schedule
-from comlad.algorithms.optimizers import OPTIMIZERS, Optimizer
-from comlad.config import key_fields
-from comlad.experiment import ExternalAttack
-from comlad.experiment._defense import robust_aggregator
-from comlad.experiment._toml_tables import _COMPONENTS, _SETTINGS, _TopLevelKeys
-from comlad.experiment.network import PROFILES, Network, Outage
-from comlad.experiment.network._table import _Group, _ServerKeys, _TraceFile
-from comlad.problems import Trigger
-from comlad.problems._pretrained import Lora
-from comlad.rounds import AttackOptions
-
-Schema = dict[str, Any]
-ARGS_HEADING = "\n\nArgs:\n"
-
-DIRECTORY = Path(__file__).parents[1] / "reference"
-
-# The tables with a `kind`: their built-in kinds, and the default kind (None if it is required).
-FAMILIES: dict[str, tuple[Mapping[str, type], str | None]] = {
-    **{name: (registry.builtin, default) for name, (registry, default) in _COMPONENTS.items()},
-    "aggregator.before": (PREAGGREGATORS.builtin, None),
-    "local.optimizer": (OPTIMIZERS.builtin, "adamw"),
-}
-# The tables with fixed keys.
-PLAIN: dict[str, type] = {
-    **_SETTINGS,
-    "problem.lora": Lora,
-    "attack.schedule": Schedule,
-    "evaluation.trigger": Trigger,
-    "network": Network,
-    "network.server": _ServerKeys,
-    "network.groups.NAME": _Group,
-    "outage": Outage,
-    "trace": _TraceFile,
-}
-# In the order of the page. A table that is missing here comes last, with its class's summary.
-PURPOSES = {
-    "devices": "The participants, the number of attackers, and the conditions that close a round.",
-    "problem": "The model, its loss, the data, and how the data is split among the devices.",
-    "problem.lora": "Low-rank adapters for a pretrained model.",
-    "preset": 'Defaults for several tables at once. `preset = "fedavg"` is short for a table with '
-    "only a `kind`. Keys in the file override the preset.",
-    "coding": "The assignment of data subsets to devices, with optional redundancy.",
-    "sampling": "The minibatch of each gradient.",
-    "local": "The training steps that a device takes in each round.",
-    "local.optimizer": "The optimizer of the local steps.",
-    "estimator": "The rule, such as momentum or error feedback, that turns gradients into updates.",
-    "compressor": "The compression of the uplink. Two `[[compressor]]` tables form a chain: the "
-    "second compresses the values that the first one keeps.",
-    "aggregator": "The rule with which the server combines the updates.",
-    "aggregator.before": "A pre-aggregator, which transforms the updates before aggregation.",
-    "attack": "The behavior of the Byzantine devices; required if `devices.byzantine` is set.",
-    "evaluation.trigger": "A backdoor trigger and its target. `attack.trigger` has the same keys.",
-    "attack.schedule": "The rounds of the attack. A device attacks only if all conditions hold.",
-    "step": "The server optimizer, which applies the aggregate to the model.",
-    "downlink": "The encoding of the model and the tasks that the server sends.",
-    "evaluation": "The frequency and the scope of measurements.",
-    "audit": "Turns on audits: the server recomputes random replies, and bans devices that cheat.",
-    "network": "Turns on emulated or simulated links and computation times for all devices.",
-    "network.server": "The server's own link, which all devices share.",
-    "network.groups.NAME": "Devices with different settings. A group accepts the link and "
-    "computation keys of `[network]`, and inherits their values. Groups must not overlap.",
-    "outage": "A period in `outages` or `absences`, such as `{ from_s = 20, for_s = 5 }`.",
-    "trace": 'A bandwidth trace for `uplink` or `downlink`, such as `{ trace = "lte.up" }`.',
-}
-_SCRIPT_PURPOSE = (
-    "Settings that a training script reads from `run.config`. You choose the keys. The values are "
-    "strings, finite numbers, booleans, arrays and tables, of at most 64 KiB and 8 levels in total."
+from docs.site.bounds import error_table, kappa_table
+from docs.site.docstrings import docstring_of, summary_of
+from docs.site.markup import anchor, document, escaped, prose, table
+from docs.site.schema import (
+    FAMILIES,
+    PLAIN,
+    SCRIPT_PURPOSE,
+    Schema,
+    required_keys,
+    schema,
+    table_schema,
 )
-_NESTED = {cls: name for name, cls in PLAIN.items()} | {
-    Aggregation: "aggregator",
-    Optimizer: "local.optimizer",
-}
+
+from comlad.experiment._toml_tables import _TopLevelKeys
+
 # These tables only occur as values of other keys, so they have no header such as [outage].
 _INLINE_TABLES = ("outage", "trace")
+# Keys get their own section if at least this many kinds share at least this many of them.
+_MIN_SHARED = 3
 _DEFAULT_AGGREGATOR = (
     'If f > 0 (see `devices.tolerate`), the default kind is `"trimmed-mean"`, with '
     '`before = [{ kind = "nnm" }]`. If f = 0, or with audits or DRACO, it is `"mean"`. See '
-    "[The default defense](../concepts/choosing-a-defense.md#the-default-defense)."
+    "[Choosing a defense](../concepts/choosing-a-defense.md)."
 )
-# The rest of the experiment provides these parameters of an attack.
-_DERIVED = "f", "tolerate", "aggregator"
-_CUSTOM = {"pattern": r"\.py:\w+$", "description": "A custom class, as FILE.py:CLASS."}
-
-_HEAD = """# Configuration reference
-
-This page lists every key of an experiment file. `make reference` generates it from the code.
-
-- A dash under Default means that the key is unset by default; the description explains the effect.
-- Paths are relative to the experiment file.
-- `--set table.key=value` overrides a key on the command line.
-- `kind` selects a component, and determines the table's other keys. It can also name a custom
-  class, such as `"./my_attack.py:Mirror"`.
-- The keys of one kind may be spread over several "Keys of" tables, with the shared keys first.
-- [Algorithms](algorithms.md) gives the formulas of each kind, and defines their symbols.
-
-## Editor support
-
-Editors complete and check experiment files with the [JSON Schema](experiment.schema.json). For
-Taplo and the Even Better TOML extension of VS Code, put the schema's path in the first line:
-
-```toml
-#:schema ./docs/reference/experiment.schema.json
-```
-
-The schema checks names, types and required keys. It lets you omit `devices.count` and `[step]`,
-because Docker Compose or a study often sets them. When a run starts, comlad also checks for missing
-keys, values out of range and [incompatible features](compatibility.md). The schema does not cover
-study files, and it flags kinds from installed plug-in packages as unknown.
-"""
 
 
-@cache
-def schema() -> Schema:
-    """The JSON Schema (draft 7) of an experiment file."""
-    return {
-        "$schema": "http://json-schema.org/draft-07/schema#",
-        "title": "comlad experiment",
-        **_root(),
-        "definitions": _definitions(),
+@dataclass(frozen=True)
+class Page:
+    """An entry of configuration.toml."""
+
+    title: str
+    tables: list[str]
+    introduction: str
+    appendix: str = ""
+
+
+class _Row(NamedTuple):
+    key: str
+    type: str
+    default: str
+    description: str
+
+
+@dataclass(frozen=True)
+class _SharedKeys:
+    """Keys that are the same in several kinds, and are therefore listed only once."""
+
+    heading: str
+    kinds: tuple[str, ...]
+    rows: list[_Row]
+
+
+_ENTRIES = tomllib.loads(Path(__file__).with_suffix(".toml").read_text("utf-8"))
+PAGES = {file: Page(**entry) for file, entry in _ENTRIES.items()}
+FILE_OF_TABLE = {name: file for file, page in PAGES.items() for name in page.tables}
+
+
+def pages() -> dict[str, str]:
+    """The text of each page, by its file name."""
+    inserts = {
+        "top_level_keys": _key_table(_rows(table_schema(_TopLevelKeys))),
+        "kappa_table": kappa_table(),
+        "error_table": error_table(),
     }
 
-
-def _root() -> Schema:
-    """The schema of the top level of an experiment file."""
-    root = _table(_TopLevelKeys)
-    properties = root["properties"]
-    for name in (*_SETTINGS, *_COMPONENTS, "network"):
-        properties[name] = _ref(name)
-    properties["script"] = {"type": "object", "description": _SCRIPT_PURPOSE}
-    properties["compressor"] = {  # a table, or a chain of tables
-        "anyOf": [_ref("compressor"), {}],  # only for completion, as in `_family`
-        "items": _ref("compressor"),
-        "if": {"type": "array"},
-        "then": {"items": {"required": ["kind"]}},
-        "else": _ref("compressor"),
-    }
-    properties["preset"] = {"anyOf": [*_kinds("preset"), _ref("preset")]}
-    root["required"].append("problem")  # but not [step], which Compose and studies often provide
-
-    # Unless a preset or [audit] provides defaults, a table without a `kind` has its default kind.
-    lacks_kind = {"type": "object", "not": {"required": ["kind"]}}
-    default_kinds = {
-        name: {"if": lacks_kind, "then": _strict(name, kind)}
-        for name, (_, kind) in _COMPONENTS.items()
-        if kind
-    }
-    # The default aggregator is not the mean if [devices] can set f > 0.
-    default_mean = default_kinds.pop("aggregator")
-    default_defense = {"if": lacks_kind, "then": _strict("aggregator", robust_aggregator()["kind"])}
-    sets_f = {"anyOf": [{"required": ["tolerate"]}, {"required": ["byzantine"]}]}
-    without_other_defaults = {
-        "properties": default_kinds,
-        "if": {"properties": {"devices": sets_f}},
-        "then": {"properties": {"aggregator": default_defense}},
-        "else": {"properties": {"aggregator": default_mean}},
-    }
-    root["if"] = {"required": ["preset"]}
-    root["else"] = {
-        "properties": {"step": {"required": ["learning_rate"]}},
-        "if": {"required": ["audit"]},
-        "else": without_other_defaults,
-    }
-    return root
+    texts = {}
+    for file, page in PAGES.items():
+        blocks = [f"# {page.title}", Template(page.introduction).substitute(inserts)]
+        for name in page.tables:
+            blocks += _table_section(name)
+        blocks.append(Template(page.appendix).substitute(inserts))
+        texts[file] = document(blocks)
+    return texts
 
 
-def _definitions() -> dict[str, Schema]:
-    """The schema of each table and of each kind, by name."""
-    definitions = {name: _table(cls) for name, cls in PLAIN.items()}
-    for name in FAMILIES:
-        definitions.update(_family(name))
-    for name, purpose in _purposes().items():
-        definitions[name]["description"] = purpose
-
-    definitions["network"]["properties"]["groups"] = {
-        "type": "object",
-        "additionalProperties": _ref("network.groups.NAME"),
-        "description": "Named groups.",
-    }
-    for name in ("network", "network.groups.NAME"):
-        definitions[name]["properties"]["profile"]["enum"] = list(PROFILES)
-    definitions["devices"]["required"].remove("count")  # Compose and studies often provide it
-    return definitions
-
-
-def _family(name: str) -> dict[str, Schema]:
-    """The definitions of a table with a `kind`, and of each of its kinds."""
-    kinds, default = FAMILIES[name]
-    shared = _shared_keys(name)
-    tables = {}
-    for kind, cls in kinds.items():
-        table = _table(cls)
-        table.pop("required", None)  # see `_strict`
-        table["properties"] = {"kind": {"const": kind}, **table["properties"], **shared}
-        tables[f"{name}.{kind}"] = table
-
-    selector: Schema = {"type": "string", "anyOf": [*_kinds(name), _CUSTOM]}
-    if default:
-        selector["default"] = default
-
-    family: Schema = {
-        "type": "object",
-        "properties": {"kind": selector, **shared},
-        # Editors find completions in anyOf, whereas conditions give precise errors.
-        "anyOf": [*map(_ref, tables), {"required": ["kind"]}],
-        "allOf": [
-            {
-                "if": {"properties": {"kind": {"const": kind}}, "required": ["kind"]},
-                "then": _strict(name, kind),
-            }
-            for kind in kinds
-        ],
-    }
-    if name == "attack":
-        tables["attack.command"] = _table(ExternalAttack)
-        family["anyOf"].append(_ref("attack.command"))
-        family["allOf"].append({"if": {"required": ["command"]}, "else": {"required": ["kind"]}})
-    elif default is None:
-        family["required"] = ["kind"]
-    return {name: family, **tables}
-
-
-def _shared_keys(family: str) -> Schema:
-    """The keys that all kinds of a table accept, including custom kinds."""
-    if family == "aggregator":
-        text = "The pre-aggregators, which are applied in order."
-        items = _ref("aggregator.before")
-        return {"before": {"type": "array", "items": items, "default": [], "description": text}}
-    if family == "attack":
-        return dict(_table(AttackOptions)["properties"])
-    return {}
-
-
-def _kinds(family: str) -> list[Schema]:
-    kinds, _ = FAMILIES[family]
-    return [{"const": kind, "description": _summary(cls)} for kind, cls in kinds.items()]
-
-
-def _strict(family: str, kind: str) -> Schema:
-    """The schema of a kind with its required keys, except those that a preset may provide."""
-    reference = _ref(f"{family}.{kind}")
-    required = _required(family, kind)
-    if family == "step" or not required:
-        return reference
-    return {"allOf": [reference, {"required": required}]}
-
-
-def _required(family: str, kind: str) -> list[str]:
-    """The keys of a kind that have no default."""
-    kinds, _ = FAMILIES[family]
-    required: list[str] = _table(kinds[kind]).get("required", [])
-    if family == "attack":
-        return [key for key in required if key not in _DERIVED]
-    return required
-
-
-def _table(cls: type) -> Schema:
-    """The schema of a dataclass, as a new object."""
-    return dict(json.loads(_table_json(cls)))
-
-
-@cache
-def _table_json(cls: type) -> str:
-    """The schema of a dataclass as JSON text, which is immutable and therefore safe to cache."""
-    hints = get_type_hints(cls)
-    meanings = parameter_meanings(cls)
-    keys: dict[str, Any] = {}
-    for number, field in enumerate(key_fields(cls)):
-        default: Any = ...  # pydantic's marker for a required field
-        if field.default_factory is not MISSING:
-            default = field.default_factory()
-        elif field.default is not MISSING:
-            default = field.default
-        info = Field(default, alias=field.name, description=meanings.get(field.name))
-        # Numbered names cannot collide with the attributes of a pydantic model.
-        keys[f"key{number}"] = (_with_placeholders(hints[field.name]), info)
-
-    model = create_model(cls.__name__, __config__=ConfigDict(extra="forbid"), **keys)
-    table = model.model_json_schema(ref_template="#/definitions/{model}", schema_generator=_ForToml)
-    table.pop("$defs", None)
-    del table["title"]
-
-    # Restore the dots that `_placeholder` replaced in the names of nested tables.
-    text = json.dumps(table)
-    return re.sub(r'(?<=definitions/)[^"]+', lambda name: name[0].replace("__", "."), text)
-
-
-def _with_placeholders(hint: Any) -> Any:
-    """Replace nested tables with empty models, for which pydantic writes references."""
-    origin = get_origin(hint)
-    arguments = get_args(hint)
-    if origin in (Union, UnionType):
-        return reduce(operator.or_, map(_with_placeholders, arguments))
-    if origin is tuple:
-        return origin[_with_placeholders(arguments[0]), ...]
-    if is_dataclass(hint) and hint not in _NESTED:
-        raise TypeError(f"add the nested table {hint} to PLAIN in {__file__}")
-    return _placeholder(_NESTED[hint]) if hint in _NESTED else hint
-
-
-@cache
-def _placeholder(name: str) -> type[BaseModel]:
-    return create_model(name.replace(".", "__"))
-
-
-class _ForToml(GenerateJsonSchema):
-    """Omits null, which TOML lacks, and keeps the order of the keys."""
-
-    def nullable_schema(self, schema: Any) -> Schema:
-        return self.generate_inner(schema["schema"])
-
-    def default_schema(self, schema: Any) -> Schema:
-        if schema.get("default") is None:
-            return self.generate_inner(schema["schema"])
-        return super().default_schema(schema)
-
-    def field_title_should_be_set(self, schema: Any) -> bool:
-        return False
-
-    def sort(self, value: Schema, parent_key: str | None = None) -> Schema:
-        return value
-
-
-def _ref(name: str) -> Schema:
-    return {"$ref": f"#/definitions/{name}"}
-
-
-def _summary(cls: type) -> str:
-    """The first paragraph of a class's docstring, on one line."""
-    paragraph, _, _ = (inspect.getdoc(cls) or "").partition("\n\n")
-    return " ".join(paragraph.split())
-
-
-def _purposes() -> dict[str, str]:
-    return PURPOSES | {name: _summary(PLAIN[name]) for name in PLAIN if name not in PURPOSES}
-
-
-def page() -> str:
-    """The text of docs/reference/configuration.md."""
-    definitions = schema()["definitions"]
-    parts = [_HEAD, "## Top-level keys\n", _markdown(_rows(_table(_TopLevelKeys)))]
-    for name, purpose in _purposes().items():
-        parts += [f"## {_title(name)}\n", f"{purpose}\n"]
-        if name in FAMILIES:
-            parts += _kind_sections(name, definitions)
-            continue
-
-        # The page shows the keys that comlad requires; the schema is more lenient.
-        required = _table(PLAIN[name]).get("required", [])
-        rows = _rows(definitions[name] | {"required": required})
-        if name == "network.groups.NAME":
-            inherited = _rows(definitions["network"])
-            rows = [row for row in rows if row not in inherited]
-        parts.append(_markdown(rows))
-    parts += ["## `[script]`\n", f"{_SCRIPT_PURPOSE}\n"]
-    return "\n".join(parts)
+def overview() -> str:
+    """A table with a link to each page, and to the tables on it."""
+    rows = []
+    for file, page in PAGES.items():
+        names = [name for name in page.tables if name not in _INLINE_TABLES]
+        links = [f"[{_title(name)}]({_address(name)})" for name in names]
+        rows.append([f"[{page.title}]({file})", ", ".join(links)])
+    return table(["Page", "Tables"], rows)
 
 
 def _title(name: str) -> str:
@@ -388,54 +106,117 @@ def _title(name: str) -> str:
     return f"`[{name}]`"
 
 
-def _kind_sections(name: str, definitions: Schema) -> Iterator[str]:
-    """A table of the kinds, then their keys. Keys that several kinds share are listed once."""
-    kinds, default = FAMILIES[name]
-    if name == "attack":
-        yield "Set `kind`, or only `command` for an external attacker.\n"
-    elif name == "aggregator":
-        yield f"{_DEFAULT_AGGREGATOR}\n"
-    elif default:
-        yield f'The default kind is `"{default}"`.\n'
-    else:
-        yield "`kind` is required.\n"
+def _address(name: str) -> str:
+    return f"{FILE_OF_TABLE[name]}#{anchor(_title(name))}"
 
-    lines = [f"| `{kind}` | {_escaped(_summary(cls))} |" for kind, cls in kinds.items()]
-    yield "\n".join(["| Kind | Description |", "|---|---|", *lines, ""])
 
-    kinds_by_row: dict[str, list[str]] = defaultdict(list)
-    for kind in kinds:
-        for row in _rows(definitions[f"{name}.{kind}"] | {"required": _required(name, kind)}):
+def _table_section(name: str) -> Iterator[str]:
+    yield f"## {_title(name)}"
+    if name == "script":
+        yield SCRIPT_PURPOSE
+        return
+
+    definitions = schema()["definitions"]
+    yield definitions[name]["description"]
+    if name in FAMILIES:
+        yield from _kind_sections(name)
+        return
+
+    # The page shows the keys that comlad requires; the schema is more lenient.
+    required = table_schema(PLAIN[name]).get("required", [])
+    rows = _rows(definitions[name] | {"required": required})
+    if name == "network.groups.NAME":
+        inherited = _rows(definitions["network"])
+        rows = [row for row in rows if row not in inherited]
+    yield _key_table(rows)
+
+
+def _kind_sections(family: str) -> Iterator[str]:
+    """A list of the kinds, then the description and the keys of each, then the shared keys."""
+    kinds, _ = FAMILIES[family]
+    names = sorted(kinds)
+    summaries = [(f"[`{kind}`](#{kind})", escaped(summary_of(kinds[kind]))) for kind in names]
+    yield _default_kind_sentence(family)
+    yield table(["Kind", "Description"], summaries)
+
+    groups = _shared_keys(family)
+    for kind in names:
+        own_groups = [group for group in groups if kind in group.kinds]
+        shared_rows = {row for group in own_groups for row in group.rows}
+        yield f"### {kind}"
+        yield prose(docstring_of(kinds[kind]).description, language="text")
+        yield _key_table(row for row in _kind_rows(family, kind) if row not in shared_rows)
+        if own_groups:
+            yield f"Shared keys: {', '.join(_link_to(group) for group in own_groups)}."
+
+    if family == "attack":
+        yield "### An external program"
+        yield _key_table(_rows(schema()["definitions"]["attack.command"]))
+
+    if groups:
+        yield "### Shared keys"
+    for group in groups:
+        yield f"#### {group.heading}"
+        yield _key_table(group.rows)
+
+
+def _default_kind_sentence(family: str) -> str:
+    _, default = FAMILIES[family]
+    if family == "attack":
+        return "Set `kind`, or only `command` for [an external program](#an-external-program)."
+    if family == "aggregator":
+        return _DEFAULT_AGGREGATOR
+    if default:
+        return f'The default kind is `"{default}"`.'
+    return "`kind` is required."
+
+
+def _shared_keys(family: str) -> list[_SharedKeys]:
+    """The groups of keys that get their own section, starting with the most widely shared."""
+    all_kinds, _ = FAMILIES[family]
+    kinds_by_row: dict[_Row, list[str]] = defaultdict(list)
+    for kind in sorted(all_kinds):
+        for row in _kind_rows(family, kind):
             kinds_by_row[row].append(kind)
-    rows_by_group: dict[tuple[str, ...], list[str]] = defaultdict(list)
+
+    rows_by_kinds: dict[tuple[str, ...], list[_Row]] = defaultdict(list)
     for row, row_kinds in kinds_by_row.items():
-        rows_by_group[tuple(row_kinds)].append(row)
+        rows_by_kinds[tuple(row_kinds)].append(row)
 
-    for group in sorted(rows_by_group, key=len, reverse=True):
-        names = ", ".join(f"`{kind}`" for kind in group)
-        heading = "all kinds" if len(group) == len(kinds) else names
-        yield f"**Keys of {heading}**\n"
-        yield _markdown(rows_by_group[group])
+    groups = []
+    for kinds in sorted(rows_by_kinds, key=len, reverse=True):
+        rows = rows_by_kinds[kinds]
+        if len(kinds) == len(all_kinds):
+            groups.append(_SharedKeys("Keys of all kinds", kinds, rows))
+        elif min(len(kinds), len(rows)) >= _MIN_SHARED:
+            groups.append(_SharedKeys(f"Keys of {', '.join(kinds)}", kinds, rows))
+    return groups
 
-    if name == "attack":
-        yield "**An external program**\n"
-        yield _markdown(_rows(definitions["attack.command"]))
+
+def _link_to(group: _SharedKeys) -> str:
+    keys = ", ".join(row.key for row in group.rows)
+    return f"[{keys}](#{anchor(group.heading)})"
 
 
-def _rows(table: Schema) -> list[str]:
-    """One Markdown row for each key of a table, except `kind`."""
+def _kind_rows(family: str, kind: str) -> list[_Row]:
+    definition = schema()["definitions"][f"{family}.{kind}"]
+    return _rows(definition | {"required": required_keys(family, kind)})
+
+
+def _rows(definition: Schema) -> list[_Row]:
+    """One row for each key of a table, except `kind`."""
     rows = []
-    for key, value in table["properties"].items():
+    for key, value in definition["properties"].items():
         if key == "kind":
             continue
-        if key in table.get("required", ()):
+        if key in definition.get("required", ()):
             default = "required"
         elif "default" in value:
             default = f"`{json.dumps(value['default'])}`"
         else:
-            default = "–"
-        description = _escaped(value.get("description", ""))
-        rows.append(f"| `{key}` | {_type_name(value)} | {default} | {description} |")
+            default = "unset"
+        description = escaped(value.get("description", ""))
+        rows.append(_Row(f"`{key}`", _type_name(value), default, description))
     return rows
 
 
@@ -447,8 +228,7 @@ def _type_name(value: Schema) -> str:
     if "$ref" in value:
         name = value["$ref"].removeprefix("#/definitions/")
         text = name if name in _INLINE_TABLES else "table"
-        anchor = name.replace(".", "").lower()
-        return f"[{text}](#{anchor})"
+        return f"[{text}]({_address(name)})"
     if "anyOf" in value:
         return " or ".join(_type_name(option) for option in value["anyOf"])
     if "enum" in value or "const" in value:
@@ -460,42 +240,5 @@ def _type_name(value: Schema) -> str:
     return str(value["type"])
 
 
-def _markdown(rows: list[str]) -> str:
-    return "\n".join(["| Key | Type | Default | Description |", "|---|---|---|---|", *rows, ""])
-
-
-def _escaped(text: str) -> str:
-    """Format table names as code, and escape the Markdown syntax outside code spans."""
-
-    def as_code(match: re.Match[str]) -> str:
-        return f"`{match['table']}`" if match["table"] else match[0]
-
-    # Existing code spans are matched too, so that the table names inside them are left alone.
-    text = re.sub(r"`[^`]*`|(?P<table>\[[a-z.]+\])", as_code, text)
-
-    parts = text.split("`")
-    for index in range(0, len(parts), 2):  # the parts outside code spans
-        parts[index] = re.sub(r"[|<*\[]", r"\\\g<0>", parts[index])
-    return "`".join(parts)
-
-
-def files() -> dict[str, str]:
-    """The contents of the generated files in docs/reference, by name."""
-    text = json.dumps(schema(), indent=1, ensure_ascii=False) + "\n"
-    return {"configuration.md": page(), "experiment.schema.json": text}
-
-
-def parameter_meanings(component: type[Any]) -> dict[str, str]:
-    """The description of each parameter, from the Args sections of a class and its bases."""
-    docs = [inspect.getdoc(base) or "" for base in reversed(component.__mro__)]
-    arguments = "\n".join(doc.partition(ARGS_HEADING)[2] for doc in docs)
-    # An entry is "name: text", indented by four spaces; continuation lines have eight.
-    entries = re.findall(r"^    (\w+): (.*(?:\n        .*)*)", arguments, re.MULTILINE)
-
-    texts = {name: " ".join(text.split()) for name, text in entries}
-    return {field.name: texts[field.name] for field in fields(component) if field.name in texts}
-
-
-if __name__ == "__main__":
-    for name, contents in files().items():
-        (DIRECTORY / name).write_text(contents, "utf-8", newline="\n")
+def _key_table(rows: Iterable[_Row]) -> str:
+    return table(["Key", "Type", "Default", "Description"], rows)

@@ -2,48 +2,31 @@
 
 The README is the start page, and the site contains every page in docs/ that is reachable from it.
 A linked file elsewhere in the repository gets a page that shows its contents, except that pictures
-and CSV files are copied. The command-line options and the API reference are generated from the
-code.
+and CSV files are copied. The pages of the plugin interfaces exist only on the site.
 
 python docs/site/pages.py DIRECTORY
 """
 
-import io
 import os
 import re
 import shutil
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import redirect_stdout, suppress
 from pathlib import Path, PurePosixPath
-
-import comlad_device.byzantine
-import comlad_device.cli
-import comlad_lab.cli
-import comlad_server.cli
 
 ROOT = Path(__file__).parents[2]
 SITE = ROOT / "docs/site"
 
-PROGRAMS: dict[str, Callable[[list[str]], None]] = {
-    "comlad": comlad_lab.cli.main,
-    "comlad-server": comlad_server.cli.main,
-    "comlad-device": comlad_device.cli.main,
-    "comlad-byzantine": comlad_device.byzantine.main,
-}
 # The files that the page of a directory lists: no keys and no compiled code.
 SHOWN = (".env", ".json", ".proto", ".py", ".service", ".sh", ".toml", ".yaml", ".yml")
-# It also lists the committed results of a study, but no cached runs or other output.
-RESULTS = ("results.csv", "search.csv", "tuning.csv", "table.md", "tables.md")
+# It also lists the report and the committed results of a study, but no cached runs or other output.
+RESULTS = ("README.md", "results.csv", "search.csv", "tuning.csv", "table.md", "tables.md")
 OUTPUT = {"out", "runs", "results.json"}
 # The files that are copied instead of shown in a page, because they are large or binary.
-COPIED = (".csv", ".png")
-# The modules that define the names of the top-level package.
-_TOP_LEVEL_SOURCES = ("comlad_lab.api", "comlad_lab.results", "comlad_lab.prediction")
+COPIED = (".csv", ".png", ".svg")
 
 _CODE_BLOCK = r"^ *(?P<fence>`{3,}).*?^ *(?P=fence)$"
-# The path after "](" in a link or an image, unless it is a URL or only an anchor.
-_TARGET = r"(?<=\]\()(?!\w+:|#)(?P<target>[^)#\s]+)"
+# The path in a link, an image or an <img> tag, unless it is a URL or only an anchor.
+_TARGET = r'(?:(?<=\]\()|(?<= src="))(?!\w+:|#)(?P<target>[^)#"\s]+)'
 # Code blocks are matched too, so that the links inside them are left alone.
 _LINK = re.compile(f"{_CODE_BLOCK}|{_TARGET}", re.MULTILINE | re.DOTALL)
 
@@ -70,9 +53,7 @@ def main(directory: Path) -> None:
         waiting += links - seen
         seen |= links
 
-    with (pages / "reference/commands.md").open("a", encoding="utf-8") as page:
-        page.writelines(option_sections())
-    write_reference(pages / "reference")
+    write_interface_pages(pages / "reference")
 
 
 def is_copied(source: PurePosixPath) -> bool:
@@ -86,9 +67,14 @@ def address(source: PurePosixPath) -> PurePosixPath:
     """The path in the site for a file or directory of the repository."""
     if source == PurePosixPath("README.md"):
         return PurePosixPath("index.md")
+    if source == PurePosixPath("docs/README.md"):  # it would replace the start page
+        return PurePosixPath("contents.md")
+    if source.name == "README.md":
+        source = source.with_name("index.md")
+
     if source.parts[0] == "docs":
         return source.relative_to("docs")
-    if is_copied(source):
+    if is_copied(source) or source.suffix == ".md":
         return "files" / source
     return PurePosixPath("files", f"{source}.md".replace("/.", "/"))  # Zensical skips .env
 
@@ -129,32 +115,12 @@ def with_site_links(text: str, source: PurePosixPath) -> tuple[str, set[PurePosi
     return _LINK.sub(replace, text), links
 
 
-def write_reference(directory: Path) -> None:
-    """Write a stub for each API page in the navigation; mkdocstrings fills them in."""
+def write_interface_pages(directory: Path) -> None:
+    """Write a stub for each package in the navigation; mkdocstrings fills them in."""
     directory.mkdir(exist_ok=True)
     navigation = (SITE / "zensical.toml").read_text("utf-8")
     for package in re.findall(r"reference/(comlad[\w.]*)\.md", navigation):
-        sources = _TOP_LEVEL_SOURCES if package == "comlad" else (package,)
-        directives = "".join(f"\n::: {source}\n" for source in sources)
-        (directory / f"{package}.md").write_text(f"# {package}\n{directives}", "utf-8")
-
-
-def option_sections() -> Iterator[str]:
-    """A section for each command with its --help."""
-    os.environ["COLUMNS"] = "100"
-    for program in PROGRAMS:
-        text = help_of(program)
-        yield f"\n## {program}\n\n```text\n{text}```\n"
-        for command in re.findall(r"^    ([a-z]+) ", text, re.MULTILINE):
-            yield f"\n## {program} {command}\n\n```text\n{help_of(program, command)}```\n"
-
-
-def help_of(program: str, *command: str) -> str:
-    """The output of --help."""
-    output = io.StringIO()
-    with redirect_stdout(output), suppress(SystemExit):
-        PROGRAMS[program]([*command, "--help"])
-    return output.getvalue()
+        (directory / f"{package}.md").write_text(f"# {package}\n\n::: {package}\n", "utf-8")
 
 
 if __name__ == "__main__":

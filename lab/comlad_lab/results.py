@@ -18,9 +18,9 @@ __all__ = ["data_frame", "load_results"]
 def load_results(*directories: str | Path) -> "DataFrame":
     """Load runs (one row per round) or studies (one row per run).
 
-    Runs have the column `run` (the directory) and those of `comlad_server.records.RunReader.rows`.
-    Studies have the column `study` and the columns of results.csv. Missing and non-finite values
-    are NaN.
+    Runs have the column `run` (the directory) and columns for the metrics, the reply counts, and
+    the cumulative bytes and seconds. Studies have the column `study` and the columns of
+    results.csv. Missing and non-finite values are NaN.
 
     Args:
         directories: Output directories. A run may still be in progress.

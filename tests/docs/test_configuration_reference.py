@@ -7,9 +7,10 @@ from functools import cache
 from typing import Any
 
 import pytest
-from docs.site import configuration
+from docs.site import configuration, reference
 from docs.site.pages import ROOT
 from jsonschema import Draft7Validator
+from support.document_text import code_blocks
 
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, write_experiment
@@ -32,7 +33,7 @@ FILES = [
 
 @cache
 def published() -> Any:
-    return json.loads((configuration.DIRECTORY / "experiment.schema.json").read_text("utf-8"))
+    return json.loads((reference.DIRECTORY / "experiment.schema.json").read_text("utf-8"))
 
 
 def errors(tables: dict[str, Any]) -> list[str]:
@@ -46,14 +47,24 @@ def changed(change: str) -> dict[str, Any]:
     return {key: value for key, value in tables.items() if value != 0}
 
 
-def test_both_files_are_current() -> None:
-    for name, contents in configuration.files().items():
-        is_current = (configuration.DIRECTORY / name).read_text("utf-8") == contents
-        assert is_current, f"{name} is out of date; run make reference"
+def page_of(definition: str) -> str:
+    """The page that lists a table, or a kind such as "attack.alie"."""
+    files = configuration.FILE_OF_TABLE
+    family, _, _ = definition.rpartition(".")
+    file = files.get(definition) or files[family]
+    return (reference.DIRECTORY / file).read_text("utf-8")
 
 
-def test_every_key_has_a_description_and_a_row_on_the_page() -> None:
-    page = (configuration.DIRECTORY / "configuration.md").read_text("utf-8")
+@pytest.mark.parametrize("file", configuration.PAGES)
+def test_example_of_each_page_is_valid(file: str) -> None:
+    (example,) = code_blocks(configuration.PAGES[file].introduction, "toml")
+
+    read_experiment(changed(example))
+
+    assert not errors(changed(example))
+
+
+def test_every_key_has_a_description_and_a_row_on_its_page() -> None:
     keys = [
         (name, key, value)
         for name, table in published()["definitions"].items()
@@ -63,7 +74,7 @@ def test_every_key_has_a_description_and_a_row_on_the_page() -> None:
 
     assert len(keys) > 300
     assert not [(name, key) for name, key, value in keys if not value.get("description")]
-    assert not [(name, key) for name, key, _ in keys if f"\n| `{key}` |" not in page]
+    assert not [(name, key) for name, key, _ in keys if f"\n| `{key}` |" not in page_of(name)]
 
 
 def test_accepts_the_shipped_experiments() -> None:

@@ -59,13 +59,16 @@ def join(
     insecure: bool = False,
     connect_timeout: float | None = None,
 ) -> "Run":
-    """Join a run with `[problem] kind = "script"` as one device; blocks until it is admitted.
+    """Make this training script one device of a run.
 
         with comlad.join(model, evaluate=evaluate) as run:
             for round in run:                           # `model` now holds the global weights
                 train_one_epoch(model, loader, optimizer)
                 round.send(samples=len(loader.dataset))
         # `model` now holds the final global weights
+
+    The experiment must have `[problem] kind = "script"`. The call blocks until the server has
+    admitted the device.
 
     If `comlad run`, `comlad-device` or `comlad-byzantine` has started the script, its options take
     precedence over the arguments that describe the connection.
@@ -109,6 +112,9 @@ def join(
             also contains the server's address (default: $COMLAD_KEYS).
         insecure: Connect to a remote server without TLS (default: true if $COMLAD_INSECURE is 1).
         connect_timeout: The seconds for which the server may be unreachable (default: no limit).
+
+    Returns:
+        A `Run`. Iterating over it gives a `Round` for each round of training.
 
     Raises:
         ConfigError: The model does not match the server's, a pattern matches no tensor, or

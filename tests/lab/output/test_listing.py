@@ -1,14 +1,11 @@
 from dataclasses import fields
-from pathlib import Path
 
 import pytest
-from docs.site import algorithms
-from docs.site.configuration import parameter_meanings
+from docs.site.docstrings import parameter_meanings
 
 from comlad.errors import ConfigError
 from comlad_lab.output.listing import REGISTRIES, list_components
 
-ROOT = Path(__file__).parents[3]
 PARTS = [part for registry in REGISTRIES.values() for part in registry.builtin.values()]
 
 
@@ -22,19 +19,6 @@ class TestEveryPart:
 
         assert "\n" not in first
         assert first.endswith(".")
-
-
-def test_page_has_a_section_for_every_part() -> None:
-    page = algorithms.page()
-
-    for registry in REGISTRIES.values():
-        for kind in registry.builtin:
-            assert f"\n### {kind}\n" in page
-
-
-def test_page_is_the_one_in_docs() -> None:
-    """After changing a docstring, run make reference."""
-    assert (ROOT / "docs/reference/algorithms.md").read_text("utf-8") == algorithms.page()
 
 
 @pytest.mark.long

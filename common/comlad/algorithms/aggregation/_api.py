@@ -52,7 +52,7 @@ def aggregate(
         vectors: An array, a tensor or a list of either, shape (n, Q), with one row per device.
         aggregator: The name of an aggregator, an aggregator object, or a dictionary with the name
             as "kind", the aggregator's parameters, and any pre-aggregators as "before". The names
-            include "mean", "median", "trimmed-mean" and "krum"; docs/reference/configuration.md
+            include "mean", "median", "trimmed-mean" and "krum"; docs/reference/aggregators.md
             lists them all.
         f: The number (an int) or the fraction (a float) of the vectors that may be Byzantine. With
             weights, an int tolerates Byzantine vectors even if they have the f largest weights, and
