@@ -16,7 +16,9 @@ from support.example_copies import run_script
 
 ROOT = Path(__file__).parents[2]
 PAGE = read_page("docs/guides/multi-host.md")
-WHEEL, INSTALL, BUILD, DOCKER_SERVER, DOCKER_DEVICE, *SERVICES = code_blocks(PAGE, "bash")
+WHEEL, INSTALL = code_blocks(PAGE, "bash")
+_, _, DOCKER_AND_SYSTEMD = read_page("docs/guides/schedulers.md").partition("\n## Docker\n")
+BUILD, DOCKER_SERVER, DOCKER_DEVICE, *SERVICES = code_blocks(DOCKER_AND_SYSTEMD, "bash")
 INVITE = "".join(re.findall(r"(?m)^comlad keys .* --invite .*5757\n", PAGE))
 NAME = f"comlad-test-hosts-{os.getpid()}"
 BUILD_OPTIONS = "--network host " + " ".join(

@@ -30,7 +30,7 @@ from comlad_deploy.kubernetes import Deployment, sized_experiment, write_manifes
 from comlad_lab.cli import main
 from comlad_server.setup import prepare
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/kubernetes.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/schedulers.md").read_text("utf-8")
 EXPERIMENT = sized_experiment(None, 10, 2)
 ATTACKERS = sorted(byzantine_devices(EXPERIMENT.devices, EXPERIMENT.seed))
 IDS = {"comlad-devices": sorted({*range(10)} - {*ATTACKERS}), "comlad-byzantine": ATTACKERS}

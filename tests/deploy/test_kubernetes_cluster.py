@@ -1,4 +1,4 @@
-"""docs/guides/kubernetes.md in the cluster that kubectl uses: `make kubernetes-test`.
+"""docs/guides/schedulers.md in the cluster that kubectl uses: `make kubernetes-test`.
 
 KUBERNETES_LOAD is the command that copies an image from Docker into that cluster. Without it no
 cluster is touched.
@@ -28,8 +28,14 @@ pytestmark = [
 ]
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/guides/kubernetes.md").read_text("utf-8")
-BUILD, RUN, RESULTS, CORRECT, ANOTHER, OWN_DATA, SCRIPT = code_blocks(PAGE, "sh")
+PAGE = (ROOT / "docs/guides/schedulers.md").read_text("utf-8")
+BUILD, RUN, RESULTS, CORRECT, OWN_DATA, SCRIPT = code_blocks(PAGE, "sh")
+ANOTHER = """\
+kubectl delete -k kubernetes
+comlad kubernetes --devices 4 --byzantine 1 --set attack.kind=alie
+sh kubernetes/secrets.sh keys | kubectl apply --server-side -f -
+kubectl apply --server-side -k kubernetes
+"""
 ESTIMATOR = """\
 from dataclasses import dataclass
 from comlad.algorithms.estimators import Plain

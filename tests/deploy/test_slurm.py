@@ -1,4 +1,4 @@
-"""The batch script of docs/guides/slurm.md. Set COMLAD_TEST_SLURM=1 to try it with real Slurm."""
+"""The batch script of docs/guides/schedulers.md. COMLAD_TEST_SLURM=1 runs it with real Slurm."""
 
 import os
 import shutil

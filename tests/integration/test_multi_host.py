@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 PAGE = read_page("docs/guides/multi-host.md")
 _, _, INVITATIONS = PAGE.partition("\n## Invite a machine without SSH\n")
+KEYS, _, SIGNING = read_page("docs/guides/keys.md").partition("\n## Signing requests\n")
 
 
 @pytest.fixture
@@ -30,7 +31,8 @@ def run_step(hosts: Path, place: str, block: str, port: int) -> str:
 
 def test_invited_machines_give_a_result(tmp_path: Path, port: int) -> None:
     make_hosts(tmp_path, ["home", "host-a", "host-b"], PAGE)
-    start, honest, attackers, report, replace, revoke = code_blocks(INVITATIONS, "sh")
+    start, honest, attackers, report = code_blocks(INVITATIONS, "sh")
+    list_and_renew, replace, revoke = code_blocks(KEYS, "sh")
     invite, program, options = start.partition("comlad-server")
     keys = tmp_path / "home/keys"
 
@@ -53,13 +55,14 @@ def test_invited_machines_give_a_result(tmp_path: Path, port: int) -> None:
     assert summary["rounds"] == 20
     assert summary["loss"]["final"] < summary["loss"]["initial"]
     assert "the same model, bit for bit" in output
+    assert "0-6" in run_step(tmp_path, "home", list_and_renew, port)
     assert "the key of devices 0-6" in run_step(tmp_path, "home", replace, port)
     assert "the key of devices 7-9" in run_step(tmp_path, "home", revoke, port)
 
 
 def test_a_site_joins_with_a_signing_request(tmp_path: Path, port: int) -> None:
     make_hosts(tmp_path, ["home", "site"], PAGE)
-    request, sign, join = code_blocks(read_page("docs/reference/commands.md"), "sh")
+    request, sign, join = code_blocks(SIGNING, "sh")
     experiment = SMALL | {"devices": {"count": 7}}
 
     run_step(tmp_path, "site", request, port)

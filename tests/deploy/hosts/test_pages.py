@@ -1,20 +1,29 @@
 """The commands with --hosts in the README and in the multi-host guide."""
 
 import re
+import subprocess
 import sys
+import sysconfig
+import tomllib
 from pathlib import Path
 
 import pytest
-from support.cluster import summary_in, write_experiment_file
+from support.cluster import SAFE_DEADLINE_S, summary_in, write_experiment_file
 from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import copy_examples
-from support.ssh_hosts import Bed
-from support.ssh_runs import ON_DEVICES, sample_table
+from support.ssh_hosts import BareHost, Bed
+from support.ssh_runs import ON_DEVICES, live_run, sample_table
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
 GUIDE = read_page("docs/guides/multi-host.md")
 SSH_SECTION, _, _ = GUIDE.partition("\n## Invite a machine without SSH\n")
+RUN, PYTORCH, OWN_DATA, RESUME = code_blocks(SSH_SECTION, "sh")
+PLACEMENT, LOST_HOST = code_blocks(SSH_SECTION, "text")
+TORCH_PACKAGES = (
+    *("torch", "functorch", "nvidia", "filelock", "fsspec", "jinja2"),
+    *("markupsafe", "mpmath", "networkx", "sympy", "typing_extensions"),
+)
 
 
 def run_block(bed: Bed, block: str) -> str:
@@ -44,12 +53,66 @@ def test_the_commands_of_the_guide_work(bed: Bed) -> None:
     (home / "test.csv").write_text(sample_table(seed=6))
     for device in range(6):
         bed.hosts[device // 2].write(f"patients-{device}.csv", sample_table(device))
-    for host in bed.hosts:
-        host.run("python3 -m venv --without-pip venv")
-    (placement,) = code_blocks(SSH_SECTION, "text")
 
-    first, *_ = [run_block(bed, block) for block in code_blocks(SSH_SECTION, "sh")]
+    first = run_block(bed, RUN)
+    run_block(bed, OWN_DATA)
+    run_block(bed, f"{RESUME.strip()} --set rounds=8")
 
-    assert placement in first
+    assert PLACEMENT in first
     assert first.count("host-a runs more devices than the f = 3") == 1
-    assert len(list(home.glob("out/*/logs/*.log"))) == 3 * 4  # runs × programs
+    assert len(list(home.glob("out/*/logs/*.log"))) == 2 * 4  # runs × programs
+    assert summary_in(home / "out/three-hosts")["rounds"] == 8
+
+
+@pytest.mark.torch
+@pytest.mark.timeout(600)
+def test_the_pytorch_example_trains_on_three_hosts(bed: Bed) -> None:
+    example = copy_examples(bed.laptop.home, rounds=3) / "pytorch"
+    for host in bed.hosts:
+        create_torch_environment(host)
+    (excerpt,) = code_blocks(SSH_SECTION, "toml")
+
+    run_block(bed, PYTORCH)
+
+    summary = summary_in(example / "out/pytorch")
+    assert excerpt in (example / "experiment.toml").read_text()
+    assert len(summary["hosts"]) == 3
+    assert summary["faults"]["missing"] == 0
+    assert summary["sites"]["metrics"]["accuracy"] > 0.5  # guessing gives 0.1
+    assert (example / "out/pytorch/model.safetensors").is_file()
+
+
+def create_torch_environment(host: BareHost) -> None:
+    """Create ~/venv with only PyTorch and its dependencies, taken from this environment."""
+    host.run("python3 -m venv --without-pip venv")
+    (target,) = host.home.glob("venv/lib/*/site-packages")
+    source = Path(sysconfig.get_path("platlib"))
+    if source.parent.name != target.parent.name:
+        pytest.skip("NOT TESTED HERE: PyTorch is not installed for the system's Python version")
+
+    paths = [path for prefix in TORCH_PACKAGES for path in source.glob(f"{prefix}*")]
+    command = ["cp", "--recursive"]
+    if source.stat().st_dev == target.stat().st_dev:
+        command.append("--link")
+    subprocess.check_call([*command, *paths, target])
+
+
+def test_the_example_continues_without_host_b_and_pauses_without_host_a(bed: Bed) -> None:
+    tables = tomllib.loads(files_in(GUIDE)["experiment.toml"]) | {"rounds": 10**7}
+    tables["devices"]["deadline_s"] = SAFE_DEADLINE_S
+
+    with live_run(bed, tables) as run:
+        run.wait_for_round(missing=[])
+        bed["host-b"].stop_sshd()
+        bed["host-b"].drop_connections()
+        run.wait_for_round(missing=[4, 5, 6])
+        bed["host-b"].start_sshd()
+        run.wait_for_round(missing=[])
+
+        bed["host-a"].stop_sshd()
+        bed["host-a"].drop_connections()
+        run.wait_for_output("the round stays open")
+        run.interrupt()
+
+    for part in re.split("[…\n]", LOST_HOST):
+        assert part in run.output
