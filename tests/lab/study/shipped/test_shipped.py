@@ -26,7 +26,12 @@ DOCUMENTED = [
 ]
 
 # These are base experiments, not studies.
-NO_STUDIES = {"audits-experiment", "networks-experiment", "stragglers-experiment"}
+NO_STUDIES = {
+    "audits-experiment",
+    "load-experiment",
+    "networks-experiment",
+    "stragglers-experiment",
+}
 NO_STUDIES |= {"backdoors-setting", "digits-adam", "digits-dense", "distilgpt2", "fashion-dense"}
 STUDIES = {path.stem: path for path in BUILT_IN + DOCUMENTED if path.stem not in NO_STUDIES}
 

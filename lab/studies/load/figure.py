@@ -1,0 +1,59 @@
+"""Draw load.png from the results of load-sweep.toml."""
+
+import csv
+from collections import defaultdict
+from pathlib import Path
+
+import numpy as np
+
+from comlad_lab.output.figures import COLORS, drawing
+
+HERE = Path(__file__).parent
+SUBSETS = 10
+GRAY, RED, GREEN, BLUE, *_ = COLORS
+
+
+def main():
+    with drawing(8.2, 2.9) as figure:
+        axes = figure.subplots()
+        draw_curve(axes, "no attack", GRAY, label_at=(1, 0.97), style="--")
+        draw_curve(axes, "1 attacker", GREEN, label_at=(2.05, 0.4))
+        draw_curve(axes, "2 attackers", BLUE, label_at=(4.8, 0.4))
+        draw_curve(axes, "3 attackers", RED, label_at=(7.9, 0.4))
+        axes.set(ylim=(-0.04, 1.06), ylabel="test accuracy")
+
+        loads = range(1, SUBSETS + 1)
+        axes.set_xticks(loads, [f"{load}\n{load / SUBSETS:.0%}" for load in loads])
+        axes.set_xlabel(
+            "load: subset gradients per device and round, and their share of the whole dataset"
+        )
+    figure.add_heading(
+        "Com-LAD withstands more attackers if each device computes more",
+        "Ten devices train on digits, with one class per subset. The attack is whitened-oppose, "
+        "and the learning rate is untuned. Error bars are standard errors over three seeds.",
+    )
+    figure.save_reproducibly(HERE / "load.png")
+
+
+def draw_curve(axes, attackers, color, label_at, style="o-"):
+    by_load = read_accuracies(attackers)
+    accuracies = np.array(list(by_load.values()))
+    means = accuracies.mean(axis=1)
+    errors = accuracies.std(axis=1, ddof=1) / np.sqrt(accuracies.shape[1])
+
+    axes.errorbar(list(by_load), means, errors, fmt=style, color=color, markersize=3, capsize=3)
+    axes.text(*label_at, attackers, color=color, weight="bold")
+
+
+def read_accuracies(attackers):
+    """Map each load to the accuracies of its seeds."""
+    by_load = defaultdict(list)
+    with (HERE / "load-sweep/results.csv").open(encoding="utf-8") as file:
+        for row in csv.DictReader(file):
+            if row["attackers"] == attackers:
+                by_load[int(row["load"])].append(float(row["accuracy"]))
+    return by_load
+
+
+if __name__ == "__main__":
+    main()
