@@ -1,4 +1,4 @@
-"""Measure comlad's speed on an idle machine, and optionally update docs/results/speed.md."""
+"""Measure comlad's speed on an idle machine, and optionally update the speed report."""
 
 import argparse
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Run byzfl.toml with comlad and with ByzFL, and print the table of docs/results/byzfl.md.
+"""Run byzfl.toml with comlad and with ByzFL, and print the table of lab/studies/byzfl/README.md.
 
 Aggregators and attacks are labeled with ByzFL's class names. ByzFL splits the samples and draws
 the minibatches itself, so the two libraries share only the test set.

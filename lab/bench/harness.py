@@ -1,4 +1,4 @@
-"""Run and measure the benchmarks' processes, and format the tables of docs/results/speed.md."""
+"""Run and measure the benchmarks' processes, and format the tables of the speed report."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Measure how `weights = "scaled"` helps IPM; see docs/reference/experiment.md.
+"""Measure how `weights = "scaled"` helps IPM; see lab/studies/hospitals.
 
 Byz-DM21 trains a logistic regression on a Dirichlet split, whose subsets differ greatly in size.
 """

@@ -1,4 +1,4 @@
-"""The studies of docs/results/fine-tuning.md are valid, and the page shows their results."""
+"""The studies of lab/studies/fine-tuning/README.md are valid, and the page shows their results."""
 
 import re
 from pathlib import Path
@@ -28,4 +28,4 @@ def test_has_a_result_for_each_valid_variant_and_seed(name: str) -> None:
 def test_shows_the_first_table_of_a_study(name: str) -> None:
     table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / name / "table.md").read_text("utf-8"))
 
-    assert table in (ROOT / "docs/results/fine-tuning.md").read_text("utf-8")
+    assert table in (ROOT / "lab/studies/fine-tuning/README.md").read_text("utf-8")

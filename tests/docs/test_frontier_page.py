@@ -1,4 +1,4 @@
-"""docs/results/frontier.md agrees with the runs of its study."""
+"""lab/studies/frontier/README.md agrees with the runs of its study."""
 
 import re
 import shutil
@@ -15,7 +15,7 @@ STUDY = Path(__file__).parents[2] / "lab/studies/frontier"
 def test_shows_the_main_tables_as_they_were_measured() -> None:
     measured = (STUDY / "tables.md").read_text("utf-8")
 
-    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("docs/results/frontier.md"))
+    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("lab/studies/frontier/README.md"))
 
     assert shown
     for table in shown:

@@ -1,4 +1,4 @@
-"""docs/results/networks.md agrees with the tables of the studies that it summarizes."""
+"""lab/studies/networks/README.md agrees with the tables of the studies that it summarizes."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/results/networks.md").read_text("utf-8")
+PAGE = (ROOT / "lab/studies/networks/README.md").read_text("utf-8")
 
 
 def first_table(study: str) -> str:

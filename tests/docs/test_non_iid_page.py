@@ -1,4 +1,4 @@
-"""docs/results/non-iid.md agrees with the runs of its study."""
+"""lab/studies/non-iid/README.md agrees with the runs of its study."""
 
 import csv
 from collections import defaultdict
@@ -45,11 +45,11 @@ def test_the_table_shows_the_gaps_to_the_oracle(rule: str) -> None:
         worst_gaps.append(worst - oracle["absent"])
 
     row = f"| {LABELS[rule]} | {as_range(clean_gaps)} | {as_range(worst_gaps)} |"
-    assert row in read_page("docs/results/non-iid.md")
+    assert row in read_page("lab/studies/non-iid/README.md")
 
 
 def test_the_table_of_strikes_is_that_of_the_study() -> None:
     blocks = RESULTS.with_name("tables.md").read_text("utf-8").split("\n\n")
     heading = blocks.index("## Validated weights minus the oracle: accuracy")
 
-    assert blocks[heading + 1] in read_page("docs/results/non-iid.md").replace("−", "-")
+    assert blocks[heading + 1] in read_page("lab/studies/non-iid/README.md").replace("−", "-")

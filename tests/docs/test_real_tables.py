@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 def test_page_has_the_recorded_runs_of_all_tables() -> None:
     runs = pd.read_csv(ROOT / "lab/studies/tables/results.csv")
 
-    assert (ROOT / "docs/results/tables.md").read_text("utf-8") == page(runs)
+    assert (ROOT / "lab/studies/tables/README.md").read_text("utf-8") == page(runs)
     assert [*runs.table.unique()] == [*TABLES]
 
 

@@ -1,4 +1,4 @@
-"""The pages in docs/results show the tables of the studies in lab/studies."""
+"""The reports in lab/studies show the tables of their studies."""
 
 import re
 from pathlib import Path
@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = ROOT / "docs/results"
 STUDIES = ROOT / "lab/studies"
 
 
@@ -19,6 +18,8 @@ STUDIES = ROOT / "lab/studies"
         "bandwidth/bandwidth",
         "bandwidth/links",
         "bandwidth/time-to-accuracy",
+        "load/load-suite",
+        "load/load-sweep",
         "robustness",
         "robustness/suite",
     ],
@@ -28,16 +29,25 @@ def test_shows_the_first_table_of_a_study(study: str) -> None:
 
     table, *_ = re.findall(r"(?:\|.*\n)+", (STUDIES / study / "table.md").read_text("utf-8"))
 
-    assert table in (PAGES / f"{topic}.md").read_text("utf-8")
+    assert table in (STUDIES / topic / "README.md").read_text("utf-8")
 
 
-def test_a_recipe_updates_each_picture() -> None:
-    for picture in PAGES.glob("pictures/*"):
-        recipe = (STUDIES / picture.stem / "run.sh").read_text("utf-8")
-        assert picture.relative_to(ROOT).as_posix() in recipe
+def test_a_script_updates_each_picture() -> None:
+    for report in STUDIES.glob("*/README.md"):
+        scripts = [report.with_name("run.sh"), *report.parent.glob("*.py")]
+        code = "".join(script.read_text("utf-8") for script in scripts)
+
+        for picture in re.findall(r"\]\((\S+\.png)\)", report.read_text("utf-8")):
+            assert (report.parent / picture).is_file()
+            assert picture in code, report
 
 
-def test_the_overview_names_the_command_of_every_study() -> None:
-    named = re.findall(r"`make results-([a-z-]+)`", (PAGES / "index.md").read_text("utf-8"))
+def test_the_cost_of_audits_is_that_of_their_study() -> None:
+    report = (STUDIES / "audits/README.md").read_text("utf-8")
+    measured = (STUDIES / "audits/audits-adaptive/table.md").read_text("utf-8").replace("*", "")
 
-    assert set(named) == {recipe.parent.name for recipe in STUDIES.glob("*/run.sh")}
+    rows = re.findall(r"(?m)^\| ([^|]+) \| ([\d,]+) \|$", report)
+
+    assert rows
+    for attack, gradients in rows:
+        assert f"| {attack} | {gradients.replace(',', '')} ±" in measured

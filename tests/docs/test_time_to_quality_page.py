@@ -1,4 +1,4 @@
-"""docs/results/time-to-quality.md agrees with the runs of its study."""
+"""lab/studies/time-to-quality/README.md agrees with the runs of its study."""
 
 import re
 import runpy
@@ -14,7 +14,7 @@ def test_the_tables_follow_from_the_recorded_runs() -> None:
     report = runpy.run_path(str(STUDY / "report.py"))
     tables = report["tables"](report["Results"](STUDY / "results.csv"))
 
-    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("docs/results/time-to-quality.md"))
+    shown = re.findall(r"(?m)(?:^\|.*\n)+", read_page("lab/studies/time-to-quality/README.md"))
 
     assert shown == [tables["Speed-up"], tables["Ten devices"]]
 

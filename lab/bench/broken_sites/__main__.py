@@ -1,7 +1,7 @@
 """Measure how often the summary names a broken site, and how often it names a healthy one.
 
 Every run trains real `comlad.join` scripts in the in-process engine. This benchmark requires Linux
-and the Debian package dataset-fashion-mnist. It writes the tables of its page in docs/results.
+and the Debian package dataset-fashion-mnist. It writes the tables of its report in lab/studies.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from bench.broken_sites.tables import Result
 from bench.harness import markdown, with_table
 from comlad.errors import RoundError
 
-_PAGE = Path(__file__).resolve().parents[3] / "docs/results/broken-sites.md"
+_PAGE = Path(__file__).resolve().parents[3] / "lab/studies/broken-sites/README.md"
 _ROUNDS = 20
 _FIRST_SEED = 3000  # the thresholds were chosen on lower seeds
 # The number of seeds for each fault.

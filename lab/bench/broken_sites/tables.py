@@ -1,4 +1,4 @@
-"""The tables of docs/results/broken-sites.md."""
+"""The tables of lab/studies/broken-sites/README.md."""
 
 import math
 from collections.abc import Callable, Iterable, Sequence

@@ -189,7 +189,7 @@ def find_reports(root: Path = ROOT) -> list[Report]:
     reports: list[Report] = []
     for recipe in sorted(root.glob("lab/studies/*/run.sh")):
         topic = recipe.parent.name
-        directory = root / "docs/results" / topic if topic == "reproduction" else recipe.parent
+        directory = recipe.parent
 
         files = []
         for file in sorted(directory.rglob("*.csv")):

@@ -1,4 +1,4 @@
-"""Three backdoor defenses as custom aggregators. They are not built in; backdoors.md says why."""
+"""Three backdoor defenses as custom aggregators. They are not built in; README.md says why."""
 
 from dataclasses import dataclass
 

@@ -12,4 +12,4 @@ comlad study --out "$here" \
   "$here/nnm.toml" \
   "$here/other-defenses.toml"
 python "$here/summary.py"
-cp "$here/summary.png" docs/results/pictures/backdoors.png
+cp "$here/summary.png" "$here/figure.png"

@@ -8,4 +8,4 @@ here=$(dirname "$0")
 # time-to-accuracy.toml and bandwidth.toml are built-in studies.
 comlad study "$here/links.toml" time-to-accuracy.toml --out "$here"
 comlad study bandwidth.toml --set 'network={}' --out "$here/bandwidth"
-cp "$here/links/time.png" docs/results/pictures/bandwidth.png
+cp "$here/links/time.png" "$here/figure.png"

@@ -4,5 +4,5 @@
 # Needs: Linux
 set -eu
 
-# Updates the tables in docs/results/broken-sites.md.
+# Updates the tables in README.md.
 python -m bench.broken_sites

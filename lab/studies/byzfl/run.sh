@@ -3,5 +3,5 @@
 # Environment: bench
 set -eu
 
-# Prints the table of docs/results/byzfl.md.
+# Prints the table of README.md.
 python -m bench.accuracy

@@ -9,4 +9,4 @@ python "$here/german.py"
 for study in text-rates images-rates scratch-rates text images text-ten text-long scratch; do
   (cd "$here" && comlad study "$study.toml" --out "$study")
 done
-cp "$here/text/curves.png" docs/results/pictures/fine-tuning.png
+cp "$here/text/curves.png" "$here/figure.png"

@@ -4,5 +4,5 @@
 # Needs: an idle machine
 set -eu
 
-# Measures the time and bytes of docs/results/flower.md.
+# Measures the time and bytes of README.md.
 "$VENV-flower/bin/python" -m bench.flower

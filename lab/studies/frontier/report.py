@@ -1,7 +1,4 @@
-"""Write tables.md and two figures from results.csv and downloads.json.
-
-figure.png has all methods, and overview.png is the README's simpler picture.
-"""
+"""Write tables.md and figure.png from results.csv and downloads.json."""
 
 import argparse
 import json
@@ -27,7 +24,7 @@ METHOD_NAMES = {
     "preset": "Low-bandwidth preset",
     "adam": "Two-bit Adam, tuned",
     "dense": "Dense LAD, tuned",
-    "com-lad": "Com-LAD (paper)",
+    "com-lad": "Com-LAD, load 3",
     "byz-dm21": "Byz-DM21 + LAD",
     "draco": "DRACO",
     "audits": "Audits",
@@ -51,7 +48,6 @@ DEFAULT_OFFSET = (9, 0)
 OFFSETS = {"dense": (-9, 0), "byz-dm21": (-9, 0), "draco": (-9, -9), "shuffled": (9, -9)}
 # A method below this accuracy is drawn as an arrow at the lower edge of its figure.
 LOWEST_ACCURACY = {"digits": 0.86, "fashion": 0.70}
-OVERVIEW = ("preset", "dense", "com-lad", "byz-dm21", "draco", "alone")
 
 
 class Target(NamedTuple):
@@ -181,9 +177,9 @@ def download_table(results, downloads):
     return table(["Setup (total saving)", *map(str.capitalize, downloads["digits"])], rows)
 
 
-def draw_methods(axes, results, task, methods):
+def draw_methods(axes, results, task):
     lowest = LOWEST_ACCURACY[task]
-    for method in methods:
+    for method in METHODS[task]:
         accuracies = results.worst(task, method)
         accuracy = accuracies.mean()
         name = METHOD_NAMES[method]
@@ -218,21 +214,15 @@ def draw_methods(axes, results, task, methods):
 def draw(results, file):
     with drawing(11, 5.6) as figure:
         for axes, task in zip(figure.subplots(1, 2), ("digits", "fashion"), strict=True):
-            draw_methods(axes, results, task, METHODS[task])
+            draw_methods(axes, results, task)
             axes.set_title(TASK_NAMES[task])
     figure.add_heading(
         "Worst-case accuracy against bytes, with three attackers among ten devices",
         "Mean ± standard error of three to five seeds, without the dataset's download. Filled "
-        "markers faced the whole standard suite, and hollow markers only two or three attacks.",
+        "markers faced the whole standard suite, and hollow markers only two or three attacks. "
+        "Each data subset holds one class. Com-LAD's accuracy depends on its load and on the "
+        "number of attackers; see lab/studies/load.",
     )
-    figure.save_reproducibly(file)
-
-
-def draw_overview(results, file):
-    with drawing(8.6, 3.7) as figure:
-        axes = figure.subplots()
-        draw_methods(axes, results, "digits", OVERVIEW)
-        axes.set_title("Accuracy under the worst attack by three of ten devices", weight="bold")
     figure.save_reproducibly(file)
 
 
@@ -247,7 +237,7 @@ def main():
         "# Tables of the frontier study",
         "`make results-frontier` writes this page. "
         "Cells show the mean ± standard error over the seeds. "
-        "[The study's page](../../../docs/results/frontier.md) describes the conditions.",
+        "[The study's page](README.md) describes the conditions.",
         "## Targets",
         target_table(results),
         "## Downloads",
@@ -257,7 +247,6 @@ def main():
         sections += [f"## {title}", method_table(results, task), attack_table(results, task)]
     (directory / "tables.md").write_text("\n\n".join(sections) + "\n", "utf-8")
     draw(results, directory / "figure.png")
-    draw_overview(results, directory / "overview.png")
     print(target_table(results))
 
 

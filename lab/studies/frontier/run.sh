@@ -11,5 +11,3 @@ cp out/frontier/results.csv "$here"
 python "$here/downloads.py" "$here"
 
 python "$here/report.py" "$here"
-cp "$here/figure.png" docs/results/pictures/frontier.png
-cp "$here/overview.png" docs/main-result.png

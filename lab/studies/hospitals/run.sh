@@ -9,4 +9,4 @@ comlad study --out "$here" \
   "$here/specialised-hospitals.toml" \
   "$here/unequal-sites.toml" \
   "$here/unequal-hospitals.toml"
-cp "$here/hospitals/points.png" docs/results/pictures/hospitals.png
+cp "$here/hospitals/points.png" "$here/figure.png"

@@ -1,4 +1,4 @@
-"""Measure the curvature of the models of networks-step-limit.toml; see docs/results/networks.md.
+"""Measure the curvature of the models of networks-step-limit.toml; see README.md.
 
 A study does not keep its models, so this script trains them again for seed 0.
 """

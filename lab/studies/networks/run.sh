@@ -12,5 +12,5 @@ comlad study --out "$here" \
   "$here/networks-bytes.toml" \
   "$here/networks-step-limit.toml" \
   "$here/networks-cnn.toml"
-cp "$here/networks-bytes/curves.png" docs/results/pictures/networks.png
+cp "$here/networks-bytes/curves.png" "$here/figure.png"
 python "$here/curvature.py" > "$here/tables.md"

@@ -8,4 +8,3 @@ here=$(dirname "$0")
 OMP_NUM_THREADS=1 python "$here/study.py" --out out/non-iid.csv
 cp out/non-iid.csv "$here/results.csv"
 python "$here/report.py"
-cp "$here/figure.png" docs/results/pictures/non-iid.png

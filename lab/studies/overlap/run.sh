@@ -9,4 +9,4 @@ python -m bench.overlap
 comlad study "$here/momentum.toml" --out "$here/out/momentum"
 comlad study "$here/cnn.toml" --out "$here/out/cnn"
 python "$here/distilgpt2.py"
-cp "$here/distilgpt2.png" docs/results/pictures/overlap.png
+cp "$here/distilgpt2.png" "$here/figure.png"

@@ -2,6 +2,8 @@
 # Duration: 15 minutes
 # Environment: lab
 set -eu
+here=$(dirname "$0")
 
 # The studies of the two papers are built in.
-comlad reproduce all --out docs/results/reproduction
+comlad reproduce all --out "$here"
+mv "$here/reproduction.md" "$here/README.md"

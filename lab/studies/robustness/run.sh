@@ -5,5 +5,5 @@ set -eu
 here=$(dirname "$0")
 
 comlad study "$here/robustness.toml" --out "$here"
-cp "$here/heatmap.png" docs/results/pictures/robustness.png
+cp "$here/heatmap.png" "$here/figure.png"
 comlad study "$here/suite.toml" --out "$here/suite"

@@ -4,4 +4,4 @@
 # Needs: an idle machine
 set -eu
 
-python -m bench --out docs/results/speed.md
+python -m bench --out lab/studies/speed/README.md

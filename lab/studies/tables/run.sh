@@ -5,4 +5,4 @@ set -eu
 here=$(dirname "$0")
 
 python -m bench.real_tables "$here"
-mv "$here/tables.md" docs/results/tables.md
+mv "$here/tables.md" "$here/README.md"

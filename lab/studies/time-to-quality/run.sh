@@ -10,4 +10,3 @@ python "$here/costs.py"
 rm -f "$here/results.csv"
 python "$here/study.py" # after an interruption, continue from this line
 python "$here/report.py"
-cp "$here/figure.png" docs/results/pictures/time-to-quality.png

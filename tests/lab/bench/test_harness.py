@@ -8,7 +8,7 @@ import pytest
 
 from bench.harness import describe_machine, markdown, running, with_table
 
-PAGE = (Path(__file__).parents[3] / "docs/results/speed.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[3] / "lab/studies/speed/README.md").read_text("utf-8")
 
 
 def test_a_table_has_rounded_numbers() -> None:

@@ -1,4 +1,4 @@
-"""The memory and disk space of a real site, as docs/guides/large-models.md states them."""
+"""The memory and disk space of a real site, as lab/studies/large-models states them."""
 
 import sys
 

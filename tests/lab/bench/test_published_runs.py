@@ -280,7 +280,7 @@ def test_a_published_report_has_a_row_for_each_run(report: Report) -> None:
 
 
 def test_knows_every_published_results_file() -> None:
-    files = {*ROOT.glob("lab/studies/**/results.csv"), *ROOT.glob("docs/results/**/results.csv")}
+    files = ROOT.glob("lab/studies/**/results.csv")
 
     assert {file for file in files if "out" not in file.relative_to(ROOT).parts} <= {
         report.file for report in PUBLISHED

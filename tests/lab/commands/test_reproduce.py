@@ -15,7 +15,7 @@ from comlad_lab.study import read_study, study_file
 from comlad_lab.study.shipped.verdicts import Finding, Outcome, Statement, calculated
 
 PNG = b"\x89PNG"
-PUBLISHED = Path(__file__).parents[3] / "docs/results/reproduction"
+PUBLISHED = Path(__file__).parents[3] / "lab/studies/reproduction"
 DEFAULT_REPORTS = select_reports(["all"], full=False)
 DEFAULT_STUDIES = [name for name in DEFAULT_REPORTS if study_file(name).exists()]
 
@@ -122,14 +122,14 @@ class TestOverview:
 
 class TestPublishedResults:
     def test_the_overview_agrees_with_its_reports(self) -> None:
-        page = (PUBLISHED / "reproduction.md").read_text("utf-8")
+        page = (PUBLISHED / "README.md").read_text("utf-8")
 
         assert page == overview_page(PUBLISHED, REPORTS)
         assert len(rows_of(page, "Reports")) == len(DEFAULT_REPORTS)
 
     @pytest.mark.parametrize("paper", ["LAD", "Byz-DM21"])
     def test_every_claim_has_a_place_a_verdict_and_evidence(self, paper: str) -> None:
-        page = (PUBLISHED / "reproduction.md").read_text("utf-8")
+        page = (PUBLISHED / "README.md").read_text("utf-8")
 
         for _, place, verdict, evidence in rows_of(page, paper):
             assert re.match(r"Abstract|Sec\.|Fig\.|Lemma|Theorem", place)

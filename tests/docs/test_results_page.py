@@ -1,0 +1,136 @@
+"""docs/results.md quotes the raw results of the studies, or the tables of the benchmarks."""
+
+import csv
+import re
+from pathlib import Path
+from statistics import mean
+
+import pytest
+from support.document_text import read_page
+
+STUDIES = Path(__file__).parents[2] / "lab/studies"
+PAGE = " ".join(read_page("docs/results.md").split())
+
+
+def accuracy(study: str, **labels: str) -> float:
+    """The mean accuracy of the runs with these labels."""
+    rows = csv.DictReader(read_page(STUDIES / study / "results.csv").splitlines())
+    return mean(float(row["accuracy"]) for row in rows if labels.items() <= row.items())
+
+
+def row(file: str, label: str, occurrence: int = 0) -> list[float]:
+    """The numbers with which the cells of a Markdown table's row begin."""
+    lines = re.findall(rf"(?m)^\| {re.escape(label)} (\|.*)", read_page(STUDIES / file))
+    return [float(number) for number in re.findall(r"\| \**([-+]?[\d.]+)", lines[occurrence])]
+
+
+def test_links_to_every_study() -> None:
+    linked = re.findall(r"lab/studies/([\w-]+)/README\.md", PAGE)
+
+    assert set(linked) == {recipe.parent.name for recipe in STUDIES.glob("*/run.sh")}
+
+
+@pytest.mark.parametrize(("attackers", "load"), [(2, 3), (2, 7), (3, 3), (3, 9)])
+def test_quotes_the_load_study(attackers: int, load: int) -> None:
+    measured = accuracy("load/load-sweep", attackers=f"{attackers} attackers", load=str(load))
+
+    assert f"{measured:.2f} at load {load}" in PAGE
+
+
+@pytest.mark.parametrize(("section", "text"), [(1, "{} of the {} test"), (2, "{} of its {} test")])
+def test_counts_the_reproduced_claims(section: int, text: str) -> None:
+    claims = read_page(STUDIES / "reproduction/README.md").split("\n## ")[section]
+    verdicts = re.findall(r"\| ([^|\n]*reproduced[^|\n]*) \|", claims)
+    reproduced = sum("not reproduced" not in verdict for verdict in verdicts)
+
+    assert text.format(reproduced, len(verdicts)) in PAGE
+
+
+@pytest.mark.parametrize(
+    ("file", "label", "text"),
+    [
+        ("audits/audits/table.md", "audits, ARC + mean", "accuracy of {1:.2f} on digits"),
+        ("backdoors/nnm/table.md", "trimmed mean | Dirichlet, α = 0.3", "rate from {0}%"),
+        ("backdoors/nnm/table.md", "NNM + trimmed mean | Dirichlet, α = 0.3", "% to {0:.0f}%"),
+        ("bandwidth/bandwidth/table.md", "low-bandwidth", "| {4:.0f}× | Uncompressed float32"),
+        ("bandwidth/links/table.md", "4-bit uplink and downlink", "loss in {1} s"),
+        ("bandwidth/links/table.md", "dense float32", "instead of {1} s"),
+        ("bandwidth/links/table.md", "Com-LAD", "takes {1} s"),
+        ("broken-sites/README.md", "shifted labels", "only {0:.0f}% of runs"),
+        ("broken-sites/README.md", "none, non-IID", "in {0:.0f}% of clean"),
+        ("fine-tuning/text/table.md", "round-robin", "perplexity of {1:.0f} with"),
+        ("fine-tuning/text/table.md", "DiLoCo", "and {1:.0f} with undefended"),
+        ("frontier/tables.md", "Low-bandwidth preset", "{0} on digits with {2} kB"),
+        ("frontier/tables.md", "Two-bit Adam, tuned", "{0} with {2} kB"),
+        ("frontier/tables.md", "Fashion-MNIST, MLP", "reaches only {0},"),
+        ("frontier/tables.md", "Preset, shuffled data", "coding it gives {0}."),
+        ("overlap/README.md", "with overlap", "{1} times as long"),
+        ("speed/README.md", "mean, dense float64 | 1,000", "takes {0:.0f} ms"),
+        ("speed/README.md", "CPU s per round", "{2:.1f} times the CPU time"),
+        ("time-to-quality/tables.md", "validated weights", "they are {0:.1f} to"),
+        ("time-to-quality/tables.md", "validated weights", "and {1:.1f}, depending"),
+        ("time-to-quality/tables.md", "NNM + trimmed mean", "to {0:.1f} times as fast"),
+        ("time-to-quality/tables.md", "NNM + trimmed mean", "between {1:.1f} and"),
+    ],
+)
+def test_quotes_a_row(file: str, label: str, text: str) -> None:
+    assert text.format(*row(file, label)) in PAGE
+
+
+@pytest.mark.parametrize(
+    ("study", "label", "text"),
+    [
+        ("networks/networks", "d = 1", "raises the accuracy from {0:.2f}"),
+        ("networks/networks", "d = 3", "to {0:.2f}. Momentum"),
+        ("networks/networks", "d = 1, momentum", "alone gives {0:.2f}"),
+        ("networks/networks", "d = 3, momentum", "together give {0:.2f}"),
+        ("robustness/suite", "nnm + trimmed-mean", "defense an accuracy of {1:.2f}"),
+        ("robustness/suite", "LAD, d = 3: nnm + trimmed-mean", "load 3 only {1:.2f}"),
+        ("stragglers/stragglers-classes", "wait for all", "lowers the accuracy from {0:.2f}"),
+        ("stragglers/stragglers-classes", "deadline", "to {0:.2f}. Reassigning"),
+    ],
+)
+def test_quotes_percentages_as_fractions(study: str, label: str, text: str) -> None:
+    fractions = [percent / 100 for percent in row(f"{study}/table.md", label)]
+
+    assert text.format(*fractions) in PAGE
+
+
+@pytest.mark.parametrize(
+    ("topic", "pattern", "text"),
+    [
+        ("flower", r"transfers (\d+%) as", "only {} of the bytes"),
+        ("large-models", r"The server needed (\S+ GB)", "the server needed {}"),
+        ("non-iid", r"\| curvature \| yes \| – \| −(\S+)", "cost {} points"),
+        ("tables", r"the largest gap is (0\.\d+)", "at most {} in"),
+    ],
+)
+def test_quotes_a_report(topic: str, pattern: str, text: str) -> None:
+    (number,) = re.findall(pattern, read_page(STUDIES / topic / "README.md"))
+
+    assert text.format(number) in PAGE
+
+
+def test_derives_the_savings_against_float16() -> None:
+    preset = row("frontier/tables.md", "Low-bandwidth preset")[-1]
+    dense = row("frontier/tables.md", "Dense LAD, tuned")[-1]
+    setup = row("frontier/tables.md", "Digits, softmax regression", occurrence=1)[0]
+
+    assert f"| {int(dense / preset)}× | Tuned LAD in float16," in PAGE
+    assert f"| {(dense + setup) / (preset + setup):.0f}× | Tuned LAD in float16 |" in PAGE
+
+
+def test_averages_the_hospitals() -> None:
+    file = "hospitals/hospitals/table.md"
+    alone = mean(row(file, f"hospital {number} alone")[0] for number in range(5))
+    joint = row(file, "no attack, NNM + trimmed mean")[0]
+
+    assert f"hospitals rises from {alone:.2f} to {joint:.2f}" in PAGE
+
+
+def test_bounds_the_error_of_the_tcp_counts() -> None:
+    report = read_page(STUDIES / "packet-capture/README.md")
+    rows = re.findall(r"(?m)^\| (?!Server killed)[^|]+\| [-+]([\d.]+) \| [-+]([\d.]+) ", report)
+    (bound,) = re.findall(r"within (\S+)% of a packet capture", PAGE)
+
+    assert max(float(error) for errors in rows for error in errors) <= float(bound)
