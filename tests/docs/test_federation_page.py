@@ -7,12 +7,22 @@ import pytest
 import tomli_w
 from support.cluster import PATIENCE_S, free_address, summary_in
 from support.document_text import code_blocks, read_page
-from support.example_copies import copy_examples
+from support.example_copies import copy_examples, run_script
 from support.page_hosts import follow
 
 from comlad.rounds.stages import FailureReason
 
 PAGE = read_page("docs/guides/federation.md")
+DEVICE_TABLE = """\
+                         rounds     last  claimed            script             relative  relative
+device  name            counted  counted  samples  weight   version  influence      norm  distance
+     0  Lyon                 60       59      100      6%  443baed1         3%       0.7       1.0
+     1  Oslo                 60       59      200     11%  443baed1         9%       0.9       1.0
+     2  Kyoto  retired       40       39      300          443baed1        16%       1.5       1.7
+     3  Porto                60       59      400     22%  443baed1        21%       1.0       0.7
+     4  Quito                60       59      500     28%  443baed1        38%       1.5       1.3
+     5  Accra                20       59      600     33%  443baed1        14%       1.6       1.2
+"""
 
 
 def block_with(language: str, text: str) -> str:
@@ -33,11 +43,11 @@ def write_files(example: Path) -> None:
 def test_the_commands_run_the_example(tmp_path: Path) -> None:
     example = copy_examples(tmp_path) / "federation"
     write_files(example)
-    # The trial starts the sites, in place of the command for a real site.
-    trial, _, *steps = code_blocks(PAGE, "sh")
+    walkthrough, _, _ = PAGE.partition("\n## Assign data shards\n")
+    steps = [*code_blocks(walkthrough, "sh"), "comlad report out/first\n"]
     steps.insert(steps.index(block_with("sh", "--invite ")), "mv changed.toml experiment.toml\n")
     wide_terminal = "export COLUMNS=120\n"  # a narrow one splits the device table
-    script = "".join([wide_terminal, trial, *steps, "kill $(jobs -p)\nwait\n"])
+    script = "".join([wide_terminal, *steps, "kill $(jobs -p)\nwait\n"])
     script = script.replace("0.0.0.0", "127.0.0.1")
 
     with follow(tmp_path, ".", script, int(free_address().rpartition(":")[2])) as process:
@@ -45,14 +55,26 @@ def test_the_commands_run_the_example(tmp_path: Path) -> None:
 
     assert process.returncode == 0, log
     assert block_with("text", "retired device 2") in log
-    assert block_with("text", "Accra") in output
+    assert DEVICE_TABLE in output
     assert "accuracy 0.9" in output.partition("federation: evaluation only")[2].splitlines()[2]
     assert len(list((example / "out/rates/runs").rglob("summary.json"))) == 2
     history = summary_in(example / "out/first")["script_history"]
     assert [period["config"]["learning_rate"] for period in history] == [0.01, 0.001, 0.001]
 
 
+@pytest.mark.long
+@pytest.mark.integration
+def test_the_commands_train_on_shards(tmp_path: Path) -> None:
+    example = copy_examples(tmp_path) / "shards"
+
+    run_script(block_with("sh", "examples/shards"), tmp_path)
+
+    # The page quotes the mean of three seeds, which differ by a few points.
+    accuracy = summary_in(example / "out/shards")["sites"]["metrics"]["accuracy"]
+    assert accuracy == pytest.approx(0.94, abs=0.03)
+
+
 def test_explains_every_failure_reason() -> None:
-    page = read_page("docs/guides/broken-sites.md")
+    page = read_page("docs/guides/troubleshooting.md")
 
     assert [reason for reason in FailureReason if f"`{reason}`" not in page] == []

@@ -1,4 +1,4 @@
-"""The PyTorch loop of docs/guides/shards.md."""
+"""The PyTorch loop over data shards in docs/guides/federation.md."""
 
 from types import SimpleNamespace
 from typing import Any
@@ -24,9 +24,11 @@ def test_the_subsets_and_the_seed_determine_the_batches() -> None:
         "train": lambda _, loader: trained.append(torch.cat(list(loader)).tolist()),
         "run": [SimpleNamespace(seed=seed, subsets=[1, 3], send=list) for seed in (7, 8, 7)],
     }
+    blocks = code_blocks(read_page("docs/guides/federation.md"), "python")
+    (loop,) = [block for block in blocks if "round.subsets" in block]
 
     with torch.random.fork_rng():
-        exec(code_blocks(read_page("docs/guides/shards.md"), "python")[-1], names)
+        exec(loop, names)
 
     first, second, repeated = trained
     assert first == repeated != second

@@ -18,13 +18,7 @@ from comlad_lab.cli import main
     ("name", "block", "output", "folder"),
     [
         ("tutorials/quickstart", 0, 0, "digits"),
-        ("guides/federated-data", 0, 0, "hospitals"),
-        ("guides/federated-data", -1, -1, "hospitals"),
-        ("guides/evaluation", 0, 0, "hospitals"),
-        ("guides/broken-sites", 0, 0, "hospitals"),
-        ("guides/tabular-data", 0, 0, "wine"),
-        ("guides/backdoors", 0, 0, "digits"),
-        ("guides/plugins", 0, 0, "plugins"),
+        ("guides/troubleshooting", 0, 0, "hospitals"),
     ],
 )
 def test_commands_print_the_sample_output(  # noqa: PLR0917
@@ -52,6 +46,6 @@ def test_commands_print_the_sample_output(  # noqa: PLR0917
 
 
 def test_the_recommended_weighted_aggregator_needs_no_tolerance() -> None:
-    table = code_blocks(read_page("docs/guides/federated-data.md"), "toml")[-1]
+    table = code_blocks(read_page("docs/guides/own-data.md"), "toml")[-1]
 
     assert not Aggregation.of(tomllib.loads(table)["aggregator"]).uses_f

@@ -13,7 +13,7 @@ from support.example_copies import copy_examples, run_script
 
 import comlad
 
-GUIDE = read_page("docs/guides/differential-privacy.md")
+_, _, GUIDE = read_page("docs/guides/federation.md").partition("\n## Differential privacy\n")
 # Records the accountant's steps after each round's training, and dies in the third round.
 _KILLED_ONCE = """
 print(sum(steps for _, _, steps in engine.accountant.history), file=open("steps", "a"), flush=True)

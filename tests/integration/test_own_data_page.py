@@ -1,4 +1,4 @@
-"""The commands and the claims of docs/guides/federated-data.md."""
+"""The commands and the claims about federated data in docs/guides/own-data.md."""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -8,15 +8,17 @@ import pytest
 from numpy.typing import NDArray
 from support.cluster import free_address, summary_in
 from support.document_text import code_blocks, read_page
+from support.example_copies import copy_examples, run_script
 from support.page_hosts import complete, follow, make_hosts
 
+from comlad import load_model
 from comlad.experiment import read_experiment
 from comlad_lab.commands.split import split_data
 from comlad_server.setup import prepare, with_device_data
 
 pytestmark = pytest.mark.integration
 
-PAGE = read_page("docs/guides/federated-data.md")
+_, _, PAGE = read_page("docs/guides/own-data.md").partition("\n## Keep the data on the devices\n")
 HOSPITALS = [f"hospital-{device}" for device in range(5)]
 
 
@@ -24,7 +26,7 @@ HOSPITALS = [f"hospital-{device}" for device in range(5)]
 def test_the_steps_give_a_model(tmp_path: Path) -> None:
     make_hosts(tmp_path, ["home", "server", *HOSPITALS], PAGE)
     port = int(free_address().rpartition(":")[2])
-    local, copy, serve, join, _ = code_blocks(PAGE, "sh")
+    local, copy, serve, join, *_ = code_blocks(PAGE, "sh")
     local = local.removeprefix("cd examples/hospitals\n")
 
     with follow(tmp_path, "home", local + copy, port) as process:
@@ -43,6 +45,44 @@ def test_the_steps_give_a_model(tmp_path: Path) -> None:
     networked, simulated = (summary_in(tmp_path / x) for x in ("server/out", "home/out/hospitals"))
     assert networked["transport"] == "mtls"
     assert networked["model_sha256"] == simulated["model_sha256"]
+
+
+def run_block(word: str, clone: Path) -> Path:
+    """Run the commands that contain `word` in a copy of the example, and return its folder."""
+    example = copy_examples(clone) / "hospitals"
+    (block,) = [block for block in code_blocks(PAGE, "sh") if word in block]
+    run_script(block.removeprefix("cd examples/hospitals\n"), example)
+    return example
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("name", "finding"),
+    [("hospitals", "almost ignored device 3"), ("unequal", "device 0 has 55")],
+)
+def test_the_runs_have_the_stated_results(name: str, finding: str, tmp_path: Path) -> None:
+    example = run_block(name, tmp_path)
+
+    accuracy = summary_in(example / "out" / name)["accuracy"]
+    assert f"The test accuracy is {accuracy:.3f}." in PAGE
+    assert finding in run_script(f"comlad report out/{name}", example)
+
+
+@pytest.mark.long
+def test_early_stopping_selects_the_stated_model(tmp_path: Path) -> None:
+    example = run_block("patience", tmp_path)
+
+    test_set = example / "held-out.csv"
+    best = load_model(example / "out/early/best").predict(test_set).metrics["accuracy"]
+    last = load_model(example / "out/early").predict(test_set).metrics["accuracy"]
+    assert f"accuracy of {best:.2f}, and the last model {last:.2f}" in PAGE
+    assert "no better model in 20 evaluations" in run_script("comlad report out/early", example)
+
+
+def test_the_excerpt_is_part_of_its_experiment() -> None:
+    (excerpt,) = [block for block in code_blocks(PAGE, "toml") if "samples = " in block]
+
+    assert excerpt in read_page("examples/hospitals/unequal.toml")
 
 
 def first_vector(directory: Path) -> NDArray[np.float64]:

@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
 torch = pytest.importorskip("torch")
 
 SCRIPT = (EXAMPLES / "pytorch/train.py").read_text("utf-8")
-COMMANDS = code_blocks(read_page("docs/guides/own-loop.md"), "sh")[0]
+PAGE = read_page("docs/guides/own-loop.md")
+(COMMANDS,) = [block for block in code_blocks(PAGE, "sh") if "examples/pytorch" in block]
 
 
 def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
@@ -58,3 +59,19 @@ def test_matches_fedavg_by_hand_and_withstands_the_attacker(tmp_path: Path) -> N
     reference = fedavg_by_hand(20)[1]
     print(f"accuracy: {attacked:.3f} under attack, {reference:.3f} with FedAvg and no attacker")
     assert attacked >= reference - 0.03 > 0.85
+
+
+def test_the_check_prints_the_sample_output(tmp_path: Path) -> None:
+    example = copy_examples(tmp_path) / "pytorch"
+    _, _, section = PAGE.partition("\n## Check your script\n")
+
+    printed = run_script(code_blocks(section, "sh")[0], example)
+
+    assert printed.endswith(code_blocks(section, "text")[0])
+
+
+def test_the_command_for_hosts_is_that_of_the_deployment_guide() -> None:
+    """tests/deploy/hosts/test_pages.py runs that guide's command on three hosts."""
+    (block,) = [block for block in code_blocks(PAGE, "bash") if "--hosts" in block]
+
+    assert block.replace(" --out out/hosts", "") in read_page("docs/guides/multi-host.md")

@@ -215,14 +215,17 @@ def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
 
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # json.load(open(…))
-def test_all_ways_of_the_page_predict_the_same() -> None:
-    page = read_page("docs/guides/tabular-data.md")
+def test_all_ways_of_the_page_predict_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+    _, _, page = read_page("docs/guides/own-data.md").partition("\n## Train on a table\n")
+    page, _, _ = page.partition("\n## Keep the data on the devices\n")
     Path("wine.toml").write_text(read_page("examples/wine/wine.toml"))
     names: dict[str, Any] = {}
 
     for line in "".join(code_blocks(page, "sh")).splitlines()[1:]:  # after cd
         comlad(line.split()[1:])
 
+    (shown,) = code_blocks(page, "text")
+    assert shown in "".join(capsys.readouterr())
     predicted = pd.read_csv("predicted.csv").label
     assert (predicted == pd.read_csv("held-out.csv").label).mean() > 0.9
     for block in code_blocks(page, "python"):

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/fine-tuning.md, with fewer rounds. Needs the model hub."""
+"""The commands of docs/guides/own-model.md. Fine-tuning has fewer rounds, and needs the hub."""
 
 import math
 import os
@@ -14,17 +14,29 @@ from support.example_copies import copy_examples, run_script
 
 pytestmark = [pytest.mark.integration, pytest.mark.long, pytest.mark.torch]
 
-PAGE = read_page("docs/guides/fine-tuning.md")
+PAGE = read_page("docs/guides/own-model.md")
+ATTACK = "--set devices.byzantine=1 --set attack.kind=sign-flip --out out/attacked"
+
+
+def test_the_module_reaches_the_stated_accuracy_and_loads(tmp_path: Path) -> None:
+    example = copy_examples(tmp_path) / "neural-network"
+    (commands,) = [block for block in code_blocks(PAGE, "sh") if "net.toml" in block]
+    (loading,) = [block for block in code_blocks(PAGE, "python") if "load_state_dict" in block]
+
+    run_script(commands, tmp_path)
+
+    assert 0.96 <= round(summary_in(example / "out/net")["accuracy"], 2) <= 0.98
+    subprocess.run([sys.executable, "-c", loading], cwd=example, check=True)
 
 
 def run_blocks(word: str, options: str, clone: Path) -> Path:
-    """Run the blocks that contain `word` with more options, and return their directory."""
+    """Run the blocks that contain `word` without and with an attacker; return their directory."""
     directory = copy_examples(clone) / "fine-tuning"
     blocks = [block for block in code_blocks(PAGE, "sh") if word in block]
     options += " --set rounds=2 --per-process 6"
-    script = f'run() {{ comlad run "$@" {options}; }}\n' + "".join(blocks).replace(
-        "comlad run", "run"
-    )
+    honest = f'comlad run "$@" {options}'
+    function = f"run() {{ {honest}; {honest} {ATTACK} --engine inprocess; }}\n"
+    script = function + "".join(blocks).replace("comlad run", "run")
     run_script(script, clone if "cd examples" in script else directory)
     return directory
 
@@ -32,11 +44,13 @@ def run_blocks(word: str, options: str, clone: Path) -> Path:
 @pytest.mark.timeout(600)
 def test_perplexity_falls_and_is_the_same_without_comlad(tmp_path: Path) -> None:
     directory = run_blocks(".txt", "--set local.steps=2", tmp_path)
+    program = read_page("examples/fine-tuning/perplexity.py")
+    assert code_blocks(PAGE, "python")[-1] in program
 
     # Without the module site, Python does not find an editable installation.
     check = "import importlib.util; assert not importlib.util.find_spec('comlad')\n"
     printed = subprocess.check_output(
-        [sys.executable, "-S", "-c", check + code_blocks(PAGE, "python")[0]],
+        [sys.executable, "-S", "-c", check + program],
         cwd=directory,
         env={**os.environ, "PYTHONPATH": sysconfig.get_path("purelib")},
     )
@@ -55,6 +69,6 @@ def test_loss_of_images_falls(tmp_path: Path) -> None:
 
     directory = run_blocks("comlad run images.toml", f"--set problem.model={model}", tmp_path)
 
-    for name in ("images", "images-attacked"):
+    for name in ("images", "attacked"):
         loss = summary_in(directory / "out" / name)["loss"]
         assert loss["final"] < loss["initial"]
