@@ -60,7 +60,7 @@ def test_shows_the_defaults_of_the_presets(column: int, kind: str) -> None:
 
 
 def test_shows_a_valid_time_budget_and_study() -> None:
-    budget = tomllib.loads(code_blocks(read_page("docs/guides/slow-links.md"), "toml")[-1])
+    budget = tomllib.loads(code_blocks(read_page("docs/guides/failures.md"), "toml")[-1])
     file = Path(__file__).parents[2] / "lab/studies/fine-tuning/time-budget.toml"
 
     assert all(read_experiment(each.tables) for each in Changes([]).read(file).variants())

@@ -28,7 +28,7 @@ PATHS += [
     "docs/guides/measure-bandwidth.md",
     "docs/guides/emulate-links.md",
     "docs/guides/studies.md",
-    "docs/guides/resume.md",
+    "docs/guides/failures.md",
 ]
 PAGES = {path: read_page(path) for path in PATHS}
 COMMANDS = [
