@@ -41,6 +41,9 @@ _STEP_CONTRACTION = 0.8
 # A search tries these distances from the honest mean, in units of the honest vectors' spread ‖σ‖.
 # The largest one saturates a coordinate-wise rule.
 _DISTANCES = (0.5, 0.75, 1.0, 1.25, 1.5, 2.0, 3.0, 100.0)
+# Even equal vectors have a tiny spread, because their mean is rounded. A spread counts as zero up
+# to this fraction of the mean's norm, which also covers the rounding of float32.
+_NEGLIGIBLE_SPREAD = 1e-5
 # With `adapt = true`, the `Shift` attack tries these multiples of its `size`.
 _SHIFT_SIZE_FACTORS = (0.5, 0.75, 1.0, 1.3, 1.7, 10.0)
 
@@ -103,8 +106,9 @@ class SearchingAttack(_KnowsAggregator, ABC):
         # A complex-valued code sends 2Q numbers, so `np.resize` repeats the direction to fill them.
         goal[columns] = np.resize(direction, len(goal))[columns]
         spread = float(np.linalg.norm(honest.deviation[columns]))
-        if spread == 0:  # the honest devices agree, for example with load N
-            spread = float(np.linalg.norm(honest.mean[columns]))
+        mean_norm = float(np.linalg.norm(honest.mean[columns]))
+        if spread <= _NEGLIGIBLE_SPREAD * mean_norm:  # the honest devices agree, as with load N
+            spread = mean_norm
 
         def candidates() -> Iterator[Vector]:
             shift = spread * unit(goal)
