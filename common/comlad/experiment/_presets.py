@@ -46,6 +46,10 @@ class UserSettings(NamedTuple):
         return runs_scripts(self.problem)
 
     @property
+    def has_cyclic_coding(self) -> bool:
+        return bool(self.tables.get("coding", {}).get("kind", "cyclic") == "cyclic")
+
+    @property
     def sends_model_changes(self) -> bool:
         """True if an update is a model difference, rather than a gradient or a sum of them."""
         return self.uses_scripts or self.local.optimizer is not None
@@ -58,6 +62,52 @@ class Preset(Protocol):
 
     def defaults(self, settings: UserSettings) -> Table:
         """The default keys, by table."""
+
+
+@dataclass(frozen=True, slots=True)
+class ComLad:
+    """Com-LAD: gradient coding with random sparsification, for devices that share their data.
+
+    arXiv 2603.28780. Each device averages the gradients of three subsets, which are redrawn in
+    every round, and sends a random 30% of the coordinates. The server applies NNM and the trimmed
+    mean. A higher coding.load withstands stronger attacks, and costs more computation.
+
+    The default learning rate is 0.5, or 0.1 in a regression. Tune it for your problem.
+    """
+
+    needs_optimizer: ClassVar[bool] = False
+
+    def defaults(self, settings: UserSettings) -> Table:
+        _check_changing_tasks("com-lad", settings)
+        coding = {"load": min(3, settings.devices.count), "tasks": "redrawn"}
+        return _papers_common_defaults(settings) | {
+            "coding": coding if settings.has_cyclic_coding else {},
+            "compressor": {"kind": "random-sparsification", "keep": 0.3},
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class ByzDm21:
+    """Byz-DM21: double momentum with error feedback and top-k. It needs no shared data.
+
+    Li, Liu and Yi, AISTATS 2026, arXiv 2603.15144. Each device sends 10% of the coordinates. The
+    server applies NNM and the trimmed mean.
+
+    If the server splits the data itself, the subsets are redrawn in every round, as for com-lad.
+    In the paper, each device keeps its subset, as with coding.tasks = "fixed". That is much less
+    robust on non-IID data.
+
+    The default learning rate is 0.5, or 0.1 in a regression. Tune it for your problem.
+    """
+
+    needs_optimizer: ClassVar[bool] = False
+
+    def defaults(self, settings: UserSettings) -> Table:
+        return _papers_common_defaults(settings) | {
+            "coding": {"tasks": "redrawn"} if _can_redraw_subsets(settings) else {},
+            "estimator": {"kind": "byz-dm21", "eta": 0.4},
+            "compressor": {"kind": "top-k", "keep": 0.1},
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,15 +136,14 @@ class LowBandwidth:
     def defaults(self, settings: UserSettings) -> Table:
         keep = float(self.bits_per_parameter)
         require(0 < keep <= 1, "bits_per_parameter", keep, "must be positive and at most 1")
-        _check_rotation(settings)
+        _check_changing_tasks("low-bandwidth", settings)
         _refuse_separate_keep(settings)
 
         load = ceil(3 * settings.devices.count / 10)
-        is_cyclic = settings.tables.get("coding", {}).get("kind", "cyclic") == "cyclic"
         # The momentum averages over a twelfth of the run, and at least one rotation of the tasks.
         averaged_rounds = min(max(settings.rounds / 12, 5), 50)
         return {
-            "coding": {"load": load, "tasks": "rotating"} if is_cyclic else {},
+            "coding": {"load": load, "tasks": "rotating"} if settings.has_cyclic_coding else {},
             "estimator": {
                 "kind": "momentum",
                 "momentum": 1 - 1 / averaged_rounds,
@@ -317,6 +366,8 @@ PRESETS: Registry[Preset] = Registry(
     "presets",
     Preset,
     {
+        "com-lad": ComLad,
+        "byz-dm21": ByzDm21,
         "low-bandwidth": LowBandwidth,
         "fedavg": FedAvg,
         "validated-fedavg": ValidatedFedAvg,
@@ -374,25 +425,49 @@ def _refuse_separate_keep(settings: UserSettings) -> None:
         raise ConfigError(message, key="bits_per_parameter", code="conflict")
 
 
-def _check_rotation(settings: UserSettings) -> None:
-    """Refuse settings that exclude rotating tasks, unless the user has switched coding off."""
+def _check_changing_tasks(preset: str, settings: UserSettings) -> None:
+    """Refuse settings that exclude changing tasks, unless the user has switched coding off."""
     coding = settings.tables.get("coding", {})
     if coding.get("load") == 1 and coding.get("tasks") == "fixed":
         return
 
     if is_on_devices(settings.problem):
         message = (
-            'low-bandwidth rotates the data among the devices, but data = "devices" keeps it '
+            f'{preset} shares the data among the devices, but data = "devices" keeps it '
             'private; use preset = "validated-fedavg" for non-IID data, or set '
             'coding = { load = 1, tasks = "fixed" } if the data is IID'
         )
         raise ConfigError(message, key="kind", code="conflict")
     if settings.devices.overlap:
         message = (
-            "low-bandwidth rotates the tasks, but with overlap a device must know its next task "
+            f"{preset} changes the tasks, but with overlap a device must know its next task "
             "in advance; set devices.overlap = false"
         )
         raise ConfigError(message, key="kind", code="conflict")
+
+
+def _can_redraw_subsets(settings: UserSettings) -> bool:
+    """Return True if the server has the samples, and no setting ties a subset to one device."""
+    problem = settings.problem
+    if not isinstance(problem, SampleData) or is_on_devices(problem):
+        return False
+    has_owners = problem.owner is not None or problem.split == "owner"
+    needs_fixed_subsets = problem.weights == "samples" or problem.split_among == "honest"
+    if has_owners or needs_fixed_subsets or settings.devices.overlap:
+        return False
+    return settings.has_cyclic_coding
+
+
+def _papers_common_defaults(settings: UserSettings) -> Table:
+    """The defaults that Com-LAD and Byz-DM21 share. Neither paper compresses the downlink."""
+    problem = settings.problem
+    # The squared error has several times the curvature of the cross-entropy.
+    is_regression = isinstance(problem, SampleData) and problem.is_regression()
+    return {
+        "aggregator": robust_aggregator(),
+        "step": _sgd_step(settings, {"learning_rate": 0.1 if is_regression else 0.5}),
+        "downlink": {} if _chose_downlink_format(settings) else {"dtype": "float32"},
+    }
 
 
 def _with_common_defaults(
