@@ -75,9 +75,14 @@ class ComladError(Exception):
 
 
 class ConfigError(ComladError):
-    """An experiment, option or input file that cannot be used."""
+    """An experiment, option or input file that cannot be used.
+
+    If it reports several problems, its `key` and `code` are those of the first.
+    """
 
     code: ErrorCode = "invalid-value"
+    # The single errors that this one combines. It is empty if they can no longer be taken apart.
+    parts: tuple["ConfigError", ...] = ()
 
 
 class MessageError(ComladError):

@@ -19,8 +19,11 @@ from comlad.config._arguments import (
 )
 from comlad.config._capabilities import Capabilities, need, overrides_without, promise, shortcut
 from comlad.config._checks import (
+    ErrorCollector,
+    combined_error,
     error_context,
     invalid_value_error,
+    parts_of,
     read_file,
     require,
     require_packages,
@@ -78,6 +81,7 @@ __all__ = [
     "RESOLVED_FILE",
     "Capabilities",
     "ComponentCopies",
+    "ErrorCollector",
     "FiniteFloat",
     "Fraction",
     "MomentumFactor",
@@ -94,6 +98,7 @@ __all__ = [
     "add_change_options",
     "check_address",
     "check_resumable",
+    "combined_error",
     "error_context",
     "format_ids",
     "fresh_copy",
@@ -114,6 +119,7 @@ __all__ = [
     "parse_assignment",
     "parse_ids",
     "parse_ranges",
+    "parts_of",
     "plugins_in",
     "promise",
     "read_fields",

@@ -1,13 +1,15 @@
 """Build ConfigErrors that state the problem and the fix, and carry a key and a code."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
 from comlad.config._installation import install_advice
 from comlad.errors import ConfigError, ErrorCode
+
+_MAX_LISTED_ERRORS = 30
 
 
 def invalid_value_error(
@@ -90,14 +92,70 @@ def error_context(place: str) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        key = _nested_key(_dotted_key(place), error.key)
+        raise combined_error([_placed(place, part) for part in parts_of(error)]) from error
 
-        # Most messages continue the place, as in "[coding] load must be …". An error about a name
-        # starts a new sentence and needs a colon, as in "before: unknown preaggregator".
-        starts_sentence = error.code in ("unknown-name", "renamed", "removed")
-        needs_colon = starts_sentence and not place.endswith(("]", ")", ":"))
-        prefix = f"{place}:" if needs_colon else place
-        raise ConfigError(f"{prefix} {error}", key=key, code=error.code) from error
+
+class ErrorCollector:
+    """Collects the errors of independent checks, so that the user can fix them all at once.
+
+    Examples:
+        errors = ErrorCollector()
+        for table in tables:
+            with errors:
+                check(table)
+        errors.raise_if_any()
+    """
+
+    def __init__(self) -> None:
+        self.errors: list[ConfigError] = []
+
+    def add(self, error: ConfigError) -> None:
+        self.errors += parts_of(error)
+
+    def raise_if_any(self) -> None:
+        if self.errors:
+            raise combined_error(self.errors)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if not isinstance(error, ConfigError):
+            return False
+        self.add(error)
+        return True
+
+
+def combined_error(errors: Sequence[ConfigError]) -> ConfigError:
+    """One error that lists all distinct errors. A single error is returned as it is."""
+    distinct = tuple({str(error): error for error in errors}.values())
+    first = distinct[0]
+    if len(distinct) == 1:
+        return first
+
+    lines = [f"{len(distinct)} problems:"]
+    lines += [f"  - {error}" for error in distinct[:_MAX_LISTED_ERRORS]]
+    if len(distinct) > _MAX_LISTED_ERRORS:
+        lines.append(f"  - and {len(distinct) - _MAX_LISTED_ERRORS} more")
+    combined = ConfigError("\n".join(lines), key=first.key, code=first.code)
+    combined.parts = distinct
+    return combined
+
+
+def parts_of(error: ConfigError) -> Sequence[ConfigError]:
+    """The errors that `combined_error` has combined, or else the error itself."""
+    return error.parts or (error,)
+
+
+def _placed(place: str, error: ConfigError) -> ConfigError:
+    key = _nested_key(_dotted_key(place), error.key)
+
+    # Most messages continue the place, as in "[coding] load must be …". An error about a name
+    # starts a new sentence and needs a colon, as in "before: unknown preaggregator".
+    starts_sentence = error.code in ("unknown-name", "renamed", "removed")
+    needs_colon = starts_sentence and not place.endswith(("]", ")", ":"))
+    prefix = f"{place}:" if needs_colon else place
+    return ConfigError(f"{prefix} {error}", key=key, code=error.code)
 
 
 def _nested_key(outer: str, key: str) -> str:

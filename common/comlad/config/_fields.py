@@ -10,7 +10,7 @@ the conversion by defining the methods `from_table(table)` and `to_table()`.
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import MISSING, Field, fields, is_dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import get_annotations
 from math import inf, isfinite
 from types import MappingProxyType, NoneType, UnionType
@@ -27,7 +27,7 @@ from typing import (
     get_type_hints,
 )
 
-from comlad.config._checks import error_context, invalid_value_error, require
+from comlad.config._checks import ErrorCollector, combined_error, error_context, invalid_value_error
 from comlad.config._names import unknown_name_error
 from comlad.errors import ConfigError
 
@@ -70,22 +70,41 @@ def read_fields(
             unknown key.
 
     Raises:
-        ConfigError: A key is unknown or missing, or a value has the wrong type or range.
+        ConfigError: A key is unknown or missing, or a value has the wrong type or range. It
+            lists all such problems.
     """
     hints = _type_hints(cast("type", cls))
     schema = {field.name: field for field in key_fields(cls)}
+    collector = ErrorCollector()
     for key in table:
         if key not in schema:
-            raise unknown_name_error("key", key, known=[*schema, *also], table=name)
+            collector.add(unknown_name_error("key", key, known=[*schema, *also], table=name))
 
-    for key, field in schema.items():
-        is_required = field.default is MISSING and field.default_factory is MISSING
-        if is_required and key not in table:
+    suggestions = " ".join(str(error) for error in collector.errors)
+    missing = [key for key, field in schema.items() if _is_required(field) and key not in table]
+    for key in missing:
+        if repr(key) not in suggestions:  # a misspelled key is one problem, and not two
             message = f"{key} is missing; set it to {_describe(hints[key])}"
-            raise ConfigError(message, key=key, code="missing")
+            collector.add(ConfigError(message, key=key, code="missing"))
 
-    values = {key: _convert(key, value, hints[key]) for key, value in table.items()}
-    return cls(**values)
+    given = [key for key in table if key in schema]
+    values = {}
+    for key in given:
+        with collector:
+            values[key] = _convert(key, table[key], hints[key])
+    if not collector.errors:
+        return cls(**values)
+
+    with collector:
+        if missing or len(values) < len(given):
+            _check_ranges(cls, values.get)
+        else:
+            cls(**values)  # its constructor checks more than the ranges
+    raise combined_error(collector.errors)
+
+
+def _is_required(field: Field[Any]) -> bool:
+    return field.default is MISSING and field.default_factory is MISSING
 
 
 def write_fields(value: object) -> dict[str, Any]:
@@ -196,10 +215,18 @@ class Validated:
     __slots__ = ()
 
     def __post_init__(self) -> None:
-        for name, is_valid, requirement in _declared_ranges(cast("Any", type(self))):
-            value = getattr(self, name)
-            if value is not None:
-                require(is_valid(value), name, value, requirement)
+        _check_ranges(type(self), partial(getattr, self))
+
+
+def _check_ranges(cls: Any, value_of: Callable[[str], object]) -> None:
+    """Raise a ConfigError that lists all fields whose value is outside its declared range."""
+    errors = []
+    for name, is_valid, requirement in _declared_ranges(cls):
+        value = value_of(name)
+        if value is not None and not is_valid(value):
+            errors.append(invalid_value_error(name, value, requirement))
+    if errors:
+        raise combined_error(errors)
 
 
 class _FieldRange(NamedTuple):
