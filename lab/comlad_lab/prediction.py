@@ -44,6 +44,7 @@ _DATA_KEYS = {
     "test",
     "label",
     "owner",
+    "columns",
     "standardize",
     "class_weights",
     *SampleData.DEVICE_KEYS,

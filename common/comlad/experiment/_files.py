@@ -28,10 +28,10 @@ from comlad.config import (
     was_edited,
     with_current_names,
 )
-from comlad.errors import Notice, join_names
+from comlad.errors import ConfigError, Notice, join_names
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
-from comlad.problems.datasets import SCALE_KEYS
+from comlad.problems.datasets import SCALE_KEYS, is_table_file
 
 _RECORD_HEADER = "# The record of all settings of a run. To change one, use experiment.toml.\n"
 
@@ -42,6 +42,10 @@ _ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "repeats", "missing", "max_s
 
 def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experiment:
     """Read a TOML file with --set assignments; raises ConfigError if it cannot be used."""
+    if path.suffix == ".py" or is_table_file(path.name):
+        message = f"{path} is not an experiment file; comlad init {path} writes one for it"
+        raise ConfigError(message, code="wrong-type")
+
     assignments = list(assignments)
     directory = path.parent.absolute()
     tables = read_toml(path)

@@ -136,6 +136,7 @@ class DatasetCache:
             classes=problem.class_labels,
             scales=data.encoding.scales,
             label_scale=data.encoding.label_scale,
+            columns=problem.columns,
         )
         return DatasetIndex(
             rows=rows,

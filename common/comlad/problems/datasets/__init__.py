@@ -22,7 +22,8 @@ from comlad.problems.datasets._device_data import (
     with_common_scales,
     with_test_scales,
 )
-from comlad.problems.datasets._encoding import Encoding, Scales
+from comlad.problems.datasets._encoding import Encoding, Scales, normalized_label
+from comlad.problems.datasets._features import Feature
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
 from comlad.problems.datasets._plausibility import far_columns, regression_hint
 from comlad.problems.datasets._sample_data import (
@@ -33,7 +34,7 @@ from comlad.problems.datasets._sample_data import (
     states_samples_at_join,
     weights_by_samples,
 )
-from comlad.problems.datasets._samples import Samples, UnusedPart, data_error
+from comlad.problems.datasets._samples import MISSING_VALUES, Samples, UnusedPart, data_error
 from comlad.problems.datasets._sources import (
     NAMED,
     PACKAGED,
@@ -42,12 +43,16 @@ from comlad.problems.datasets._sources import (
     source_files,
 )
 from comlad.problems.datasets._splits import dirichlet_split
+from comlad.problems.datasets._table_files import INDEX_HEADERS
+from comlad.problems.datasets._table_formats import Table, is_table_file, open_table
 from comlad.problems.datasets._tokens import IGNORED, PADDING, is_json_file, read_lines, read_tokens
 from comlad.problems.datasets._unused import describe_unused_arrays, unused_warnings
 from comlad.problems.datasets._validation_samples import with_validation_samples
 
 __all__ = [
     "IGNORED",
+    "INDEX_HEADERS",
+    "MISSING_VALUES",
     "NAMED",
     "PACKAGED",
     "PADDING",
@@ -57,9 +62,11 @@ __all__ = [
     "CopyFormat",
     "Data",
     "Encoding",
+    "Feature",
     "SampleData",
     "Samples",
     "Scales",
+    "Table",
     "UnusedPart",
     "columns_without_scales",
     "data_error",
@@ -74,6 +81,9 @@ __all__ = [
     "hold_out",
     "is_json_file",
     "is_on_devices",
+    "is_table_file",
+    "normalized_label",
+    "open_table",
     "read_arrays",
     "read_device_samples",
     "read_lines",

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from comlad.config import DEVICE_ID, install_advice, is_reference, load_references, loaded_function
-from comlad.errors import ConfigError, join_names
+from comlad.errors import ConfigError
 from comlad.problems.datasets._array_files import (
     idx_files,
     read_idx_directory,
@@ -22,7 +22,8 @@ from comlad.problems.datasets._array_files import (
     read_npz,
 )
 from comlad.problems.datasets._samples import Array, Samples, check_data, data_error
-from comlad.problems.datasets._table_files import is_table_file, read_table
+from comlad.problems.datasets._table_files import read_table
+from comlad.problems.datasets._table_formats import data_frame_table, is_table_file, open_table
 from comlad.problems.datasets._unused import only_test_set
 
 # The datasets that ship with scikit-learn.
@@ -34,13 +35,19 @@ NAMED = (*PACKAGED, "fashion-mnist")
 _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 
 
-def read_samples(source: str, label: str = "label", owner: str | None = None) -> Samples:
+def read_samples(
+    source: str,
+    label: str = "label",
+    owner: str | None = None,
+    columns: Sequence[str] | None = None,
+) -> Samples:
     """Read the samples of a data source.
 
     Args:
         source: A name in `NAMED`, the path of a file or a directory, or FILE.py:FUNCTION.
         label: The name of the label column, if the source is a table.
         owner: The name of the column that identifies each sample's owner, if the table has one.
+        columns: The features to read from a table (default: all other columns).
 
     Raises:
         ConfigError: The source is missing or malformed.
@@ -54,10 +61,12 @@ def read_samples(source: str, label: str = "label", owner: str | None = None) ->
         return _read_fashion_mnist(source)
     if is_reference(source):
         return _read_function(source)
-    return _read_path(source, label, owner)
+    return _read_path(source, label, owner, columns)
 
 
-def _read_path(source: str, label: str, owner: str | None) -> Samples:
+def _read_path(
+    source: str, label: str, owner: str | None, columns: Sequence[str] | None
+) -> Samples:
     path = Path(source)
     if path.is_dir() or idx_files(path):
         return read_idx_directory(source)
@@ -66,7 +75,7 @@ def _read_path(source: str, label: str, owner: str | None) -> Samples:
     if path.suffix.lower() == ".npz":
         return read_npz(source)
     if is_table_file(source):
-        return read_table(source, label, owner)
+        return read_table(open_table(source), label, owner, columns)
     return read_libsvm(source)
 
 
@@ -87,7 +96,8 @@ def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tu
         if is_file and is_table_file(source):
             problem = "the model was trained without column names; use an .npz file"
             check_data(columns is not None, source, problem, "mismatch")
-            return source, read_table(source, label, owner=None, columns=columns)
+            table = open_table(source, min_columns=0)
+            return source, read_table(table, label, None, columns, needs_labels=False)
         if is_file and source.lower().endswith(".npz"):
             return source, only_test_set(read_npz(source, needs_labels=False), source)
         return source, only_test_set(read_samples(source), source)
@@ -102,8 +112,8 @@ def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]
     is_pandas = hasattr(table, "iloc")
     if is_pandas and not set(columns) <= set(table.columns):
         table = table.rename(columns=lambda name: str(name).strip())  # as in a file's header
-    missing = [name for name in columns if name not in table.columns]
-    check_data(not missing, source, f"missing columns: {join_names(missing)}", "missing")
+    if not set(columns) <= set(table.columns):  # features such as "plan=basic" need the cells
+        return read_table(data_frame_table(source, table), label, None, columns, needs_labels=False)
 
     features = np.asarray(table[list(columns)])
     if label in table.columns:

@@ -257,7 +257,8 @@ class TestFunction:
 )
 def test_error_for_an_unknown_column_names_some(tmp_path: Path, count: int, names: str) -> None:
     path = tmp_path / "my.csv"
-    path.write_text(",".join(map(str, range(count))))
+    line = ",".join(map(str, range(count)))
+    path.write_text(f"{line}\n{line}")
 
     with raises("unknown-name", "label") as caught:
         read_samples(str(path), label="kind")
