@@ -91,12 +91,13 @@ _JOBS = option("--jobs", "N", "number of parallel runs (default: one per core)",
 _DEVICES = option("--devices", "N", "number of devices", type=int, required=True)
 _RUN_DIRECTORY = option("directory", "DIR", "output directory of the run", type=Path)
 
-# The sections of `comlad --help`, with the names of their commands. The three main uses come first.
+# The sections of `comlad --help`, with the names of their commands.
 COMMAND_GROUPS = {
+    "start": ("demo", "init", "run"),
     "run a cluster with Docker Compose": ("compose", "split"),
-    "deploy on several hosts": ("run", "keys", "kubernetes", "check", "watch"),
+    "deploy on several hosts (see also run --hosts)": ("keys", "kubernetes", "check", "watch"),
     "measure bandwidth": ("bandwidth",),
-    "compare methods": ("demo", "study", "reproduce"),
+    "compare methods": ("study", "reproduce"),
     "inspect and use results": ("report", "dashboard", "predict", "verify", "track"),
     "get help": ("list", "completion"),
 }
@@ -116,6 +117,28 @@ COMMANDS = (
         ),
         _JSON,
         packages=(*STUDY_PACKAGES, "sklearn"),
+    ),
+    Command(
+        "init",
+        "comlad_lab.init:init_experiment",
+        "write an experiment for the digits, your table or your PyTorch script",
+        "Write a short, commented experiment.toml to the current directory. For a table, it "
+        "leaves out IDs, encodes text and fills in missing values. A script is run until it calls "
+        "comlad.join, to save its initial model. No file is replaced.",
+        option(
+            "source",
+            "FILE",
+            "a .csv, .tsv or .parquet table, or a .py training script; a script that does not "
+            "exist is created from an example (default: handwritten digits)",
+            type=Path,
+            nargs="?",
+        ),
+        option("arguments", "ARGUMENT", "arguments of the script, after --", nargs="*"),
+        option(
+            "--label",
+            "COLUMN",
+            "column to predict (default: the one named label, target, class or y)",
+        ),
     ),
     Command(
         "run",

@@ -11,6 +11,7 @@ from tempfile import TemporaryDirectory
 from comlad.errors import ComladError
 from comlad_lab.check._rehearsal import Rehearsal
 from comlad_lab.check._report import Report, counted
+from comlad_lab.check._session import started_script
 from comlad_lab.check._setup import Setup, read_setup
 from comlad_lab.check._traffic import estimate_traffic
 from comlad_lab.check._verdicts import Verdict, judge
@@ -73,6 +74,17 @@ def check_script(
         raise ComladError(conclusion)
     if not as_json:
         print(conclusion)
+
+
+def save_initial_model(script: Sequence[str], path: Path) -> None:
+    """Run a script until it calls `comlad.join`, and save the model that it passes.
+
+    Raises:
+        ScriptError: The script has failed, or has ended without joining.
+    """
+    setup = read_setup(script, path=None, assignments=(), device=0, device_count=None)
+    with interrupt_on_signals(), started_script(setup, verbose=False) as process:
+        process.inspect(path.absolute())
 
 
 def _describe_setup(setup: Setup) -> str:

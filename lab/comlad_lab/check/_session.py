@@ -128,7 +128,8 @@ class InspectedScript(ScriptProcess):
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
             notice = Notice(
                 "checked-script-not-joined",
-                "still waiting for the script to call comlad.join; see --verbose",
+                "still waiting for the script to call comlad.join; comlad check --verbose shows "
+                "its output",
             )
             log_notice(logger, notice)
 
@@ -172,4 +173,5 @@ def _describe_output(log: IO[bytes]) -> str:
     if not lines:
         return ""
     indented = "\n".join(f"  {line}" for line in lines)
-    return f"\n\nThe script's output ends as follows; --verbose shows all of it:\n{indented}"
+    heading = "The script's output ends as follows; comlad check --verbose shows all of it:"
+    return f"\n\n{heading}\n{indented}"

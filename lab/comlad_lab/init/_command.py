@@ -1,0 +1,134 @@
+"""The function behind `comlad init`. It never replaces a file."""
+
+import json
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from jinja2 import Environment, FileSystemLoader, StrictUndefined
+
+from comlad.config import read_file, require_packages
+from comlad.errors import ConfigError
+from comlad.problems.datasets import is_table_file
+from comlad.system.files import write_file
+from comlad_lab.check import save_initial_model
+from comlad_lab.init._table import plan_table
+
+_EXPERIMENT = Path("experiment.toml")
+_INITIAL = Path("initial.safetensors")
+_TEMPLATES = Path(__file__).with_name("templates")
+
+_WRAPPED_LOOP = """
+    import comlad
+
+    with comlad.join(model) as run:
+        for round in run:
+            ...  # train on the data of device number run.device, for example for one epoch
+            round.send(samples=len(dataset))
+"""
+
+
+def init_experiment(
+    source: Path | None, arguments: Sequence[str], label: str | None
+) -> Iterator[str]:
+    """Write experiment.toml to the current directory, and yield the lines to print.
+
+    Args:
+        source: A table or a training script; None for the handwritten digits.
+        arguments: The command-line arguments of the script.
+        label: The column of the table that the model predicts.
+
+    Raises:
+        ConfigError: The source cannot be used, or a file would be replaced.
+        ScriptError: The script has failed before it called `comlad.join`.
+    """
+    is_script = source is not None and source.suffix == ".py"
+    if label is not None and (source is None or is_script):
+        message = "--label names a column; use it as in comlad init TABLE.csv --label COLUMN"
+        raise ConfigError(message, key="--label", code="conflict")
+    if arguments and not is_script:
+        message = f"only a script takes arguments; remove {shlex.join(arguments)}"
+        raise ConfigError(message, key="ARGUMENT", code="conflict")
+
+    if source is None:
+        yield from _init_digits()
+    elif is_script:
+        yield from _init_script(source, arguments)
+    elif is_table_file(source.name):
+        yield from _init_table(source, label)
+    else:
+        problem = f"{source} is neither a table (.csv, .tsv, .parquet) nor a script (.py)"
+        fix = "for other data, run comlad init without a file, and then change problem.data"
+        raise ConfigError(f"{problem}; {fix}", key="FILE", code="wrong-type")
+    yield f"Next: comlad run {_EXPERIMENT}"
+
+
+def _init_digits() -> Iterator[str]:
+    _refuse_existing(_EXPERIMENT)
+    write_file(_EXPERIMENT, _render("digits.toml.in"))
+    yield f"Wrote {_EXPERIMENT}: ten devices learn handwritten digits, and three of them attack."
+
+
+def _init_table(path: Path, label: str | None) -> Iterator[str]:
+    _refuse_existing(_EXPERIMENT)
+    plan = plan_table(path, label)
+    write_file(_EXPERIMENT, _render("table.toml.in", name=path.stem, data=str(path), plan=plan))
+
+    yield f"Wrote {_EXPERIMENT}: a linear model predicts {plan.label!r} ({plan.task})."
+    for column in plan.columns:
+        if column.note:
+            yield f"  {column.name!r} {column.note}"
+
+
+def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
+    # A user who has changed the model deletes the initial file, and keeps the experiment.
+    names_initial = _EXPERIMENT.exists() and _INITIAL.name.encode() in read_file(_EXPERIMENT)
+    keeps_experiment = names_initial and script.name.encode() in read_file(_EXPERIMENT)
+    if not keeps_experiment:
+        _refuse_existing(_EXPERIMENT)
+    _refuse_existing(_INITIAL)
+
+    if script.exists():
+        _check_uses_comlad(script)
+    else:
+        require_packages("the example script", "torch", "sklearn")
+        write_file(script, _render("train.py.in"))
+        yield f"Wrote {script}: an example. Replace its data, model and optimizer with yours."
+
+    command = ["python", str(script), *arguments]
+    save_initial_model(command, _INITIAL)
+    yield f"Wrote {_INITIAL}: the model that {script} passes to comlad.join."
+
+    if not keeps_experiment:
+        write_file(_EXPERIMENT, _render("script.toml.in", name=script.stem, command=command))
+        yield f"Wrote {_EXPERIMENT}: three devices run {script}."
+
+
+def _check_uses_comlad(script: Path) -> None:
+    """Refuse to start an ordinary script, which would train to its end and save its results."""
+    if b"comlad" not in read_file(script):
+        problem = f"{script} does not import comlad"
+        fix = "wrap its training loop as follows, and run this command again"
+        raise ConfigError(f"{problem}; {fix}:\n{_WRAPPED_LOOP}", key="FILE", code="missing")
+
+
+def _refuse_existing(path: Path) -> None:
+    if path.exists():
+        message = f"{path} already exists; rename or delete it, or use a different directory"
+        raise ConfigError(message, code="exists")
+
+
+def _render(template: str, **values: object) -> str:
+    environment = Environment(
+        loader=FileSystemLoader(_TEMPLATES),
+        undefined=StrictUndefined,
+        keep_trailing_newline=True,
+        trim_blocks=True,
+    )
+    environment.filters["toml"] = _as_toml
+    return environment.get_template(template).render(values)
+
+
+def _as_toml(value: object) -> str:
+    """Format a string or a list of strings on one line. JSON and TOML agree on both."""
+    return json.dumps(value, ensure_ascii=False)
