@@ -34,6 +34,7 @@ MUCH_TRAINING = 20
 
 _CODE = Path(__file__).with_name("default_problems.py")
 _EVALUATION_INTERVAL = 5
+_SHARING_SUBSETS = ("com-lad", "byz-dm21", "low-bandwidth")
 
 
 @dataclass(frozen=True)
@@ -68,7 +69,7 @@ class Case:
         else:
             tables["preset"] = {"kind": self.preset}
 
-        if self.preset == "low-bandwidth":  # its devices share all subsets
+        if self.preset in _SHARING_SUBSETS:
             del tables["devices"]["data_copies"]
         if self.preset == "fedavg":  # it has no default defense
             tables["aggregator"] = {"kind": "mean"}

@@ -29,8 +29,8 @@ from comlad.config import (
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import (
     changed_tables,
-    describe_default_defense,
     describe_filled_in,
+    describe_surprises,
     override_warnings,
     read_experiment,
     read_experiment_file,
@@ -135,8 +135,9 @@ def run(
     if progress:
         for line in describe_filled_in(prepared.experiment):
             print(line, file=sys.stderr)
-    elif defense := describe_default_defense(prepared.experiment):
-        print(defense, file=sys.stderr)
+    else:
+        for line in describe_surprises(prepared.experiment):
+            print(line, file=sys.stderr)
 
     name = prepared.experiment.name
     with (

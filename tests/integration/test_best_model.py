@@ -36,6 +36,8 @@ SETTINGS: dict[str, dict[str, Any]] = {
         "coding": {"load": 1, "tasks": "fixed"},
         "step": {"cosine": False},
     },
+    "com-lad": {"preset": "com-lad", "coding": {"load": 1, "tasks": "fixed"}},
+    "byz-dm21": {"preset": "byz-dm21"},
     "fedavg": {"preset": "fedavg", "downlink": {"dtype": "float16"}},
     "validated-fedavg": {"preset": "validated-fedavg"},
     "diloco": {"preset": {"kind": "diloco", "bits": 4}},

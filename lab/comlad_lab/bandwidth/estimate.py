@@ -3,6 +3,7 @@
 import json
 import math
 import re
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 from comlad.arrays.tensors import Layout, read_layout, total_size
 from comlad.config import error_context, invalid_value_error, require
 from comlad.errors import ConfigError
-from comlad.experiment import Experiment, read_experiment_file
+from comlad.experiment import Experiment, describe_overridden, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.wire import readable_bytes
 from comlad_lab.bandwidth._estimated_times import TransferTimes
@@ -130,6 +131,8 @@ def _traffic_of_experiments(
     """The message sizes by file, if each experiment trained a model with these tensors."""
     sizes = {}
     for file, experiment in experiments.items():
+        if overridden := describe_overridden(experiment):
+            print(f"{file}: {overridden}", file=sys.stderr)
         with error_context(f"{file}:"):
             sizes[str(file)] = expected_message_sizes(method_for_layout(experiment, layout))
     return sizes

@@ -9,7 +9,7 @@ from typing import Any
 
 from comlad.config import error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
-from comlad.experiment import describe_default_defense, read_experiment_file
+from comlad.experiment import describe_surprises, read_experiment_file
 from comlad.problems import NeuralNetwork
 from comlad_lab.commands.dashboard import open_browser
 from comlad_lab.commands.track import Kind, check_installed, tracked
@@ -87,8 +87,9 @@ def run_file(
     if not as_json:
         for line in prepared.describe():
             print(line, flush=True)
-    elif defense := describe_default_defense(experiment):
-        print(defense, file=sys.stderr)
+    else:
+        for line in describe_surprises(experiment):
+            print(line, file=sys.stderr)
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts

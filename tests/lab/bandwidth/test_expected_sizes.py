@@ -28,9 +28,11 @@ MOMENTUM = {"step": {"learning_rate": 1.0, "momentum": 0.9}}
 FOUR_BITS = {"downlink": {"bits": 4}}
 DELTA = {"downlink": {"delta": True}}
 
+WITH_INDICES = ("com-lad", "byz-dm21", "sparseloco")
+
 # No message of these methods has indices, so their sizes do not depend on the updates.
 FIXED_SIZES: dict[str, dict[str, Any]] = {
-    **{name: {"preset": name} for name in PRESETS.builtin if name != "sparseloco"},
+    **{name: {"preset": name} for name in PRESETS.builtin if name not in WITH_INDICES},
     "float16": {"downlink": {"dtype": "float16"}},
     "own tasks": {"downlink": {"permutation": "own"}},
     "own coded tasks": {"downlink": {"permutation": "own"}, "coding": {"load": 2}},
@@ -42,7 +44,7 @@ FIXED_SIZES: dict[str, dict[str, Any]] = {
     "own masks": {"compressor": OWN_MASK},
 }
 VARYING_SIZES: dict[str, dict[str, Any]] = {
-    "sparseloco": {"preset": "sparseloco"},
+    **{name: {"preset": name} for name in WITH_INDICES},
     "top-k, delta": TOP_K | DELTA,
     "top-k, 4 bits": TOP_K | FOUR_BITS,
     "own masks, 4 bits": {"compressor": OWN_MASK} | FOUR_BITS,

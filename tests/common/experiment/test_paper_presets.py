@@ -1,0 +1,94 @@
+"""The presets of the two papers, and the line about an overridden preset."""
+
+from typing import Any
+
+import pytest
+from support.expected_errors import raises
+
+import comlad
+from comlad.config import with_assignments
+from comlad.experiment import Experiment, describe_surprises, read_experiment, write_experiment
+
+TASK: dict[str, Any] = {
+    "rounds": 100,
+    "devices": {"count": 10, "byzantine": 3},
+    "problem": {"kind": "softmax-regression"},
+    "attack": {"kind": "sign-flip"},
+}
+COM_LAD = {
+    "coding": {"load": 3, "tasks": "redrawn"},
+    "compressor": {"kind": "random-sparsification", "keep": 0.3},
+    "aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]},
+    "step": {"learning_rate": 0.5},
+    "downlink": {"dtype": "float32"},
+}
+PRIVATE = "problem.data=devices problem.test=digits"
+
+
+def experiment_with(settings: str) -> Experiment:
+    return read_experiment(with_assignments(TASK, settings.split()))
+
+
+def test_com_lad_has_the_settings_of_the_published_runs() -> None:
+    assert experiment_with("preset=com-lad") == read_experiment(TASK | COM_LAD)
+
+
+def test_com_lad_refuses_private_data_with_advice_that_works() -> None:
+    with raises("conflict", "preset.kind"):
+        experiment_with(f"preset=com-lad {PRIVATE}")
+
+    experiment_with(f"preset=com-lad {PRIVATE} coding.load=1 coding.tasks=fixed")
+
+
+@pytest.mark.parametrize(
+    ("settings", "tasks"),
+    [
+        ("", "redrawn"),
+        (PRIVATE, "fixed"),
+        ("problem.kind=script", "fixed"),
+        ("problem.data=sites.csv problem.owner=site", "fixed"),
+        ("problem.weights=samples", "fixed"),
+    ],
+)
+def test_byz_dm21_never_moves_data_that_belongs_to_a_device(settings: str, tasks: str) -> None:
+    tables = write_experiment(experiment_with(f"preset=byz-dm21 {settings}"))
+
+    assert (tables["estimator"]["kind"], tables["coding"]["tasks"]) == ("byz-dm21", tasks)
+
+
+@pytest.mark.parametrize("preset", ["com-lad", "byz-dm21"])
+def test_the_default_rate_is_stable_in_a_regression(preset: str) -> None:
+    problem = {"kind": "ridge-regression", "data": "diabetes"}
+
+    run = comlad.run(TASK | {"preset": preset, "problem": problem}, progress=False)
+
+    assert run.metrics["r2"] > 0  # better than predicting the mean
+
+
+@pytest.mark.parametrize(
+    ("settings", "tables"),
+    [
+        ("preset=com-lad", []),
+        ("preset=com-lad compressor.keep=0.3 downlink.dtype=float32", []),  # the preset's values
+        ("preset=com-lad step.learning_rate=1", []),
+        ("preset=com-lad compressor.keep=0.1", ["compressor"]),
+        ("preset=com-lad aggregator.kind=trimmed-mean", ["aggregator"]),  # this drops NNM
+        ("preset=byz-dm21 estimator.kind=ef21", ["estimator"]),
+        ("preset=low-bandwidth downlink.dtype=float32", ["downlink"]),
+        ("preset=diloco preset.bits=4 problem.kind=script downlink.bits=32", ["downlink"]),
+    ],
+)
+def test_finds_the_tables_that_override_the_preset(settings: str, tables: list[str]) -> None:
+    assert experiment_with(settings).overridden_tables == tables
+
+
+def test_even_a_quiet_run_says_that_its_preset_is_overridden(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    tables = TASK | COM_LAD | {"preset": "low-bandwidth", "rounds": 5}
+
+    comlad.run(tables, progress=False)
+
+    (line,) = describe_surprises(read_experiment(tables))
+    assert line.endswith("[coding], [compressor], [aggregator], [downlink]")
+    assert line in capsys.readouterr().err
