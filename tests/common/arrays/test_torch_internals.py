@@ -145,6 +145,17 @@ def test_gloo_group_needs_no_default_group(torch: Any, store: Any) -> None:
     assert not torch.distributed.is_initialized()
 
 
+@pytest.mark.filterwarnings("ignore:.*(deprecated|not supported)")
+def test_copy_module_gives_a_scripted_module_its_own_gradients(torch: Any) -> None:
+    module = torch.jit.script(torch.nn.Linear(2, 1))
+    copy = torch_internals.copy_module(module)
+
+    copy(torch.ones(2)).backward()
+
+    assert copy.weight.grad.tolist() == [[1, 1]]  # the gradient of w·x + b is x
+    assert module.weight.grad is None
+
+
 def test_every_function_has_a_test() -> None:
     for name, function in inspect.getmembers(torch_internals, inspect.isfunction):
         if function.__module__ == torch_internals.__name__ and not name.startswith("_"):

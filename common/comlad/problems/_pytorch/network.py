@@ -5,7 +5,6 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from copy import deepcopy
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeVar
@@ -14,7 +13,7 @@ import numpy as np
 import torch
 
 from comlad.arrays.tensors import views
-from comlad.arrays.torch_internals import scripted_class_name
+from comlad.arrays.torch_internals import copy_module, scripted_class_name
 from comlad.config import loaded_function
 from comlad.errors import ConfigError, Notice, join_names, log_notice
 from comlad.problems._interface import Vector
@@ -213,9 +212,8 @@ class FlatModule:
             if name not in self.buffers.names:
                 tensors.append(buffer)
 
-        # deepcopy treats the objects in its memo as copied already.
-        memo = {id(tensor): tensor for tensor in tensors if not tensor.requires_grad}
-        module = deepcopy(self._template, memo)
+        constant = [tensor for tensor in tensors if not tensor.requires_grad]
+        module = copy_module(self._template, shared=constant)
         return ModuleCopy(module, _trainable(module))
 
     def _initialize(self) -> _NewModule:
