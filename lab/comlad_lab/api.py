@@ -6,7 +6,7 @@ import os
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import is_dataclass, replace
 from functools import cached_property
 from html import escape
@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation import Aggregation
 from comlad.config import (
     invalid_value_error,
+    is_reference,
     read_toml,
     require,
     require_packages,
@@ -43,6 +44,8 @@ from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histogr
 from comlad_lab.output.listing import REGISTRIES
 from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
+from comlad_lab.prediction import Model, ModelDescription, Prediction
+from comlad_lab.python_objects import PythonObjects
 from comlad_lab.results import data_frame
 from comlad_lab.subcommands import STUDY_PACKAGES
 from comlad_server.records import RunReader, Verdict, metrics_from_json
@@ -79,7 +82,7 @@ def run(
     changes: Mapping[str, Any] | None = None,
     *,
     engine: Engine = "inprocess",
-    data: str | None = None,
+    data: str | os.PathLike[str] | None = None,
     report: bool = False,
     out: str | os.PathLike[str] | None = None,
     start_from: str | os.PathLike[str] | None = None,
@@ -92,11 +95,15 @@ def run(
 
     Args:
         experiment: A file, or its tables as a dict. Components may be objects, such as `Krum()`.
+            In [problem], `data`, `test` and `validation` may be `(features, labels)`, a DataFrame
+            with a label column, or a function that returns either. With the in-process engine,
+            `model`, `loss` and `metric` may be functions, and `model` may be a `torch.nn.Module`.
         changes: Overrides by key, as with --set: `{"step.learning_rate": 0.1}`.
         engine: "inprocess", or "processes" for a server and devices that communicate over gRPC.
         data: The devices' local data, such as "hospital-{device}.csv".
         report: Make honest devices hold out part of `data`, and report their metrics on it.
-        out: The directory for results and checkpoints. By default, no files are kept.
+        out: The directory for results and checkpoints. By default, no files are kept. Samples
+            that are passed as objects are saved in its subdirectory inputs/.
         start_from: A run directory or a .npy file with the initial model.
         resume: Continue the run in `out` from its last checkpoint.
         overwrite: Replace the results in `out` instead of raising an error.
@@ -116,22 +123,44 @@ def run(
         raise ConfigError("resume=True requires out=DIRECTORY", key="out", code="missing")
     if report and data is None:
         raise ConfigError("report=True requires data=PATH", key="data", code="missing")
+    if not isinstance(data, str | os.PathLike | None):
+        message = (
+            'data= names the devices\' own files, such as "hospital-{device}.csv"; to train on '
+            'arrays, pass {"problem.data": (features, labels)} as the second argument'
+        )
+        raise ConfigError(message, key="data", code="wrong-type")
     if start_from is not None:
         changes = {**(changes or {}), "start_from": Path(start_from)}
     is_inprocess = engine == "inprocess"
     if on_round and not is_inprocess:
         raise ConfigError('on_round requires engine="inprocess"', key="on_round", code="conflict")
 
-    prepared = _prepare(experiment, changes, is_inprocess=is_inprocess)
     settings = RunSettings(
         engine=engine,
-        data=data,
+        data=None if data is None else os.fspath(data),
         report=report,
         checkpoint_every=0 if out is None else None,
         resume=resume,
         overwrite=overwrite,
     )
-    prepared = ready_to_run(prepared, Path(out or ""), settings)
+    with TemporaryDirectory(prefix="comlad-") as scratch:
+        directory = Path(scratch if out is None else out)
+        objects = PythonObjects(directory, is_inprocess=is_inprocess)
+        with objects.during_run():
+            experiment = objects.replaced(experiment)
+            prepared = _prepare(experiment, objects.replaced(changes), is_inprocess=is_inprocess)
+            return _train(prepared, directory, settings, progress=progress, on_round=on_round)
+
+
+def _train(
+    prepared: PreparedRun,
+    directory: Path,
+    settings: RunSettings,
+    *,
+    progress: bool,
+    on_round: Callable[[int, Mapping[str, float | None]], object] | None,
+) -> "FinishedRun":
+    prepared = ready_to_run(prepared, directory, settings)
     if progress:
         for line in describe_filled_in(prepared.experiment):
             print(line, file=sys.stderr)
@@ -140,10 +169,7 @@ def run(
             print(line, file=sys.stderr)
 
     name = prepared.experiment.name
-    with (
-        TemporaryDirectory(prefix="comlad-") as scratch,
-        shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show,
-    ):
+    with shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show:
 
         def watch(event: dict[str, Any]) -> None:
             show(event)
@@ -152,7 +178,6 @@ def run(
                 if metrics:
                     on_round(event["round"] + 1, metrics)
 
-        directory = Path(scratch if out is None else out)
         summary = run_prepared(prepared, directory, settings, watch)
         classes = count_classes(prepared.experiment, prepared.all_data)
         finished = FinishedRun(directory, prepared.describe_data(), classes)
@@ -201,7 +226,8 @@ def study(
     """Compute the missing runs of a study and write its report, like `comlad study`.
 
     Args:
-        study: A file, the name of a built-in study, or its tables as a dict.
+        study: A file, the name of a built-in study, or its tables as a dict. Samples may be
+            objects, as in `run`. They are saved in inputs/ under `out` (default: out/inputs).
         changes: Overrides of the experiment by key, as with --set: `{"rounds": 50}`.
         seeds: The number of seeds (default: as in the study).
         out: The output directory; finished runs in it are reused (default: out/NAME).
@@ -217,6 +243,9 @@ def study(
     require_packages("a study", *STUDY_PACKAGES)
     from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
 
+    objects = PythonObjects(Path("out" if out is None else out), is_inprocess=False)
+    study = objects.replaced(study)
+    changes = objects.replaced(changes)
     source = (
         _to_toml_value(study, is_inprocess=False)
         if isinstance(study, Mapping)
@@ -282,6 +311,31 @@ class FinishedRun:
         self.best_model: NDArray[np.float64] | None = None
         if self._summary.best is not None:
             self.best_model = np.load(directory / BEST / "model.npy")
+
+        self._description: ModelDescription | None = None
+        with suppress(ConfigError):  # `predictor` raises the error when it is needed
+            self._description = ModelDescription.read(directory)
+            if is_reference(self._description.settings.get("model")):
+                _ = self.predictor  # build it now, because a later cell may redefine the network
+
+    def predict(self, samples: Any) -> Prediction:
+        """Predict with the final model, from an array, a DataFrame or a file of raw samples."""
+        return self.predictor.predict(samples)
+
+    @cached_property
+    def predictor(self) -> Model:
+        """The final model with its preprocessing, as `comlad.load_model` returns it."""
+        if self._description is None:
+            message = "predictions require a classification or regression on samples"
+            raise ConfigError(f"{message}; pass out= to save any other model", code="conflict")
+        model = self._description.build(self.model)
+        if not len(self.buffers):
+            return model
+        return replace(model, objective=model.objective.with_buffers(self.buffers))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the predictor, whose threads cannot be copied or sent to a different process."""
+        return {name: value for name, value in vars(self).items() if name != "predictor"}
 
     @cached_property
     def rounds(self) -> "DataFrame":
@@ -433,6 +487,8 @@ def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
     registry = REGISTRIES.get(family)
     if registry is None:
         hint = 'pass a function as "./FILE.py:NAME"'
+        if last_key == "model":
+            hint = "pass a torch.nn.Module, or a function that returns one"
         raise invalid_value_error(
             key, component, "must be a TOML-compatible value", hint, code="wrong-type"
         )

@@ -7,10 +7,10 @@ Examples:
 
 import json
 import logging
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,7 +18,15 @@ from threadpoolctl import threadpool_limits
 
 from comlad.config import error_context, load_references, read_saved_tables, require_packages
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
-from comlad.problems import PROBLEMS, LinearProblem, PredictingObjective, recalls, scores
+from comlad.problems import (
+    PROBLEMS,
+    LinearProblem,
+    NeuralNetwork,
+    Objective,
+    PredictingObjective,
+    recalls,
+    scores,
+)
 from comlad.problems.datasets import (
     Encoding,
     SampleData,
@@ -28,6 +36,7 @@ from comlad.problems.datasets import (
     unused_warnings,
 )
 from comlad.system.threads import restoring_torch_threads
+from comlad_lab.python_objects import function_reference
 from comlad_server.records import translate_read_errors
 from comlad_server.setup import read_start_buffers
 from comlad_server.storage.model_description import largest_magnitude, means_and_factors
@@ -38,10 +47,11 @@ logger = logging.getLogger(__name__)
 
 # Warn if the range of unscaled samples differs from the range in training by more than this factor.
 _MAX_RANGE_RATIO = 20
-# The keys of [problem] that describe the training data, which a prediction must not depend on.
+# The keys of [problem] for the training data and its evaluation, which a prediction must not need.
 _DATA_KEYS = {
     "data",
     "test",
+    "metric",
     "label",
     "owner",
     "columns",
@@ -86,7 +96,7 @@ class Model:
     """
 
     problem: SampleData
-    objective: PredictingObjective
+    objective: Objective
     encoding: Encoding
     parameters: NDArray[np.float64]
     largest: float | None = None
@@ -142,6 +152,24 @@ class Model:
             unscored=unscored,
         )
 
+    def state_dict(self) -> dict[str, Any]:
+        """Copy a neural network's tensors, for PyTorch's `load_state_dict`.
+
+        They exclude the preprocessing. Unless the run had `standardize = false`, the network
+        expects tabular features that are standardized with `encoding.scales`, and a regression's
+        outputs are standardized with `encoding.label_scale`.
+
+        Raises:
+            ConfigError: The model is not a neural network.
+        """
+        if not isinstance(self.problem, NeuralNetwork):
+            message = "only a neural network has a state_dict; use to_sklearn() for a linear model"
+            raise ConfigError(message, code="conflict")
+        import torch
+
+        arrays = self.objective.named_arrays(self.parameters)
+        return {name: torch.tensor(array) for name, array in arrays.items()}
+
     def to_sklearn(self) -> Any:
         """Convert a linear model to scikit-learn's LogisticRegression or LinearRegression.
 
@@ -193,6 +221,7 @@ class Model:
         return estimator
 
     def _outputs(self, inputs: NDArray[Any]) -> NDArray[Any]:
+        assert isinstance(self.objective, PredictingObjective)  # otherwise there is no model.json
         try:
             # Use one BLAS thread, as the run did, so that the rounding is the same.
             with restoring_torch_threads(), threadpool_limits(1):
@@ -202,6 +231,8 @@ class Model:
             raise ConfigError(message, key="data", code="failed") from error
         if outputs is None:
             message = "predictions require one output per class, or a single regression output"
+            if self.encoding.classes is None and self.problem.has_raw_labels():
+                message += "; to train a classifier with a custom loss, set problem.classes"
             raise ConfigError(message, key="model", code="mismatch")
         if not np.isfinite(outputs).all():
             raise ConfigError("the run diverged, so the outputs are not finite", code="diverged")
@@ -231,44 +262,72 @@ class Model:
                 )
 
 
-@restoring_torch_threads()
-def load_model(directory: str | Path) -> Model:
+def load_model(directory: str | Path, **functions: Callable[..., Any]) -> Model:
     """Load the final model from a run directory.
 
     If the experiment references a Python file, such as a custom network, that file is executed.
+
+    Args:
+        directory: The run's output directory.
+        **functions: The `model` and the `loss`, if `comlad.run` received them as Python objects in
+            a different process. A run does not save their code.
 
     Raises:
         ConfigError: The directory contains no model that predicts labels, or its files disagree.
     """
     directory = Path(directory)
-    description_file = directory / "model.json"
-    if not description_file.is_file():
-        hint = "it is written when a classification or regression run finishes"
-        raise ConfigError(f"{description_file} does not exist; {hint}", code="unreadable")
-    with translate_read_errors(description_file):
-        description = json.loads(description_file.read_text("utf-8"))
-        encoding = Encoding.from_json(description)
+    description = ModelDescription.read(directory)
     with translate_read_errors(directory / "model.npy"):
         parameters = np.load(directory / "model.npy", allow_pickle=False)
 
-    table = read_saved_tables(directory).get("problem", {})
+    references = {key: function_reference(key, value) for key, value in functions.items()}
     with error_context(f"the settings of {directory}: [problem]"):
-        settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
-        problem: Any = PROBLEMS.read(load_references(settings, directory))
-        objective = problem.objective(evaluation_data(problem, encoding, test={}, subsets=1))
-    if parameters.shape != (objective.dimension,):
-        expected = f"the run's settings describe {objective.dimension} parameters"
+        settings = load_references(description.settings | references, directory)
+        model = replace(description, settings=settings).build(parameters)
+    if parameters.shape != (model.objective.dimension,):
+        expected = f"the run's settings describe {model.objective.dimension} parameters"
         message = f"model.npy has shape {parameters.shape}, but {expected}"
         raise ConfigError(message, code="mismatch")
 
-    buffers = read_start_buffers(str(directory), objective.initial_buffers())
-    return Model(
-        problem=problem,
-        objective=objective.with_buffers(buffers),
-        encoding=encoding,
-        parameters=parameters,
-        largest=description.get("largest"),
-    )
+    buffers = read_start_buffers(str(directory), model.objective.initial_buffers())
+    return replace(model, objective=model.objective.with_buffers(buffers))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ModelDescription:
+    """A `Model` without its weights. `settings` is its [problem] table, without the data."""
+
+    settings: dict[str, Any]
+    encoding: Encoding
+    largest: float | None
+
+    @classmethod
+    def read(cls, directory: Path) -> Self:
+        """Read a run's files; raises ConfigError unless its model predicts labels."""
+        file = directory / "model.json"
+        if not file.is_file():
+            hint = "it is written when a classification or regression run finishes"
+            raise ConfigError(f"{file} does not exist; {hint}", code="unreadable")
+        with translate_read_errors(file):
+            description = json.loads(file.read_text("utf-8"))
+            encoding = Encoding.from_json(description)
+
+        table = read_saved_tables(directory).get("problem", {})
+        settings = {key: value for key, value in table.items() if key not in _DATA_KEYS}
+        return cls(settings, encoding, description.get("largest"))
+
+    @restoring_torch_threads()
+    def build(self, parameters: NDArray[np.float64]) -> Model:
+        """Build the model with its initial buffers. The references in `settings` must be loaded."""
+        problem: Any = PROBLEMS.read(self.settings)
+        data = evaluation_data(problem, self.encoding, test={}, subsets=1)
+        return Model(
+            problem=problem,
+            objective=problem.objective(data),
+            encoding=self.encoding,
+            parameters=parameters,
+            largest=self.largest,
+        )
 
 
 def _softmax(logits: NDArray[Any]) -> NDArray[np.float64]:

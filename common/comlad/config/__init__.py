@@ -48,6 +48,7 @@ from comlad.config._fields import (
 )
 from comlad.config._hidden_state import is_plugin
 from comlad.config._installation import install_advice
+from comlad.config._live_functions import register_function
 from comlad.config._names import OptionParser, unknown_name_error
 from comlad.config._plugin_files import (
     DEVICE_ID,
@@ -127,6 +128,7 @@ __all__ = [
     "read_saved_tables",
     "read_toml",
     "referenced_files",
+    "register_function",
     "require",
     "require_packages",
     "shortcut",

@@ -1,7 +1,7 @@
 """Load the classes and functions that an experiment references as "FILE.py:NAME".
 
 The key `kind` references a component class ("./my_attack.py:Mirror"), and any other key references
-a function (`model = "./nets.py:cnn"`).
+a function (`model = "./nets.py:cnn"`). `_live_functions.py` handles functions without a file.
 
 Only two public functions load files. `load_references` loads the files that a local experiment
 file or an option names. `load_server_references` loads the files that a server announces by name
@@ -37,6 +37,7 @@ from comlad.config._checks import (
     require,
 )
 from comlad.config._installation import install_advice
+from comlad.config._live_functions import check_live_reference, is_live_reference, live_function
 from comlad.config._names import unknown_name_error
 from comlad.errors import ConfigError
 
@@ -73,8 +74,10 @@ _INIT = "__init__.py"
 
 
 def is_reference(value: object) -> bool:
-    """Return True if the value has the form "FILE.py:NAME" or "FILE.py"."""
-    return isinstance(value, str) and (".py:" in value or value.endswith(".py"))
+    """Return True if the value has the form "FILE.py:NAME" or "FILE.py", or is a live function."""
+    if not isinstance(value, str):
+        return False
+    return ".py:" in value or value.endswith(".py") or is_live_reference(value)
 
 
 def load_references(tables: Any, directory: PurePath | None = None) -> Any:
@@ -92,6 +95,10 @@ def load_references(tables: Any, directory: PurePath | None = None) -> Any:
     """
 
     def load(key: str, reference: str) -> str:
+        if is_live_reference(reference):
+            check_live_reference(key, reference)
+            return reference
+
         path, name = _split_reference(key, reference)
         with error_context(f"{key} = {reference!r}:"):
             file = Path(directory or "", path)
@@ -117,6 +124,9 @@ def loaded_class(kind: str) -> type[Any]:
 
 def loaded_function(reference: str) -> Callable[..., Any]:
     """Look up a function by its absolute reference; raises ConfigError if it is not loaded."""
+    function = live_function(reference)
+    if function is not None:
+        return function
     if reference not in _loaded_members:
         file, _, name = reference.rpartition(":")
         if Path(file) in _loaded_files:
@@ -172,6 +182,8 @@ def without_directories(tables: Any) -> tuple[Any, dict[str, bytes]]:
             raise ConfigError(f"{message}; rename {root / name}", code="conflict")
 
     def make_relative(key: str, reference: str) -> str:
+        if is_live_reference(reference):
+            return reference
         file, _ = _split_reference(key, reference)
         root = import_root(Path(file))
         return Path(reference).relative_to(root).as_posix()
@@ -220,6 +232,8 @@ def _source_files(tables: Any) -> list[_SourceFile]:
     sources: list[_SourceFile] = []
 
     def collect(key: str, reference: str) -> None:
+        if is_live_reference(reference):
+            return
         file, _ = _split_reference(key, reference)
         path = Path(file)
         if path not in _loaded_files:

@@ -24,6 +24,7 @@ from comlad.problems.datasets._device_data import (
 )
 from comlad.problems.datasets._encoding import Encoding, Scales, normalized_label
 from comlad.problems.datasets._features import Feature
+from comlad.problems.datasets._in_memory import encode_samples
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
 from comlad.problems.datasets._plausibility import far_columns, regression_hint
 from comlad.problems.datasets._sample_data import (
@@ -75,6 +76,7 @@ __all__ = [
     "device_arrays",
     "device_data_warnings",
     "dirichlet_split",
+    "encode_samples",
     "encode_training_data",
     "evaluation_data",
     "far_columns",

@@ -26,6 +26,9 @@ from comlad.problems.datasets._samples import (
 )
 from comlad.problems.datasets._unused import describe_unused_arrays, with_unused
 
+# `encode_samples` keeps the column names of a DataFrame in this array of an .npz file.
+COLUMN_NAMES = "comlad_columns"
+
 _OBJECT_ARRAY_HINT = (
     "save text with .to_numpy(str), a DataFrame with .to_numpy(float), and a sparse matrix with "
     ".toarray()"
@@ -55,6 +58,8 @@ def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
     all_names, _ = read_arrays(source, wanted=())
     names = find_array_names(source, all_names, needs_labels=needs_labels)
     used = [name for name in names if name is not None]
+    if COLUMN_NAMES in all_names:
+        used.append(COLUMN_NAMES)
     _, arrays = read_arrays(source, used)
 
     features = arrays[names.features]
@@ -67,6 +72,11 @@ def read_npz(source: str, *, needs_labels: bool = True) -> Samples:
             test = (arrays[names.test_features], arrays[names.test_labels])
         samples = Samples.checked(source, features, arrays[names.labels], owners=owners, test=test)
 
+    if COLUMN_NAMES in arrays:
+        columns = arrays[COLUMN_NAMES]
+        problem = f"{COLUMN_NAMES} must have one name for each feature"
+        check_data(columns.shape == features.shape[1:], source, problem, "mismatch")
+        samples = replace(samples, columns=tuple(str(name) for name in columns))
     if unused := [name for name in all_names if name not in used]:
         return with_unused(samples, source, describe_unused_arrays(unused, used))
     return samples

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from comlad.arrays.tensors import is_torch, to_numpy
 from comlad.errors import ConfigError, ErrorCode, join_names
 
 Array = NDArray[Any]
@@ -187,9 +188,9 @@ def _column_names(features: Any) -> tuple[str, ...] | None:
     return None
 
 
-def _to_typed_array(values: Any) -> Array:
+def to_typed_array(values: Any) -> Array:
     """Convert to an array, replacing bytes and pandas' object dtype by strings or numbers."""
-    array = np.asarray(values)
+    array = to_numpy(values) if is_torch(values) else np.asarray(values)
     if array.dtype.kind == "S":  # as in arrays from HDF5 files
         return np.char.decode(array, "utf-8")
     if array.dtype != object:
@@ -210,8 +211,8 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
     problem = f"{features_name} is a sparse matrix; convert it with .toarray()"
     check_data(not hasattr(features, "toarray"), source, problem, "wrong-type")
     with as_data_error(source, f"{both_names} cannot be converted to numpy arrays", "wrong-type"):
-        features = _to_typed_array(features)
-        labels = _to_typed_array(labels)
+        features = to_typed_array(features)
+        labels = to_typed_array(labels)
 
     _check_feature_values(source, features_name, features)
     _check_label_values(source, labels_name, labels)
@@ -240,7 +241,8 @@ def _checked_pair(source: str, features: Any, labels: Any, prefix: str = "") -> 
 
 
 def _check_feature_values(source: str, name: str, features: Array) -> None:
-    check_data(features.dtype.kind in "biuf", source, f"{name} must be numbers", "wrong-type")
+    problem = f"{name} must be numbers; encode any categories (pandas: get_dummies)"
+    check_data(features.dtype.kind in "biuf", source, problem, "wrong-type")
     is_finite = np.isfinite(features)
     if not is_finite.all():
         position = np.argwhere(~is_finite)[0].tolist()

@@ -21,7 +21,7 @@ from comlad.problems.datasets._array_files import (
     read_libsvm,
     read_npz,
 )
-from comlad.problems.datasets._samples import Array, Samples, check_data, data_error
+from comlad.problems.datasets._samples import Array, Samples, check_data, data_error, to_typed_array
 from comlad.problems.datasets._table_files import read_table
 from comlad.problems.datasets._table_formats import data_frame_table, is_table_file, open_table
 from comlad.problems.datasets._unused import only_test_set
@@ -30,6 +30,7 @@ from comlad.problems.datasets._unused import only_test_set
 PACKAGED = ("breast-cancer", "diabetes", "digits", "iris", "wine")
 # The key `data` can select these datasets by name, without a path.
 NAMED = (*PACKAGED, "fashion-mnist")
+ARRAY_FORMS = "(features, labels) or (features, labels, test_features, test_labels)"
 
 # Installed by the Debian package dataset-fashion-mnist.
 _FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
@@ -105,7 +106,7 @@ def read_new_samples(data: Any, label: str, columns: Sequence[str] | None) -> tu
     source = "samples"
     if columns is not None and hasattr(data, "columns"):
         return source, _read_data_frame(source, data, label, columns)
-    return source, Samples.unlabelled(source, np.asarray(data))
+    return source, Samples.unlabelled(source, to_typed_array(data))
 
 
 def _read_data_frame(source: str, table: Any, label: str, columns: Sequence[str]) -> Samples:
@@ -149,12 +150,18 @@ def call_function(source: str) -> Any:
 
 
 def _read_function(source: str) -> Samples:
-    result = call_function(source)
+    samples = samples_from_arrays(source, call_function(source))
+    if samples is None:
+        raise data_error(source, f"the function must return {ARRAY_FORMS}", "wrong-type")
+    return samples
+
+
+def samples_from_arrays(source: str, result: Any) -> Samples | None:
+    """Validate arrays in one of the `ARRAY_FORMS`; None if `result` has a different form."""
     if _is_pair(result) and all(map(_is_pair_of_arrays, result)):  # as from Keras's load_data
         result = (*result[0], *result[1])
     if not isinstance(result, tuple | list) or len(result) not in (2, 4):
-        expected = "(features, labels) or (features, labels, test_features, test_labels)"
-        raise data_error(source, f"the function must return {expected}", "wrong-type")
+        return None
     features, labels, *test = result
     return Samples.checked(source, features, labels, test=test or None)
 
