@@ -125,6 +125,13 @@ class TestSamples:
 
         assert "samples-" not in str(caught.value)
 
+    def test_may_have_ids_and_text_if_the_columns_are_listed(self) -> None:
+        table = TABLE.assign(id=range(len(Y)), answer=NAMES, outcome=Y)
+
+        result = train(data=table, label="outcome", columns=["answer=no", "answer=yes"])
+
+        assert result.predict(table).metrics["accuracy"] == 1  # the answer names the outcome
+
     def test_are_refused_as_the_files_of_devices(self) -> None:
         with raises("wrong-type", "data"):
             comlad.run(experiment(), data=(X, Y))  # type: ignore[arg-type]
