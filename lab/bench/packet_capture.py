@@ -1,4 +1,4 @@
-"""Compare the byte counts of real runs with packet captures, and write the table of the guide.
+"""Compare the byte counts of real runs with packet captures, and write the table of the report.
 
 A server and a device run in network namespaces, with a router between them. The router mirrors
 every packet as it arrives, before any loss. The mirror has no segmentation offload, so the kernel
@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 from bench.harness import markdown, with_table
 from comlad_deploy.namespaces import command_in, create_namespace, run_ip
 
-_GUIDE = Path(__file__).parents[2] / "docs/guides/measure-bandwidth.md"
+_REPORT = Path(__file__).parents[1] / "studies/packet-capture/README.md"
 _SECTION = "Comparison with a packet capture"
 _TOOLS = ("ip", "tc", "iptables", "tcpdump", "tshark")
 _PROGRAMS = Path(sys.executable).parent
@@ -114,10 +114,10 @@ def main() -> None:
 
     if not options.only:
         footer = f"Measured with Linux {platform.release().partition('-')[0]}."
-        guide = with_table(
-            _GUIDE.read_text("utf-8"), _SECTION, f"{markdown(iter(rows))}\n\n{footer}"
+        report = with_table(
+            _REPORT.read_text("utf-8"), _SECTION, f"{markdown(iter(rows))}\n\n{footer}"
         )
-        _GUIDE.write_text(guide, "utf-8")
+        _REPORT.write_text(report, "utf-8")
 
 
 def unmet_requirement() -> str | None:

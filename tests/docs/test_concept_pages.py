@@ -15,8 +15,8 @@ from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.study import Changes
 from comlad_server.setup import prepare
 
-COMPRESSION = read_page("docs/concepts/compression.md")
-ESTIMATOR, LOCAL, PRESET = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
+COMPRESSION = read_page("docs/guides/compression.md")
+PRESET, ESTIMATOR, LOCAL, OVERLAP = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
 EXPERIMENT = tomllib.loads(code_blocks(read_page("docs/reference/experiment.md"), "toml")[0])
 DEFENSES = read_page("docs/concepts/choosing-a-defense.md")
 AUDITED, IID, NON_IID, DEFENSE = map(tomllib.loads, code_blocks(DEFENSES, "toml"))
@@ -47,16 +47,19 @@ def test_experiments_lower_the_loss(tables: dict[str, Any]) -> None:
     assert last < first
 
 
-@pytest.mark.parametrize(
-    ("column", "kind"), [*enumerate(["robust-fine-tuning", "sparseloco", "diloco"])]
-)
-def test_shows_the_defaults_of_the_presets(column: int, kind: str) -> None:
-    rows = re.findall(r"(?m)^\| `(\[step\] \w+|bits)` \|([\d. |]+)", COMPRESSION)
-    step = {key.split()[-1]: float(cells.split("|")[column]) for key, cells in rows}
-    preset = {"kind": kind, "bits": int(step.pop("bits"))}
+@pytest.mark.parametrize("kind", ["robust-fine-tuning", "sparseloco", "diloco"])
+def test_shows_the_defaults_of_the_presets(kind: str) -> None:
+    [(table, key, default)] = re.findall(rf"\| `{kind}` \| `(\w+)\.(\w+)` \| (\S+)", COMPRESSION)
 
-    assert step.keys() == {"learning_rate", "momentum"}
-    assert written(preset=preset, step=step) == written(preset=kind)
+    assert written(preset=kind)[table][key] == tomllib.loads(f"value = {default}")["value"]
+
+
+@pytest.mark.parametrize(("overlap", "loss"), [(False, 0.91), (True, 1.08)])
+def test_shows_the_cost_of_overlap_on_non_iid_data(overlap: bool, loss: float) -> None:
+    run = comlad.run(OVERLAP, {"devices.overlap": overlap, "problem.split": "label"})
+
+    assert run.metrics["loss"] == pytest.approx(loss, abs=0.005)
+    assert str(loss) in COMPRESSION
 
 
 def test_shows_a_valid_time_budget_and_study() -> None:

@@ -44,20 +44,16 @@ def test_a_run_is_watched_and_tracked(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    ("page", "blocks"), [("measure-bandwidth", slice(None)), ("emulate-links", slice(1))]
-)
-def test_runs_on_emulated_links(page: str, blocks: slice, tmp_path: Path) -> None:
+def test_runs_on_emulated_links(tmp_path: Path) -> None:
     try:
         check_requirements()
     except ConfigError as error:
         pytest.skip(f"NOT TESTED HERE: {error}")
 
-    output = run_page(page, tmp_path, blocks)
+    output = run_page("measure-bandwidth", tmp_path, slice(-1))  # the last block only simulates
 
     assert "latency" in output
-    if page == "emulate-links":
-        assert summary_in(tmp_path / "examples/digits/out/lte")["network"]["links"]
+    assert summary_in(tmp_path / "examples/digits/out/lte")["network"]["links"]
 
 
 @pytest.mark.long

@@ -8,11 +8,9 @@ from support.example_copies import EXAMPLES
 
 
 def test_blocks_of_the_page_run() -> None:
-    _, _, page = read_page("docs/guides/python-api.md").partition("## Aggregate arrays")
-    aggregates, attacks = code_blocks(page, "python")
+    _, _, page = read_page("docs/guides/python-api.md").partition("## Aggregate and attack arrays")
 
-    exec(aggregates, {})
-    exec(attacks, {})
+    exec(code_blocks(page, "python")[0], {})
 
 
 @pytest.mark.long

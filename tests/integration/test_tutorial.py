@@ -26,7 +26,6 @@ ROOT = Path(__file__).parent.parent.parent
 PATHS = ["README.md", *sorted(f"docs/tutorials/{x.name}" for x in ROOT.glob("docs/tutorials/*.md"))]
 PATHS += [
     "docs/guides/measure-bandwidth.md",
-    "docs/guides/emulate-links.md",
     "docs/guides/studies.md",
     "docs/guides/failures.md",
 ]

@@ -395,9 +395,11 @@ def test_a_saved_model_keeps_the_servers_numbers_of_samples(tmp_path: Path) -> N
 
 
 @pytest.mark.long
+@pytest.mark.torch
 def test_page_runs_as_a_script_without_a_main_guard() -> None:
-    blocks = code_blocks((ROOT / "docs/guides/python-api.md").read_text("utf-8"), "python")
-    script = "\n".join([*blocks, "assert search.best_value > 0.1"])
+    page, _, _ = (ROOT / "docs/guides/python-api.md").read_text("utf-8").partition("## Flower")
+    checks = ["assert search.best_value > 0.8", "assert not result.predict(X[:3]).labels.any()"]
+    script = "\n".join([*code_blocks(page, "python"), *checks])
     Path("script.py").write_text(script.replace('"rounds": 100', '"rounds": 10'))
 
     subprocess.run([sys.executable, "script.py"], check=True)

@@ -4,7 +4,7 @@
 # Needs: Linux, root or sudo, iptables, tcpdump and tshark
 set -eu
 
-# Updates the table in docs/guides/measure-bandwidth.md.
+# Updates the table in lab/studies/packet-capture/README.md.
 if [ "$(id -u)" = 0 ]; then
   python -B -m bench.packet_capture
 else

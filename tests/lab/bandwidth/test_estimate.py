@@ -248,7 +248,7 @@ def test_refuses_bad_options(arguments: str, message: str) -> None:
 
 def test_the_documentation_shows_the_real_output() -> None:
     page = read_page("docs/guides/measure-bandwidth.md")
-    [command] = [block for block in code_blocks(page, "sh") if "--parameters 1e9" in block]
+    [command] = [block for block in code_blocks(page, "sh") if "--parameters" in block]
     shown = code_blocks(page[page.index(command) :], "text")[0]
 
     output = estimate(command.removeprefix("comlad bandwidth"))

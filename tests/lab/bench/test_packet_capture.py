@@ -41,18 +41,18 @@ def test_counts_the_bytes_on_the_wire(name: str) -> None:
     assert errors == pytest.approx(dict.fromkeys(errors, 0), abs=0.01)
 
 
-def test_writes_the_table_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    before = packet_capture._GUIDE.read_text("utf-8")
-    guide = tmp_path / "guide.md"
-    guide.write_text(before, "utf-8")
+def test_writes_the_table_of_the_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = packet_capture._REPORT.read_text("utf-8")
+    report = tmp_path / "report.md"
+    report.write_text(before, "utf-8")
     condition = replace(BASE, tls=True, offload=True, mtu=576)
-    monkeypatch.setattr(packet_capture, "_GUIDE", guide)
+    monkeypatch.setattr(packet_capture, "_REPORT", report)
     monkeypatch.setattr(packet_capture, "CONDITIONS", {"Trial": condition})
     monkeypatch.setattr(sys, "argv", ["packet_capture"])
 
     packet_capture.main()
 
-    after = guide.read_text("utf-8")
+    after = report.read_text("utf-8")
     (row,) = (line for line in after.splitlines() if line.startswith("| Trial"))
     percentages = [float(cell) for cell in row.split("|")[2:-1]]
     assert percentages == pytest.approx([0, 0, 0, 0], abs=1)

@@ -2,7 +2,6 @@
 
 import math
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -11,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.document_text import read_page
+from support.document_text import code_blocks, read_page
 from support.expected_errors import raises
 from support.rule_tables import RULES, WEIGHTED
 
@@ -35,7 +34,7 @@ from flwr.supercore.task_identity import TaskIdentity  # noqa: E402
 
 from comlad.adapters.flower import RobustStrategy  # noqa: E402
 
-PAGE = read_page("docs/guides/flower-nvflare.md")
+PAGE = read_page("docs/guides/python-api.md").partition("\n## Flower\n")[2]
 MODEL = np.array([10.0, 20.0])
 Content = Callable[[int], Any]
 
@@ -239,11 +238,8 @@ def test_says_what_is_wrong(arguments: dict[str, Any], code: Any, key: str) -> N
 
 
 def test_the_page_s_app_learns_the_model(tmp_path: Path) -> None:
-    code = next(
-        block
-        for block in re.findall(r"^```python\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
-        if "ServerApp" in block
-    )
+    exec(code_blocks(PAGE, "python")[0], {})
+    code = read_page("examples/flower/app.py")
     (tmp_path / "app.py").write_text(code, "utf-8")
     simulate = (
         "from flwr.simulation import run_simulation; import app; "

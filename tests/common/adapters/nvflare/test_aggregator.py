@@ -29,7 +29,7 @@ from nvflare.app_common.utils.fl_model_utils import FLModelUtils  # noqa: E402
 
 from comlad.adapters.nvflare import RobustAggregator  # noqa: E402
 
-PAGE = read_page("docs/guides/flower-nvflare.md").partition("\n## NVFlare\n")[2]
+PAGE = read_page("docs/guides/python-api.md").partition("\n## NVFlare\n")[2]
 MODEL: dict[str, Any] = {
     "w": np.array([100], np.float32),
     "running_var": np.ones(1, np.float16),
@@ -146,6 +146,6 @@ def test_the_page_s_job_learns_the_model(tmp_path: Path) -> None:
 
     output = ended.stdout + ended.stderr
     assert "model: [1. 2. 3. 4. 5.]" in output, output[-3000:]
-    assert next(line for line in PAGE.splitlines() if line.startswith("client site-1")) in output
+    assert "client site-1 has 50 % of the samples, more than the 30 % that may be" in output
     config = next(tmp_path.rglob("config_fed_server.json")).read_text("utf-8")
     assert '"comlad.adapters.nvflare.RobustAggregator"' in config

@@ -1,4 +1,4 @@
-"""The stability limits in docs/concepts/compression.md, on a quadratic with curvature L = 1."""
+"""The stability limits in docs/guides/compression.md, on a quadratic with curvature L = 1."""
 
 from collections.abc import Callable
 from typing import Any
@@ -82,7 +82,7 @@ def test_a_root_of_the_characteristic_polynomial_leaves_the_unit_circle_at_the_l
 def test_the_page_states_the_limits(kind: str) -> None:
     cells = [f"{LIMITS[kind](eta):.3g}" for eta in (0.01, 0.1, 0.3, 0.5, 0.8)]
 
-    _, _, section = read_page("docs/concepts/compression.md").partition("### Step size limits")
+    _, _, section = read_page("docs/guides/compression.md").partition("### Step size limits")
 
     (row,) = (line for line in section.splitlines() if line.startswith(f"| `{kind}` |"))
     assert row.endswith(f"| {' | '.join(cells)} |")

@@ -124,7 +124,7 @@ def test_rejects(text: str, key: str, code: str) -> None:
 
 
 def test_is_documented_with_every_profile() -> None:
-    page = (Path(__file__).parents[4] / "docs/guides/emulate-links.md").read_text("utf-8")
+    page = (Path(__file__).parents[4] / "docs/guides/measure-bandwidth.md").read_text("utf-8")
 
     assert network_of(page.partition("```toml")[2].partition("```")[0]).groups
     for name, (downlink, uplink, rtt_ms, _) in PROFILES.items():

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/emulate-links.md do what it says."""
+"""The simulations of docs/guides/measure-bandwidth.md do what it says."""
 
 import shlex
 from pathlib import Path
@@ -9,7 +9,7 @@ from support.document_text import code_blocks, files_in
 
 from comlad_lab.cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs/guides/emulate-links.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/measure-bandwidth.md").read_text("utf-8")
 
 
 def test_a_grace_period_takes_a_tenth_of_the_simulated_time(
@@ -18,7 +18,7 @@ def test_a_grace_period_takes_a_tenth_of_the_simulated_time(
     monkeypatch.chdir(tmp_path)
     Path("timed.toml").write_text(files_in(PAGE)["timed.toml"], "utf-8")
 
-    for line in code_blocks(PAGE, "sh")[1].splitlines():
+    for line in code_blocks(PAGE, "sh")[-1].splitlines():
         main(shlex.split(line)[1:])
 
     waiting, with_grace = (summary_in(Path("out", name)) for name in ("waiting", "grace"))
