@@ -67,7 +67,7 @@ def test_the_quickstart_installs_comlad_from_a_clone(clone: Path) -> None:
     output = run_script(f"export PIP_NO_COMPILE=0\n{install}command -v comlad\n{run}", clone)
 
     assert str(clone / ".venv/bin/comlad") in output
-    assert summary_in(clone / "out/digits")["rounds"] == 3
+    assert summary_in(clone / "out/com-lad")["rounds"] == 3
 
 
 @pytest.fixture

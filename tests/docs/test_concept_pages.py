@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.document_text import code_blocks, read_page
+from support.expected_errors import raises
 from support.simulated_rounds import simulate
 
 import comlad
@@ -19,7 +20,8 @@ COMPRESSION = read_page("docs/guides/compression.md")
 PRESET, ESTIMATOR, LOCAL, OVERLAP = map(tomllib.loads, code_blocks(COMPRESSION, "toml"))
 EXPERIMENT = tomllib.loads(code_blocks(read_page("docs/reference/experiment.md"), "toml")[0])
 DEFENSES = read_page("docs/concepts/choosing-a-defense.md")
-AUDITED, IID, NON_IID, DEFENSE = map(tomllib.loads, code_blocks(DEFENSES, "toml"))
+(DEFENSE,) = map(tomllib.loads, code_blocks(DEFENSES, "toml"))
+_, *DEFENSE_ROWS = [row.split(" | ") for row in re.findall(r"(?m)^\| (.+) \|$", DEFENSES)]
 
 
 def written(**tables: Any) -> dict[str, Any]:
@@ -31,7 +33,7 @@ def written(**tables: Any) -> dict[str, Any]:
     [
         EXPERIMENT,
         EXPERIMENT | ESTIMATOR | {"problem": EXPERIMENT["problem"] | {"split": "iid"}},
-        EXPERIMENT | DEFENSE,
+        DEFENSE,
         pytest.param(PRESET, marks=pytest.mark.torch),
         pytest.param(PRESET | LOCAL, marks=pytest.mark.torch),
     ],
@@ -70,22 +72,40 @@ def test_shows_a_valid_time_budget_and_study() -> None:
     assert written(local=PRESET["local"] | budget["local"])["local"]["budget_s"] == 60
 
 
-@pytest.mark.parametrize(
-    "lines",
-    [pytest.param(AUDITED, marks=pytest.mark.torch), IID, NON_IID],
-    ids=["audits", "iid", "non-iid"],
-)
-def test_the_three_situations_train_under_attack(
-    lines: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def settings_in(row: list[str]) -> dict[str, Any]:
+    """The settings in a row of the table of defenses, with a learning rate if they need one."""
+    settings = tomllib.loads("\n".join(re.findall(r"`(.+?)`", row[2])))
+    if settings.get("preset") in (None, "validated-fedavg"):
+        settings["step"] = {"learning_rate": 0.5}
+    return settings
+
+
+@pytest.mark.parametrize("row", DEFENSE_ROWS)
+def test_says_which_defenses_work_with_scripts(row: list[str], tmp_path: Path) -> None:
+    settings = settings_in(row)
+    problem = {"kind": "script"}
+    if "problem" in settings:
+        (tmp_path / "validation.py").write_text("def loss(arrays): return 0")
+        problem["validation"] = f"{tmp_path}/validation.py:loss"
+    tables = settings | {"rounds": 5, "devices": {"count": 10, "tolerate": 3}, "problem": problem}
+
+    if row[-1] == "No":
+        with raises("conflict"):
+            read_experiment(tables)
+    else:
+        assert read_experiment(tables).keeps_subsets == (row[-1] == "Yes")
+
+
+@pytest.mark.parametrize("row", DEFENSE_ROWS)
+def test_each_defense_trains_under_attack(
+    row: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if lines is AUDITED:
-        pytest.importorskip("torch")
     monkeypatch.chdir(tmp_path)
     rng = np.random.default_rng(0)
     for name in ("train.csv", "validation.csv"):
         rows = [f"{x},{y},{int(x > y)}\n" for x, y in rng.normal(size=(300, 2))]
         Path(name).write_text("x,y,label\n" + "".join(rows), "utf-8")
-    tables = {"rounds": 5, "attack": {"kind": "sign-flip"}}
+    tables = {"rounds": 20, "attack": {"kind": "sign-flip"}}
     changes = {
         "devices": {"count": 10, "byzantine": 3},
         "problem.kind": "softmax-regression",
@@ -93,7 +113,7 @@ def test_the_three_situations_train_under_attack(
         "problem.split": "iid",
     }
 
-    run = comlad.run(tables | lines, changes, engine="inprocess", progress=False)
+    run = comlad.run(tables | settings_in(row), changes, engine="inprocess", progress=False)
 
     assert run.summary["accuracy"] > 0.8
 

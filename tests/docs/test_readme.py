@@ -1,46 +1,41 @@
 """The code and the numbers in the README; integration/test_tutorial.py runs its commands."""
 
 import re
+from pathlib import Path
 
+import numpy as np
 import pytest
 from support.document_text import code_blocks, read_page
-from support.example_copies import EXAMPLES
+from support.example_copies import run_script
 
 import comlad
+from comlad_lab.study import read_study, study_file
 
 README = read_page("README.md")
-DIGITS = EXAMPLES / "digits"
+BEFORE_THE_LOOP = """
+from types import SimpleNamespace
+import numpy as np
+import comlad
+
+model = {"weights": np.zeros(2, np.float32)}
+loader = SimpleNamespace(dataset=[0])
+optimizer = None
+
+def train_one_epoch(model, loader, optimizer):
+    model["weights"] += 1
+
+"""
 
 
-def number_before(text: str) -> float:
-    (number,) = re.findall(rf"([\d.]+){re.escape(text)}", README)
-    return float(number)
-
-
-def frontier_result(method: str) -> tuple[float, float]:
-    """The worst-case accuracy of a method on digits, and its payload in kB."""
+def frontier_accuracy(method: str) -> float:
+    """The worst-case accuracy of a method on digits."""
     tables = read_page("lab/studies/frontier/tables.md")
-    row = rf"\| {re.escape(method)} \| ([\d.]+) ± .* \| ([\d.]+) kB \|"
-    accuracy, kilobytes = re.findall(row, tables)[0]
-    return float(accuracy), float(kilobytes)
+    return float(re.findall(rf"\| {re.escape(method)} \| ([\d.]+) ± ", tables)[0])
 
 
-def test_shows_the_whole_file_of_the_custom_attack() -> None:
-    assert code_blocks(README, "python") == [(DIGITS / "my_attacks.py").read_text("utf-8")]
-
-
-def test_describes_the_picture_with_the_results_of_its_study() -> None:
-    methods = ["Low-bandwidth preset", "Dense LAD, tuned", "Com-LAD (paper)"]
-    results = [frontier_result(method) for method in methods]
-    (_, ours), (_, baseline), _ = results
-    (setup,) = re.findall(
-        r"Digits, softmax regression \| ([\d.]+) kB", read_page("docs/results/frontier.md")
-    )
-
-    for accuracy, kilobytes in results:
-        assert f"{accuracy:.2f} with {kilobytes:.0f} kB" in README
-    assert number_before(" of the payload") == int(baseline / ours)
-    assert number_before("× if") == round((baseline + float(setup)) / (ours + float(setup)))
+def test_states_the_accuracies_under_the_strongest_attacks() -> None:
+    assert f"Our preset keeps {frontier_accuracy('Low-bandwidth preset'):.0%} " in README
+    assert f"takes Com-LAD to {frontier_accuracy('Com-LAD, load 3'):.0%} " in README
 
 
 def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
@@ -54,22 +49,33 @@ def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
 
 
 @pytest.mark.long
-def test_states_the_accuracy_under_the_custom_attack() -> None:
-    (kind,) = re.findall(r"--set attack\.kind=(\S+)", README)
+@pytest.mark.parametrize(
+    ("label", "method"),
+    [
+        ("Plain averaging", "no defense (mean)"),
+        ("Com-LAD", "Com-LAD (paper), load 3"),
+        ("Byz-DM21", "Byz-DM21"),
+        ("low-bandwidth", "low-bandwidth, load 3"),
+    ],
+)
+def test_shows_the_results_of_the_demo(label: str, method: str) -> None:
+    plain_text = re.sub(r"[*,]", "", README)
+    ((percent, payload),) = re.findall(rf"{label}.* \| (\d+)% \| (\d+) B", plain_text)
+    variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}
 
-    run = comlad.run(DIGITS / "digits.toml", {"attack.kind": kind}, progress=False)
+    run = comlad.run(variants[method].tables, progress=False)
 
-    assert 100 * run.metrics["accuracy"] == pytest.approx(number_before("% accuracy"), abs=1)
+    per_round = run.summary["traffic"]["per_round"]
+    measured = sum(per_round[way]["payload"]["median"] for way in ("up", "down"))
+    assert measured == pytest.approx(int(payload), rel=0.01)
+    assert 100 * run.metrics["accuracy"] == pytest.approx(int(percent), abs=1)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", ["digits", "low-bandwidth"])
-def test_shows_the_payload_per_device_and_round(name: str) -> None:
-    (table,) = code_blocks(README, "text")
-    (shown,) = re.findall(rf"(?m)^{name} +up +(\S+).*\n +down +(\S+)", table.replace(",", ""))
+def test_the_wrapped_loop_trains_after_init(tmp_path: Path) -> None:
+    (loop,) = code_blocks(README, "python")
+    (tmp_path / "train.py").write_text(BEFORE_THE_LOOP + loop)
 
-    run = comlad.run(DIGITS / f"{name}.toml", progress=False)
+    run_script("comlad init train.py\ncomlad run experiment.toml --set rounds=3", tmp_path)
 
-    per_round = run.summary["traffic"]["per_round"]
-    measured = [per_round[way]["payload"]["median"] for way in ("up", "down")]
-    assert measured == pytest.approx([float(cell) for cell in shown], rel=0.01)
+    assert np.load(tmp_path / "out/train/model.npy").tolist() == [3, 3]  # each epoch adds 1

@@ -17,7 +17,7 @@ from comlad_lab.cli import main
 @pytest.mark.parametrize(
     ("name", "block", "output", "folder"),
     [
-        ("tutorials/quickstart", 0, 0, "digits"),
+        ("quickstart", 0, 0, "digits"),
         ("guides/troubleshooting", 0, 0, "hospitals"),
     ],
 )
@@ -40,7 +40,7 @@ def test_commands_print_the_sample_output(  # noqa: PLR0917
 
     printed = "".join(capsys.readouterr())
     shown = code_blocks(page, "text")[output].splitlines()
-    stable = [line for line in shown if not re.search("engine|tcp", line)]
+    stable = [line for line in shown if not re.search(r"engine|tcp| in [\d.]+ s", line)]
     assert stable
     assert [line for line in stable if line not in printed] == []
 

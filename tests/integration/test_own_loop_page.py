@@ -20,6 +20,15 @@ PAGE = read_page("docs/guides/own-loop.md")
 (COMMANDS,) = [block for block in code_blocks(PAGE, "sh") if "examples/pytorch" in block]
 
 
+def test_init_writes_a_script_that_trains(tmp_path: Path) -> None:
+    (commands,) = [block for block in code_blocks(PAGE, "sh") if "comlad init" in block]
+
+    run_script(commands, tmp_path)
+
+    assert summary_in(tmp_path / "out/train")["sites"]["metrics"]["accuracy"] > 0.85
+    assert "0.weight" in load_file(tmp_path / "out/train/model.safetensors")
+
+
 def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
     """Run the script's loop for five sites, each with its own model and random numbers."""
     from torch.utils.data import DataLoader, TensorDataset

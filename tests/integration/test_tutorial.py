@@ -1,14 +1,13 @@
-"""The commands and files of the README, the tutorial, and pages that go on from it."""
+"""The commands and files of the README, the quickstart, and pages that go on from it."""
 
 import json
 import re
 import subprocess
-import sys
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from support.cluster import free_address, summary_in
+from support.cluster import free_address
 from support.command_lines import commands_in
 from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import copy_examples, run_script
@@ -23,8 +22,9 @@ from comlad_server.setup import prepare
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parent.parent.parent
-PATHS = ["README.md", *sorted(f"docs/tutorials/{x.name}" for x in ROOT.glob("docs/tutorials/*.md"))]
-PATHS += [
+PATHS = [
+    "README.md",
+    "docs/quickstart.md",
     "docs/guides/measure-bandwidth.md",
     "docs/guides/studies.md",
     "docs/guides/failures.md",
@@ -56,23 +56,16 @@ def run_commands(script: str, directory: Path) -> None:
     run_script(script.replace("127.0.0.1:5757", free_address()), directory)
 
 
-def with_marks(path: str) -> object:
-    """A page as a parameter, marked if it needs PyTorch."""
-    return pytest.param(path, marks=[pytest.mark.torch] if "network" in path else [])
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("path", [with_marks(path) for path in PATHS])
+@pytest.mark.parametrize("path", PATHS)
 def test_commands_of_a_page_work(path: str, directory: Path) -> None:
-    if "out/digits" in PAGES[path] and "comlad run digits.toml\n" not in PAGES[path]:
-        run_commands("comlad run digits.toml", directory)
     script = "".join(code_blocks(PAGES[path], "sh"))
     if "--link" in script or "network.profile" in script:
         try:
             check_requirements()
         except ConfigError as error:
             pytest.skip(f"NOT TESTED HERE: {error}")
-    script = re.sub(r"(?m)^(make|source) .*\n", "", script)  # tests run in an installation
+    script = re.sub(r"(?m)^make .*\n", "", script)  # tests run in an installation
     folders = re.findall(r"(?m)^cd (.+)$", script)
     start = directory.parents[1] if "examples/" in script else directory
 
@@ -81,13 +74,6 @@ def test_commands_of_a_page_work(path: str, directory: Path) -> None:
     directory = start / folders[0] if folders else start
     outs = re.findall(r"--out (\S+)", script)
     assert all(list((directory / out).rglob("*.json")) for out in outs)
-    if "model_sha256" in script:
-        digests = [
-            summary_in(directory / out)["model_sha256"] for out in ("out/by-hand", "out/digits")
-        ]
-        assert digests[0] == digests[1]
-    for block in code_blocks(PAGES[path], "python") if path.endswith("network.md") else []:
-        subprocess.run([sys.executable, "-c", block], cwd=directory, check=True)
 
 
 @pytest.mark.long
@@ -140,9 +126,6 @@ def test_have_no_other_command() -> None:
     scripts = [block.replace("\\\n", "") for block in blocks]
 
     programs = {line.split()[0] for script in scripts for line in script.splitlines()}
-    assert programs == {"cd", "make", "source", "comlad"}
+    assert programs == {"cd", "make", "mkdir", "cc", "comlad"}
     makes = {line for script in scripts for line in script.splitlines() if line[:4] == "make"}
-    assert makes == {
-        *("make demo", "make test", "make cluster-demo"),
-        "make cluster-demo EXPERIMENT=examples/digits/digits.toml ATTACK=./my_attacks.py:NextDigit",
-    }
+    assert makes == {"make demo", "make test", "make cluster-demo"}

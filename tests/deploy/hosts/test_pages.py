@@ -41,8 +41,8 @@ def test_the_readme_deploys_with_one_command(bed: Bed) -> None:
 
     run_block(bed, block)
 
-    assert len(block.splitlines()) == 1
-    assert len(summary_in(bed.laptop.home / "out/digits")["hosts"]) == 3
+    assert block.count("comlad ") == 1
+    assert len(summary_in(bed.laptop.home / "out/com-lad")["hosts"]) == 3
 
 
 def test_the_commands_of_the_guide_work(bed: Bed) -> None:

@@ -306,8 +306,8 @@ class TestExperiments:
 
 
 class TestStartScripts:
-    def test_attackers_run_the_custom_attack_of_the_readme(self, volumes: Volumes) -> None:
-        (command,) = re.findall(r"(?m)^make cluster-demo (.+)", read_page("README.md"))
+    def test_attackers_run_the_custom_attack_of_the_guide(self, volumes: Volumes) -> None:
+        (command,) = re.findall(r"`(EXPERIMENT=.+?)`", read_page("docs/guides/attackers.md"))
         variables = dict(word.split("=") for word in command.split())
         # demo.sh mounts the directory of the experiment.
         file = ROOT / variables["EXPERIMENT"]

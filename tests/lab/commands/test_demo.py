@@ -28,7 +28,12 @@ def settings_of(experiment: Experiment) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("method", "file"), [(COM_LAD, "digits.toml"), (LOW_BANDWIDTH, "low-bandwidth.toml")]
+    ("method", "file"),
+    [
+        (COM_LAD, "digits.toml"),
+        ("Byz-DM21", "byz-dm21.toml"),
+        (LOW_BANDWIDTH, "low-bandwidth.toml"),
+    ],
 )
 def test_a_method_is_its_example(method: str, file: str) -> None:
     variants = {str(variant): variant for variant in read_study(study_file("demo")).variants()}

@@ -4,6 +4,7 @@ import bz2
 import json
 import pickle
 import shutil
+import tomllib
 from contextlib import chdir
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 import pytest
+from support.cluster import summary_in
 from support.document_text import code_blocks, read_page
 from support.expected_errors import raises
 from support.notices import codes
@@ -218,7 +220,7 @@ def test_file_and_estimator_predict_the_same(problem: dict[str, Any]) -> None:
 def test_all_ways_of_the_page_predict_the_same(capsys: pytest.CaptureFixture[str]) -> None:
     _, _, page = read_page("docs/guides/own-data.md").partition("\n## Train on a table\n")
     page, _, _ = page.partition("\n## Keep the data on the devices\n")
-    Path("wine.toml").write_text(read_page("examples/wine/wine.toml"))
+    Path("customers.csv").write_text(read_page("examples/customers/customers.csv"))
     names: dict[str, Any] = {}
 
     for line in "".join(code_blocks(page, "sh")).splitlines()[1:]:  # after cd
@@ -226,8 +228,11 @@ def test_all_ways_of_the_page_predict_the_same(capsys: pytest.CaptureFixture[str
 
     (shown,) = code_blocks(page, "text")
     assert shown in "".join(capsys.readouterr())
-    predicted = pd.read_csv("predicted.csv").label
-    assert (predicted == pd.read_csv("held-out.csv").label).mean() > 0.9
+    (columns,) = code_blocks(page, "toml")
+    problem = tomllib.loads(Path("experiment.toml").read_text("utf-8"))["problem"]
+    assert problem["columns"] == tomllib.loads(columns)["columns"]
+    assert f"The test accuracy is {summary_in(Path('out/customers'))['accuracy']:.2f}." in page
+    predicted = pd.read_csv("out/predicted.csv").churned
     for block in code_blocks(page, "python"):
         exec(block, names)
         assert names.pop("labels").tolist() == predicted.tolist()
