@@ -2,8 +2,28 @@
 
 from comlad.config import format_ids
 from comlad.wire import readable_bytes
-from comlad_server.records._findings import Finding, RollbackRecord
+from comlad_server.records._findings import Finding, RollbackRecord, standing_bans
 from comlad_server.records._summary import Summary
+from comlad_server.records._summary_parts import AuditSummary
+
+
+def describe_audit_result(audit: AuditSummary) -> str:
+    """One line that names the banned devices, and says whether wrong updates may remain."""
+    parts = [f"{audit.replies:,} updates recomputed"]
+    if not audit.caught:
+        parts.append("all were correct")
+    if banned := {ban.device for ban in standing_bans(audit.caught)}:
+        noun = "device" if len(banned) == 1 else "devices"
+        parts.append(f"{noun} {format_ids(banned)} banned")
+    elif audit.caught:
+        parts.append(f"{len(audit.caught):,} failed or unfinished, but no device is banned")
+    if discarded := sum(rollback.discarded for rollback in audit.rollbacks):
+        parts.append(f"{discarded:,} rounds discarded")
+
+    parts += _describe_unchecked(audit.caught, audit.rollbacks)
+    for device in audit.suspended:
+        parts.append(_describe_suspension(device, audit.caught, audit.rollbacks))
+    return "; ".join(parts)
 
 
 def describe_audits(summary: Summary) -> list[str]:
@@ -60,13 +80,15 @@ def _describe_events(findings: list[Finding], rollbacks: list[RollbackRecord]) -
     events: list[Finding | RollbackRecord] = [*rollbacks, *findings]
     events.sort(key=lambda event: event.round)
     sentences = [event.sentence for event in events]
+    return sentences + _describe_unchecked(findings, rollbacks)
 
+
+def _describe_unchecked(findings: list[Finding], rollbacks: list[RollbackRecord]) -> list[str]:
+    """A sentence about the banned devices whose updates no rollback has checked, if any."""
     unchecked = {finding.device for finding in findings if finding.is_ban}
     for rollback in rollbacks:
         if not rollback.unchecked_rounds:
             unchecked.difference_update(rollback.devices)
-    if unchecked:
-        sentences.append(
-            f"the model may contain wrong updates from devices {format_ids(unchecked)}"
-        )
-    return sentences
+    if not unchecked:
+        return []
+    return [f"the model may contain wrong updates from devices {format_ids(unchecked)}"]

@@ -1,0 +1,205 @@
+"""The few lines with which every run ends. `comlad report` has the details.
+
+They give the verdict, the main metric, the attackers' influence, the bytes with their saving, and
+the path of the results. An incident adds a line only if it changes the meaning of these numbers.
+"""
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from comlad.config import format_ids
+from comlad.rounds import SITE_PREFIX, Evaluation
+from comlad.system.printable import printable
+from comlad.wire import readable_bytes
+from comlad_server.records import (
+    ROLES_CODE,
+    Influence,
+    Metrics,
+    ModelMetrics,
+    Outcome,
+    Saving,
+    Summary,
+    describe_audit_result,
+    format_share,
+    site_metrics,
+)
+from comlad_server.session import compared_names
+from comlad_server.storage.run_file import read_start_facts
+
+_MAX_TEXT_LENGTH = 1000
+_MAX_IDS_LENGTH = 60
+
+
+class _Entry(NamedTuple):
+    label: str
+    text: str
+
+    def __str__(self) -> str:
+        return f"  {self.label:9} {self.text}"
+
+
+def closing_lines(summary: Summary, directory: Path, *, shown_as: str | None = None) -> list[str]:
+    """Format the end of a run.
+
+    The caller shows the summary's warnings before these lines, and `Summary.error` after them. That
+    error has the reason for a bad verdict, so the verdict's line does not repeat it.
+
+    Args:
+        summary: The run's summary.
+        directory: The run's output directory.
+        shown_as: The user's path to that directory, if it differs, as it does in a container.
+    """
+    lines = []
+    if verdict := summary.verdict:
+        text = verdict.kind if verdict.exit_status else str(verdict)
+        lines.append(f"verdict: {printable(text, _MAX_TEXT_LENGTH)}")
+
+    lines.append(str(_main_metric(summary)))
+    lines += outcome_lines(summary, read_outcome(summary, directory))
+    lines += map(str, _incidents(summary))
+
+    path = shown_as or str(directory)
+    results = _Entry("results", f"{path} (details: comlad report {shlex.quote(path)})")
+    return [*lines, str(results)]
+
+
+def read_outcome(summary: Summary, directory: Path) -> Outcome:
+    """The outcome of the run in a directory."""
+    return Outcome.of(summary, read_start_facts(directory).parameters)
+
+
+def outcome_lines(summary: Summary, outcome: Outcome) -> list[str]:
+    """The lines about the attackers, the bytes and the saving; none for a run without rounds."""
+    if not summary.rounds:
+        return []
+
+    attackers = _describe_influence(outcome.influence)
+    if any(notice.code == ROLES_CODE for notice in summary.notices):
+        attackers = "unknown, because the devices' stated roles differ from devices.byzantine"
+    success_rate = summary.metrics.get("attack_success_rate")
+    if success_rate is not None:
+        attackers += f"; attack success rate {format_share(success_rate)}"
+
+    entries = [_Entry("attackers", attackers), *_traffic(outcome.saving)]
+    return [str(entry) for entry in entries]
+
+
+def _describe_influence(influence: Influence) -> str:
+    if not influence.attackers:
+        return "none configured"
+
+    count = f"{influence.attackers} of {influence.devices} devices"
+    if influence.is_redrawn:
+        return f"{count}, redrawn in every round; influence not measured"
+    if influence.share is None:
+        return f"{count}; influence not measured"
+    period = " since the last rollback" if influence.is_since_rollback else ""
+    return f"{count}, with {format_share(influence.share)} of the influence{period}"
+
+
+def _traffic(saving: Saving | None) -> Iterator[_Entry]:
+    if saving is None:
+        yield _Entry("bytes", "not measured per round and device")
+        return
+
+    up = readable_bytes(saving.up)
+    down = readable_bytes(saving.down)
+    setup = "with setup" if saving.includes_setup else "without setup"
+    yield _Entry("bytes", f"{up} up, {down} down per round and device (payload {setup})")
+
+    text = f"{saving.factor:.1f}× compared with uncompressed float32"
+    if round(saving.factor, 1) <= 1:
+        text = f"none: {text}"
+    if saving.has_shared_downloads:
+        text += "; the devices of a process share a download"
+    yield _Entry("saving", text)
+
+
+def _main_metric(summary: Summary) -> _Entry:
+    """The accuracy, or otherwise the most important metric, with the length of the run."""
+    length = _describe_length(summary)
+    metrics = _final_metrics(summary)
+    if not metrics:
+        return _Entry("metrics", f"none measured {length}")
+
+    table = summary.experiment["evaluation"]
+    evaluation = Evaluation(minimize=table.get("minimize"), maximize=table.get("maximize"))
+    candidates = ["accuracy", *compared_names(metrics, evaluation), *metrics]
+    name = next(name for name in candidates if name in metrics)
+    text = _format_metric(name, metrics[name])
+
+    evaluated = summary.evaluated
+    if summary.sites and name in site_metrics(summary.sites.metrics):
+        evaluated = summary.sites.rounds
+        if coverage := summary.sites.coverage.get(name.removeprefix(SITE_PREFIX)):
+            text += f" ({coverage})"
+    if evaluated is not None and evaluated != summary.rounds:
+        text += f" after {_count_rounds(evaluated)}; the run ended"
+    return _Entry(printable(name), f"{text} {length}")
+
+
+def _final_metrics(summary: Summary) -> Metrics:
+    metrics = dict(ModelMetrics(accuracy=summary.accuracy, metrics=summary.metrics).by_name())
+    if summary.loss is not None:
+        metrics["loss"] = summary.loss.final
+    if summary.sites is not None:
+        metrics.update(site_metrics(summary.sites.metrics))
+    return metrics
+
+
+def _format_metric(name: str, value: float | None) -> str:
+    if value is None:
+        return "not finite"
+    return f"{value:.4f}" if name.endswith("accuracy") else f"{value:.6g}"
+
+
+def _describe_length(summary: Summary) -> str:
+    duration = f"{summary.wall_seconds:,.1f} s"
+    if summary.simulated_seconds is not None:
+        duration = f"{summary.simulated_seconds:,.2f} s, simulated from [network]"
+    suffix = " (stopped early)" if summary.stopped_early else ""
+    return f"after {_count_rounds(summary.rounds)} in {duration}{suffix}"
+
+
+def _count_rounds(rounds: int) -> str:
+    return "1 round" if rounds == 1 else f"{rounds} rounds"
+
+
+def _incidents(summary: Summary) -> Iterator[_Entry]:
+    best = summary.best
+    if best is not None and best.rounds != summary.rounds:
+        text = f"{best.metric} {best.value:.6g} after {_count_rounds(best.rounds)}"
+        yield _Entry("best", f"{text}; saved in best/")
+    if summary.audit is not None:
+        yield _Entry("audits", describe_audit_result(summary.audit))
+    if faults := list(_faults(summary)):
+        yield _Entry("faults", "; ".join(faults))
+
+
+def _faults(summary: Summary) -> Iterator[str]:
+    faults = summary.faults
+    for kind, count in (("missing", faults.missing), ("rejected", faults.rejected)):
+        if count:
+            noun = "reply" if count == 1 else "replies"
+            devices = [device for device, counts in faults.by_device.items() if counts.get(kind)]
+            origin = f" ({_name_devices(devices)})" if devices else ""
+            yield f"{count} {noun} {kind}{origin}"
+    if faults.strangers:
+        noun = "connection" if faults.strangers == 1 else "connections"
+        yield f"{faults.strangers} {noun} rejected"
+    if summary.skipped is not None:
+        yield f"{_count_rounds(summary.skipped.rounds)} skipped"
+    if summary.decode_failed:
+        yield f"decoding failed in {_count_rounds(summary.decode_failed)}"
+    if summary.final_model is not None and summary.final_model.missing:
+        yield f"{_name_devices(summary.final_model.missing)} did not confirm the final model"
+    if summary.mismatched_builds:
+        names = _name_devices(list(summary.mismatched_builds))
+        yield f"{names}: floating-point results differ from the server's"
+
+
+def _name_devices(devices: list[int]) -> str:
+    noun = "device" if len(devices) == 1 else "devices"
+    return f"{noun} {printable(format_ids(devices), _MAX_IDS_LENGTH)}"
