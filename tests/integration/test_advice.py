@@ -56,9 +56,9 @@ def run(*parts: Tables, **options: Any) -> Tables:
 
 
 def advice(summary: Tables) -> str:
-    """The first warning, or the verdict of a diverged run."""
-    has_diverged = summary["verdict"]["kind"] == "diverged"
-    return str(summary["verdict"]["reason"] if has_diverged else summary["warnings"][0])
+    """The first warning, or the verdict of a failed run."""
+    has_failed = summary["verdict"]["exit_status"] != 0
+    return str(summary["verdict"]["reason"] if has_failed else summary["warnings"][0])
 
 
 def settings_in(summary: Tables) -> Tables:
@@ -94,10 +94,20 @@ def test_gradient_coding_recovers_the_classes_of_non_iid_subsets(
     fixed = run(ATTACKED, NON_IID, changes, settings_in(bad))
 
     assert settings_in(bad)["coding"] == {"load": load}
-    assert "learning rate" not in advice(bad)
+    # A run that already uses coding may also be too short, or have the wrong learning rate.
+    assert ("learning rate" in advice(bad)) == ("coding" in changes)
     assert not is_good(bad)
     assert is_good(fixed)
     assert score(fixed) > max(0.85, score(bad) + 0.05)
+
+
+def test_the_default_split_of_the_digits_counts_as_non_iid() -> None:
+    tables = merged(DIGITS, ATTACKED, MEAN)
+    del tables["problem"]["split"]
+    bad = comlad.run(tables, progress=False).summary
+
+    assert settings_in(bad)["coding"] == {"load": 3}
+    assert is_good(comlad.run(merged(tables, settings_in(bad)), progress=False).summary)
 
 
 def test_krum_discards_honest_updates_even_if_it_expects_no_attacker() -> None:
@@ -170,6 +180,66 @@ def test_a_large_learning_rate_is_still_named_if_the_run_has_attackers() -> None
 
     assert advice(bad).endswith("also bad without attackers, try a smaller learning rate")
     assert is_good(run(RIDGE, ATTACKED, MEAN, {"attack": {"kind": "zero"}}, rate(0.1)))
+
+
+NOISY = {"devices": {"byzantine": 4}, "attack": {"kind": "ipm"}, "sampling": {"batch_size": 2}}
+STRONG = {"attack": {"factor": -1000.0}}
+OVERFLOWING = merged(RIDGE, rate(0.1), {"attack": {"factor": -1e200}})
+
+
+@pytest.mark.parametrize(
+    ("changes", "tables"),
+    [
+        (STRONG | {"devices": {"tolerate": 1}}, {"devices"}),
+        (STRONG | {"devices": {"tolerate": 0}}, {"devices", "aggregator"}),
+        (STRONG | NON_IID | {"devices": {"tolerate": 1}}, {"devices", "coding"}),
+        (OVERFLOWING | {"devices": {"tolerate": 1}}, {"devices"}),
+        (OVERFLOWING | {"aggregator": {"kind": "trimmed-mean", "trim": 1}}, {"aggregator"}),
+        (NOISY, {"audit", "aggregator"}),  # the default defense is too weak here
+        (OVERFLOWING | MEAN | {"audit": {"per_round": 0.05}}, {"audit", "aggregator"}),
+        (STRONG | MEAN | {"audit": {"rollback": False}}, {"audit", "aggregator"}),
+        # Krum always picks a zero update, so the model never changes.
+        (
+            {
+                "attack": {"kind": "zero"},
+                "aggregator": {"kind": "krum"},
+                "sampling": {"batch_size": 4},
+            },
+            {"aggregator"},
+        ),
+    ],
+)
+def test_every_defeated_defense_is_named_with_a_fix(changes: Tables, tables: set[str]) -> None:
+    bad = run(ATTACKED, changes)
+    settings = settings_in(bad)
+    if "aggregator" in settings:  # this line replaces the whole table
+        changes = changes | {"aggregator": {}}
+
+    assert "defense" in advice(bad)
+    assert settings.keys() == tables
+    assert not is_good(bad)
+    assert is_good(run(ATTACKED, changes, settings))
+
+
+def test_a_gradient_code_needs_a_load_that_covers_all_attackers() -> None:
+    code = STRONG | {"coding": {"kind": "draco-cyclic", "load": 3}, "devices": {"tolerate": 1}}
+    bad = run(ATTACKED, MEAN, code)
+
+    assert advice(bad).endswith("a coding.load of at least 7")
+    assert is_good(run(ATTACKED, MEAN, code, settings_in(bad), {"coding": {"load": 7}}))
+
+
+def test_the_learning_rate_comes_first_if_a_sound_defense_diverges() -> None:
+    text = advice(run(RIDGE, ATTACKED, rate(1e9)))
+
+    assert text.index("smaller learning rate") < text.index("defense")
+    assert is_good(run(RIDGE, ATTACKED, rate(0.1)))
+
+
+def test_a_mean_that_expects_real_attackers_is_named() -> None:
+    bad = run(RIDGE, MEAN, {"devices": {"tolerate": 3}}, rate(1e9))
+
+    assert list(settings_in(bad)) == ["aggregator"]
 
 
 def test_standardizing_helps_if_the_features_are_large() -> None:
@@ -269,6 +339,13 @@ def test_devices_with_their_own_data_are_advised_to_tolerate_fewer_attackers(
     assert "lower devices.tolerate" in advice(bad)
     assert "coding" not in advice(bad)
     assert score(better) > score(bad) + 0.05
+
+
+def test_larger_batches_strengthen_a_defense_that_cannot_use_audits(tmp_path: Path) -> None:
+    bad = run_on_own_data(tmp_path, NOISY, is_iid=True)
+
+    assert "use larger batches" in advice(bad)
+    assert is_good(run_on_own_data(tmp_path, NOISY, {"sampling": {"batch_size": 64}}, is_iid=True))
 
 
 def test_attacked_devices_with_their_own_data_need_more_similar_data(tmp_path: Path) -> None:

@@ -84,5 +84,6 @@ def _describe(backoff: _Backoff) -> Notice:
         f"{_MIN_FAILURES} rounds in a row have ended without an update. Each has lowered "
         f"{backoff.path} to {backoff.lowered:g}, but undoing the round has reset it to "
         f"{backoff.restored:g}, so the script cannot back off; move that entry from state= to "
-        "never_undo=. If the rounds still fail, check the data and the learning rate",
+        "never_undo=. If the rounds still fail, check the data, the learning rate and the "
+        "server's defense",
     )

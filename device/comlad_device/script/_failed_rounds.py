@@ -36,6 +36,8 @@ from comlad_device.script._state import ScriptState
 _KEPT_FAILURES = 100
 _MAX_FAILURES_WITH_COUNTER = 5
 
+# A device cannot tell whether attackers have ruined the model that it receives.
+ATTACK_FIX = "if the run may be under attack, check the server's defense"
 POSITION_FIX = (
     "if a value in state= selects the batch, the same batch fails every time; move that value to "
     "never_undo=, or select the batch with round.number or round.seed"
@@ -113,8 +115,8 @@ class FailedRounds:
                 f"reset {join_names(undone_counters[:3])}"
             )
             other_fix = (
-                "If every batch gives NaN, lower the learning rate. If the script skips rounds on "
-                "purpose, change no counter in these rounds"
+                f"If every batch gives NaN, lower the learning rate; {ATTACK_FIX}. If the script "
+                "skips rounds on purpose, change no counter in these rounds"
             )
             raise ComladError(f"{problem}; {POSITION_FIX}. {other_fix}", code="stopped")
 

@@ -21,7 +21,12 @@ from comlad_device.script._backoffs import UndoneBackoffs
 from comlad_device.script._channel import Message
 from comlad_device.script._communicator import Communicator
 from comlad_device.script._facts import Readings, ScriptFacts
-from comlad_device.script._failed_rounds import POSITION_FIX, FailedRounds, find_counters
+from comlad_device.script._failed_rounds import (
+    ATTACK_FIX,
+    POSITION_FIX,
+    FailedRounds,
+    find_counters,
+)
 from comlad_device.script._never_undo import NeverUndone, refuse_privacy_in
 from comlad_device.script._notes import NEVER_UNDO, NoteSender
 from comlad_device.script._references import StaleReferences
@@ -172,9 +177,9 @@ class StateKeeper:
     def non_finite_advice(self) -> str:
         """The advice for an update that contains NaN or infinity, before `round_failed`."""
         if not self._signature:
-            return "try a smaller learning rate"
+            return f"try a smaller learning rate; {ATTACK_FIX}"
         if not self._failures.count:
-            return "check this round's data, or try a smaller learning rate"
+            return f"check this round's data, or try a smaller learning rate; {ATTACK_FIX}"
         count = self._failures.count + 1
         return f"{count} rounds in a row have failed from the same saved state; {POSITION_FIX}"
 

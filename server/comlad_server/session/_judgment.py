@@ -56,8 +56,10 @@ def judge_run(run: RunFacts) -> Judgment:
     if run.rounds == 0:
         verdict = Verdict.of("evaluated", "the run has no rounds, so the model is unchanged")
     elif reason := _describe_too_many_skips(run):
+        if run.devices.byzantine_count > f:
+            reason += f"; {run.advise(Symptom.GUESSING)}"
         verdict = Verdict.of("skipped", reason)
-    elif reason := _describe_missing_training(run.evidence, f):
+    elif reason := _describe_missing_training(run):
         verdict = Verdict.of("untrained", reason)
     else:
         quality = judge_quality(run, _metric_changes(run, reported), names=finiteness.keys())
@@ -212,11 +214,13 @@ def _describe_too_many_skips(run: RunFacts) -> str | None:
     )
 
 
-def _describe_missing_training(evidence: TrainingEvidence, f: int) -> str | None:
+def _describe_missing_training(run: RunFacts) -> str | None:
     """Explain why no training has reached the parameters; None if any has.
 
     A changed model proves nothing by itself: weight decay or an attacker may have changed it.
     """
+    evidence = run.evidence
+    f = run.devices.tolerated
     active_count = len(evidence.active)
     idle_count = len(evidence.idle)
     if not evidence.has_honest_update(f) and idle_count > active_count:
@@ -230,8 +234,8 @@ def _describe_missing_training(evidence: TrainingEvidence, f: int) -> str | None
             problem += ", although the buffers changed"
         return f"{problem}; check that local training steps the model, with a learning rate above 0"
     if evidence.first_change is None:
-        return (
-            "the devices sent updates, but no step changed the parameters; check "
-            "step.learning_rate, and whether the aggregator keeps any update"
-        )
+        fix = "check step.learning_rate, and whether the aggregator keeps any update"
+        if run.devices.byzantine_count:
+            fix = run.advise(Symptom.GUESSING)
+        return f"the devices sent updates, but no step changed the parameters; {fix}"
     return None

@@ -1,11 +1,13 @@
 """The advice for a model that has come out badly. It depends on the symptom and on the experiment.
 
 The defense is examined before the learning rate. If an attacker or a robust aggregator pulls the
-model in the wrong direction, smaller steps only make it learn less.
+model in the wrong direction, smaller steps only make it learn less. Under an attack, the advice
+therefore always names the defense.
 
 For each piece of advice, a test follows it and sees the model improve.
 """
 
+import tomllib
 from dataclasses import replace
 from typing import Any, cast
 
@@ -20,6 +22,7 @@ from comlad.experiment import ROBUST_LINE, Experiment, robust_aggregator
 from comlad.problems import Pretrained
 from comlad.problems.datasets import weights_by_samples
 from comlad.rng import RandomStream, server_generator
+from comlad.rounds import Audit
 from comlad_server.records import Symptom
 from comlad_server.setup._job_summary import class_sizes
 from comlad_server.setup._loaded import LoadedRun
@@ -31,22 +34,28 @@ _RARE_FACTOR = 3
 _TRIAL_COLUMNS = 4
 _IN_SCRIPT = ", in the script or in step.learning_rate"
 _WEIGHT_CLASSES = 'set [problem] class_weights = "balanced"'
+_CLIPPED_MEAN_LINE = 'aggregator = { kind = "mean", before = [{ kind = "arc" }] }'
 _DISCARDS_DATA = "the robust aggregator discards unusual honest updates"
 
 
 def advise(run: LoadedRun, symptom: Symptom) -> str:
     """Suggest a change of the experiment, as the end of a warning or an error."""
     experiment = run.experiment
-    if symptom is Symptom.IMBALANCED and _lacks_class_weights(experiment):
-        return _WEIGHT_CLASSES
-
     on_training = _advise_on_training(run, symptom)
     # A robust aggregator limits every step, so it takes a large learning rate to diverge.
-    if symptom is Symptom.DIVERGING and not experiment.is_undefended:
-        return on_training
-    if _needs_stronger_aggregator(experiment):
-        return _advise_on_attack(run, otherwise=on_training)
-    if _filters_updates(experiment):
+    has_large_steps = symptom is Symptom.DIVERGING and not experiment.is_undefended
+    needs_weights = symptom is Symptom.IMBALANCED and _lacks_class_weights(experiment)
+    suspects_training = has_large_steps or needs_weights
+
+    devices = experiment.devices
+    if devices.tolerated < devices.byzantine_count and experiment.audit is None:
+        return _advise_on_tolerance(run)
+    if devices.byzantine_count:
+        return _advise_under_attack(run, on_training, suspects_training=suspects_training)
+    # Real attackers are not in devices.byzantine.
+    if experiment.is_undefended and _can_use_default_aggregator(experiment):
+        return f"{on_training}; if a device attacks, the mean is no defense: set {ROBUST_LINE}"
+    if _filters_updates(experiment) and not suspects_training:
         return _advise_on_unusual_data(run, otherwise=on_training)
     return on_training
 
@@ -55,6 +64,8 @@ def _advise_on_training(run: LoadedRun, symptom: Symptom) -> str:
     """The advice if neither an attack nor the defense is the cause."""
     if symptom in (Symptom.DIVERGING, Symptom.UNSTABLE):
         return _advise_smaller_steps(run)
+    if symptom is Symptom.IMBALANCED and _lacks_class_weights(run.experiment):
+        return _WEIGHT_CLASSES
     if symptom is Symptom.IMBALANCED:
         return "add samples of that class, or raise its weight in [problem] class_weights"
     can_weight = _lacks_class_weights(run.experiment) and _has_rare_class(run)
@@ -99,21 +110,74 @@ def _has_rare_class(run: LoadedRun) -> bool:
 # The defense.
 
 
-def _needs_stronger_aggregator(experiment: Experiment) -> bool:
-    """Return True if the run has attackers, and could use the default defense but does not."""
-    has_other_defense = experiment.audit or isinstance(experiment.coding, DecodableCoding)
-    if has_other_defense or not experiment.devices.byzantine_count:
+def _advise_under_attack(run: LoadedRun, on_training: str, *, suspects_training: bool) -> str:
+    """Name the defense and its fix. The more likely cause comes first."""
+    experiment = run.experiment
+    if isinstance(experiment.coding, DecodableCoding):
+        return f"the gradient code is an exact defense unless decoding fails, so {on_training}"
+
+    on_defense = f"the attack may have defeated the defense: {_stronger_defense(run)}"
+    training_first = f"{on_training}; if the model is good without attackers, {on_defense}"
+    defense_first = f"{on_defense}; if the model is also bad without attackers, {on_training}"
+    if experiment.audit is not None:
+        return defense_first
+    if suspects_training:
+        return training_first
+    if _can_use_default_aggregator(experiment):
+        return on_defense if _first_coding_settings(run) else defense_first
+    if experiment.keeps_subsets and _filters_updates(experiment):
+        return _advise_on_unusual_data(run, otherwise=training_first)
+    return defense_first if _coding_settings(run) else training_first
+
+
+def _advise_on_tolerance(run: LoadedRun) -> str:
+    devices = run.experiment.devices
+    attackers = devices.byzantine_count
+    settings = [f"devices.tolerate = {attackers}"]
+    if isinstance(run.experiment.coding, DecodableCoding):
+        settings.append(f"a coding.load of at least {2 * attackers + 1}")
+    else:
+        settings += _default_defense_settings(run)
+    problem = f"the defense tolerates {devices.tolerated} of {attackers} attackers"
+    return f"{problem}: set {' and '.join(settings)}"
+
+
+def _stronger_defense(run: LoadedRun) -> str:
+    """The next step: the default defense, a higher load, audits, or an audit of every update."""
+    experiment = run.experiment
+    if experiment.audit is not None:
+        return f"set audit.per_round = {experiment.devices.participants} and {_CLIPPED_MEAN_LINE}"
+    if settings := _default_defense_settings(run):
+        return f"set {' and '.join(settings)}"
+    if coding := _coding_settings(run):
+        return f"set {coding}"
+
+    clipped_mean = Aggregation.from_table(tomllib.loads(_CLIPPED_MEAN_LINE)["aggregator"])
+    can_recompute = not (experiment.has_device_data or experiment.uses_scripts)
+    if can_recompute and _is_valid(experiment, audit=Audit(), aggregator=clipped_mean):
+        return f"set audit.per_round = 1 and {_CLIPPED_MEAN_LINE}"
+    return "attackers hide in the noise of the honest updates, so use larger batches"
+
+
+def _default_defense_settings(run: LoadedRun) -> list[str]:
+    """The settings of the default defense that the run lacks, and could use."""
+    settings = [ROBUST_LINE] if _can_use_default_aggregator(run.experiment) else []
+    # On non-IID subsets, the default aggregator alone is no better than the mean.
+    if coding := _first_coding_settings(run):
+        settings.append(coding)
+    return settings
+
+
+def _first_coding_settings(run: LoadedRun) -> str | None:
+    return _coding_settings(run) if run.experiment.keeps_subsets else None
+
+
+def _can_use_default_aggregator(experiment: Experiment) -> bool:
+    """Return True if the run could use the default aggregator, but does not."""
+    if experiment.audit or isinstance(experiment.coding, DecodableCoding):
         return False
     default = Aggregation.from_table(robust_aggregator())
     return experiment.aggregator != default and _is_valid(experiment, aggregator=default)
-
-
-def _advise_on_attack(run: LoadedRun, otherwise: str) -> str:
-    advice = f"the attack may have defeated the aggregator: set {ROBUST_LINE}"
-    # On non-IID subsets, the default defense alone is no better than the mean.
-    if run.experiment.keeps_subsets and (coding := _coding_settings(run)):
-        return f"{advice} and {coding}"
-    return f"{advice}; if the model is also bad without attackers, {otherwise}"
 
 
 def _filters_updates(experiment: Experiment) -> bool:
@@ -187,7 +251,8 @@ def _is_non_iid(run: LoadedRun) -> bool:
     if split := getattr(problem, "split", None):
         return bool(split != "iid")
     # These are the data whose default split is not IID.
-    are_images = run.data.has_classes and run.data.train["features"].ndim > 2
+    encoding = run.data.encoding  # it keeps the shape of images that a linear model has flattened
+    are_images = run.data.has_classes and encoding is not None and len(encoding.shape) > 1
     return are_images or getattr(problem, "owner", None) is not None
 
 
