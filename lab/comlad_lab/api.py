@@ -261,7 +261,7 @@ def study(
 
     report = Report(results)
     report.write(directory)
-    report.results.log_warnings(with_failures=True)
+    report.results.log_warnings(directory, with_failures=True)
     if not report.results.finished:
         raise RoundError("\n".join(["every run failed:", *report.failures()]))
     return FinishedStudy(directory.absolute(), report)

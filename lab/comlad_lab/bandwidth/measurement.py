@@ -60,8 +60,8 @@ def measure_bandwidth(out: Path, as_json: bool, **options: Any) -> None:
         tables = choose_tables(tables, results)
 
     results = replace(results, study=replace(study, tables=tables))
-    report_results(results, out, as_json=as_json, command="comlad bandwidth")
-    results.log_warnings()
+    results.log_warnings(out)
+    report_results(results, out, as_json=as_json, command="comlad bandwidth", traffic_first=True)
 
 
 def bandwidth_study(

@@ -145,7 +145,7 @@ def run_studies(
         command = changes.command(path)
         try:
             results = complete_study(study, directory, replace(options, hidden=as_json))
-            results.log_warnings()  # before the tables, which should end the output
+            results.log_warnings(directory)  # before the tables, which should end the output
             report_results(results, directory, as_json=as_json, command=command)
         except UnfinishedShardsError:
             print("other shards have not finished yet; the last one to finish writes the results")
@@ -225,12 +225,18 @@ def finish_study(
 
 
 def report_results(
-    results: StudyResults, out: Path, *, as_json: bool, command: str, brief_caption: str = ""
+    results: StudyResults,
+    out: Path,
+    *,
+    as_json: bool,
+    command: str,
+    brief_caption: str = "",
+    traffic_first: bool = False,
 ) -> None:
-    """Write and print the report of a study; see `finish_study` and `Report.print_briefly`."""
+    """Write and print the report of a study; see `finish_study` and `Report`."""
     from comlad_lab.study._report import Report
 
-    report = Report(results, command)
+    report = Report(results, command, traffic_first=traffic_first)
     _warn_of_dropped_runs(report, out)
     _write_and_print(report, out, as_json, brief_caption)
 
@@ -263,6 +269,9 @@ def complete_study(
     has_warned = tuning is not None
     results = Runner(study, out, options).run(warn=warn and not has_warned)
     warnings = [*seed_warnings, *results.setting_warnings]
+    if tuning is not None:  # the report also keeps the warnings about labels that were not chosen
+        codes = {warning.code for warning in warnings}
+        warnings += [warning for warning in tuning.setting_warnings if warning.code not in codes]
     uploaded_bytes = results.uploaded_bytes + (tuning.uploaded_bytes if tuning else 0)
     return replace(
         results,
@@ -327,7 +336,7 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
         pdf=pdf,
     )
     report = Report(StudyResults(study, results))
-    report.results.log_warnings()
+    report.results.log_warnings(out)
     _write_and_print(report, out, as_json)
 
 

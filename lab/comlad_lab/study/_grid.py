@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ from comlad.errors import ConfigError, Notice
 from comlad.rounds import is_local_metric
 from comlad_lab.study._file import Study, Tables, require_known
 from comlad_lab.study._run_result import Measure, RunResult, measure
-from comlad_lab.study._warnings import Occurrence, log_warnings, once_per_code
+from comlad_lab.study._warnings import Occurrence, log_doubts, log_report_only_count, once_per_code
 
 
 class Values(dict[Any, NDArray[np.float64]]):
@@ -138,9 +139,14 @@ class StudyResults:
             for seed, run in zip(self.study.seeds, runs, strict=True):
                 yield dict(zip(self.study.axes, labels, strict=True)), seed, run
 
-    def log_warnings(self, *, with_failures: bool = False) -> None:
-        """Log the `run_warnings`. Those about the settings were logged before the runs."""
-        log_warnings(self.run_warnings(with_failures=with_failures))
+    def log_warnings(self, out: Path, *, with_failures: bool = False) -> None:
+        """Log the `run_warnings` that put a number in doubt, and point to the report in `out`.
+
+        The doubts about the settings were logged before the runs.
+        """
+        warnings = self.run_warnings(with_failures=with_failures)
+        log_doubts(warnings)
+        log_report_only_count([*self.setting_warnings, *warnings], out / f"{self.study.name}.md")
 
     def run_warnings(self, *, with_failures: bool = False) -> list[Notice]:
         """One warning for each kind that the runs have, which names the affected variants.

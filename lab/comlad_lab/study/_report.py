@@ -52,16 +52,20 @@ class Report:
     Args:
         results: The results of the study.
         command: The command line that reproduces the study. The report quotes it.
+        traffic_first: Print the bytes by protocol layer before the other tables.
 
     Raises:
         ConfigError: A table names an unknown value, or the study's claims function fails.
     """
 
-    def __init__(self, results: StudyResults, command: str = "") -> None:
+    def __init__(
+        self, results: StudyResults, command: str = "", *, traffic_first: bool = False
+    ) -> None:
         require_free_axis_names(results.study.axes, results.metrics)
         self.results = results
         self.claims = judge(results)
         self._command = command
+        self._traffic_first = traffic_first
         self._choices = None if results.tuning is None else Choices(results.tuning)
 
         self._tables = [
@@ -203,7 +207,7 @@ class Report:
         blocks += self._claim_blocks()
         for cells in self._tables:
             blocks += self._table_blocks(cells)
-        for table, caption in self._extra_tables(_bold):
+        for table, caption in (*self._extra_tables(_bold), *self._traffic_tables()):
             blocks += [table.to_markdown(), caption]
 
         shown_with_tables = self._figure_names.values()
@@ -222,12 +226,16 @@ class Report:
     def print(self, out: Path) -> None:
         """Print the tables, failures and claims, and name the output directory."""
         console = Console(highlight=False, markup=False)
+        plain_tables = [cells for cells in self._tables if cells.options.form != "heat map"]
         captioned_tables = [
             (tables.study_table(cells, _starred), tables.caption(cells, "*"))
-            for cells in self._tables
-            if cells.options.form != "heat map"
+            for cells in plain_tables or self._tables[:1]
         ]
         captioned_tables += self._extra_tables(emphasize=str)
+        if self._traffic_first:
+            captioned_tables = self._traffic_tables() + captioned_tables
+        else:
+            captioned_tables += self._traffic_tables()
         self._print_tables(console, captioned_tables)
 
         for claim in self.claims:
@@ -330,15 +338,19 @@ class Report:
         return f"{origin}{count} runs{place}; {libraries or 'versions unknown'}.\n"
 
     def _extra_tables(self, emphasize: Callable[[str], str]) -> Iterator[tuple[Table, str]]:
-        """The tables, with captions, about tuning, the search, round times and traffic."""
+        """The tables, with captions, about tuning, the search and round times."""
         if self._choices is not None:
             yield tables.tuning_table(self._choices, emphasize)
         if self.results.trials:
             yield tables.search_table(self.results)
         if any(run.round_seconds for run in self.results.finished):
             yield tables.parts_table(self.results)
-        if self.results.study.engine == "processes":
-            yield tables.traffic_table(self.results)
+
+    def _traffic_tables(self) -> list[tuple[Table, str]]:
+        """The table of bytes by protocol layer, with its caption, if the runs used a network."""
+        if self.results.study.engine != "processes":
+            return []
+        return [tables.traffic_table(self.results)]
 
     def _image(self, name: str) -> str:
         """Return the Markdown that shows a figure, with the start of its caption as alt text."""

@@ -35,7 +35,7 @@ from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._splits import split_warnings
-from comlad_lab.study._warnings import Occurrence, log_warnings, once_per_code
+from comlad_lab.study._warnings import Occurrence, log_doubts, log_warnings, once_per_code
 from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
 from comlad_server.setup import experiment_warnings
 
@@ -298,7 +298,7 @@ class Runner:
 
         for labels, error in self._errors_by_variant.items():
             print(f"invalid   {self._variants[labels]}: {error}")
-        log_warnings(self._setting_warnings())
+        log_warnings(self._setting_warnings())  # a dry run writes no report
 
         summary = f"{len(self.jobs)} runs, {finished_count} finished"
         if invalid_count:
@@ -319,7 +319,7 @@ class Runner:
                 Occurrence(Notice("invalid-variant", str(error)), str(self._variants[labels]))
                 for labels, error in self._errors_by_variant.items()
             )
-            log_warnings([*invalid_variants, *self._setting_warnings()])
+            log_doubts([*invalid_variants, *self._setting_warnings()])
 
         jobs = {job.key: job for job in self.jobs}  # identical runs are computed once
         results = self.load_cached()

@@ -1,7 +1,13 @@
-"""Report each kind of warning of a study once, however many runs or variants have it."""
+"""Report each kind of warning of a study once, and print only those that put a number in doubt.
+
+A study compares good methods with bad ones on purpose. A warning that a method is weak, or that its
+model came out badly, only explains a correct number, so it stays in the saved report. Every other
+warning is printed, including any new one that nobody has classified.
+"""
 
 import logging
 from collections.abc import Iterable
+from pathlib import Path
 from typing import NamedTuple
 
 from comlad.errors import Notice, log_notice
@@ -9,6 +15,54 @@ from comlad.errors import Notice, log_notice
 logger = logging.getLogger(__name__)
 
 _MAX_NAMED_VARIANTS = 3
+
+# Add a code only if the tables still measure what their labels say. A weak attack, leaked test
+# samples, absent devices and settings without an effect never qualify.
+REPORT_ONLY_CODES = frozenset(
+    {
+        # The defense has a weakness.
+        "aggregator-removes-too-few",
+        "audit-loses-data",
+        "audit-tolerance-exploitable",
+        "audit-without-clipping",
+        "permutation-reveals-tasks",
+        "scaled-weights-help-attackers",
+        "silence-skips-rounds",
+        "silence-stalls-aggregator",
+        "too-few-members",
+        "too-many-attackers-sampled",
+        "top-k-unprotected",
+        "trusted-device-not-awaited",
+        "undefended",
+        "vote-with-sparse-updates",
+        "weight-too-large",
+        "weights-unbounded",
+        # The method trains badly, or wastes bytes that are counted.
+        "audit-uploads-large",
+        "downlink-keep-saves-nothing",
+        "error-feedback-with-common-mask",
+        "fixed-quantization-range",
+        "momentum-with-error-feedback",
+        "nnm-with-top-k",
+        "server-step-far-from-average",
+        "sparse-updates-discarded",
+        "too-few-votes",
+        "trusted-device-lacks-classes",
+        "vote-step-too-long",
+        "vote-with-double-momentum",
+        "vote-with-fixed-data",
+        "vote-without-momentum",
+        # The model came out badly, and its metrics show that.
+        "classes-missed",
+        "devices-ignored",
+        "loss-unstable",
+        "model-collapsed",
+        "near-chance-level",
+        "no-better-than-mean",
+        "updates-form-groups",
+        "worse-than-at-start",
+    }
+)
 
 
 class Occurrence(NamedTuple):
@@ -22,6 +76,20 @@ class Occurrence(NamedTuple):
 def log_warnings(warnings: Iterable[Notice]) -> None:
     for warning in warnings:
         log_notice(logger, warning)
+
+
+def log_doubts(warnings: Iterable[Notice]) -> None:
+    """Log only the warnings that put a number in doubt."""
+    log_warnings(warning for warning in warnings if warning.code not in REPORT_ONLY_CODES)
+
+
+def log_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
+    """Say how many of these warnings `log_doubts` leaves out, and where to read them."""
+    count = sum(warning.code in REPORT_ONLY_CODES for warning in warnings)
+    if count:
+        noun = "warning" if count == 1 else "warnings"
+        text = f"see {report} for {count} {noun} about weak methods or models"
+        log_notice(logger, Notice("warnings-in-report", text))
 
 
 def once_per_code(occurrences: Iterable[Occurrence], run_count: int = 0) -> list[Notice]:

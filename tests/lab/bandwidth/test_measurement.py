@@ -106,6 +106,16 @@ def test_gives_the_devices_their_own_data(
     assert run["round_bytes"]["up"]["payload"] == {"median": 32, "low": 32, "high": 32}
 
 
+@pytest.mark.integration
+@pytest.mark.long
+def test_prints_the_bytes_by_layer_first(
+    federated: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    cli.main(["bandwidth", str(federated), "--data=own-{device}.csv", "--loopback"])
+
+    assert capsys.readouterr().out.split()[:3] == ["method", "payload", "message"]
+
+
 def test_asks_for_the_data_of_the_devices(
     federated: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -240,6 +240,6 @@ def test_a_claim_says_if_it_uses_flawed_runs(run: RunResult, holds: bool, tmp_pa
 def test_the_python_api_warns_of_failed_runs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    results_with(tmp_path, DIVERGED).log_warnings(with_failures=True)
+    results_with(tmp_path, DIVERGED).log_warnings(tmp_path, with_failures=True)
 
     assert caplog.messages == ["mean, IPM, seed 1: failed: diverged: the loss is not finite"]

@@ -92,7 +92,7 @@ def test_prints_each_kind_of_warning_once(tmp_path: Path, caplog: pytest.LogCapt
             notices.append(Notice("rare", "it is rare"))
         return RunResult(notices=notices)
 
-    made_up(study_of(tmp_path, AXES), outcome).log_warnings()
+    made_up(study_of(tmp_path, AXES), outcome).log_warnings(tmp_path)
 
     assert caplog.messages == [
         "8 of 8 runs (mean, d = 1; mean, d = 2; median, d = 1; 1 more): it is shared",
