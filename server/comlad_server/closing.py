@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comlad.config import format_ids
+from comlad.errors import ConfigError
 from comlad.rounds import SITE_PREFIX, Evaluation
 from comlad.system.printable import printable
 from comlad.wire import readable_bytes
@@ -22,10 +23,12 @@ from comlad_server.records import (
     Saving,
     Summary,
     describe_audit_result,
+    describe_covered,
     format_share,
+    parse_summary,
     site_metrics,
 )
-from comlad_server.session import compared_names
+from comlad_server.session import compared_names, standard_name
 from comlad_server.storage.run_file import read_start_facts
 
 _MAX_TEXT_LENGTH = 1000
@@ -56,13 +59,25 @@ def closing_lines(summary: Summary, directory: Path, *, shown_as: str | None = N
         text = verdict.kind if verdict.exit_status else str(verdict)
         lines.append(f"verdict: {printable(text, _MAX_TEXT_LENGTH)}")
 
-    lines.append(str(_main_metric(summary)))
+    main_metric = _main_metric(summary)
+    lines.append(str(main_metric))
+    lines += map(str, _custom_site_metrics(summary, shown=main_metric.label))
     lines += outcome_lines(summary, read_outcome(summary, directory))
     lines += map(str, _incidents(summary))
 
     path = shown_as or str(directory)
+    if (directory / "dashboard.html").exists() and shown_as is None:
+        lines.append(str(_Entry("dashboard", str(directory / "dashboard.html"))))
     results = _Entry("results", f"{path} (details: comlad report {shlex.quote(path)})")
     return [*lines, str(results)]
+
+
+def saved_summary(directory: Path) -> Summary | None:
+    """The summary in a directory; None if it is missing or damaged."""
+    try:
+        return parse_summary(directory)
+    except ConfigError:
+        return None
 
 
 def read_outcome(summary: Summary, directory: Path) -> Outcome:
@@ -138,6 +153,22 @@ def _main_metric(summary: Summary) -> _Entry:
     if evaluated is not None and evaluated != summary.rounds:
         text += f" after {_count_rounds(evaluated)}; the run ended"
     return _Entry(printable(name), f"{text} {length}")
+
+
+def _custom_site_metrics(summary: Summary, shown: str) -> Iterator[_Entry]:
+    """The metrics whose importance comlad cannot judge, such as a script's privacy budget."""
+    if summary.sites is None:
+        return
+    custom = {
+        name: value
+        for name, value in summary.sites.metrics.items()
+        if standard_name(name) is None and SITE_PREFIX + name != shown
+    }
+    if custom:
+        text = ", ".join(describe_covered(custom, summary.sites.coverage))
+        if summary.sites.rounds != summary.rounds:
+            text += f" after {_count_rounds(summary.sites.rounds)}"
+        yield _Entry("sites", text)
 
 
 def _final_metrics(summary: Summary) -> Metrics:

@@ -236,7 +236,8 @@ def test_runs_the_experiment_of_the_readme_with_mutual_tls(program: Path) -> Non
     summary = summary_in(program.parent / "out" / "js")
     assert summary["transport"] == "mtls"
     assert summary["accuracy"] > 0.9
-    assert "0 replies missing, 0 rejected, 0 stray; 0 connections rejected" in printed
+    assert not any(summary["faults"].values())
+    assert "verdict: trained" in printed
 
 
 def test_runs_the_experiment_of_compose_with_the_ids_of_its_certificate(

@@ -224,7 +224,7 @@ def test_without_test_samples_nothing_is_evaluated(
     comlad(["report", out, "--replay", *data])
 
     assert printed.startswith("data: 56 samples of 3 classes in 4 subsets")
-    assert re.search(r"loss +not measured", printed)
+    assert re.search(r"metrics +none measured", printed)
     assert "the same model, bit for bit" in capsys.readouterr().out
     assert not any({"loss", "accuracy"} & line.keys() for line in read_rounds(files / "out"))
     assert "loss" not in summary_in(files / "out")

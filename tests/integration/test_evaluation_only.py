@@ -98,7 +98,7 @@ def test_scripts_evaluate_the_given_model(capsys: pytest.CaptureFixture[str]) ->
     assert summary["sites"]["metrics"] == {"error": 4.5}
     assert summary["bytes"]["up"]["payload"] == 0
     assert only_notice(summary, "evaluated-without-local-tensors").devices == (0, 1)
-    assert "check: evaluation only" in capsys.readouterr().out
+    assert "site_error 4.5 (2 of 2 devices) after 0 rounds" in capsys.readouterr().out
 
     main(["report", "out"])
     assert "error 4.5" in capsys.readouterr().out

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.cluster import run_comlad, run_summary, write_experiment_file
+from support.cluster import run_comlad, run_summary, summary_in, write_experiment_file
 from support.example_copies import EXAMPLES
 
 from comlad.config import read_toml
@@ -77,7 +77,7 @@ def test_both_engines_run_components_of_another_package(
         options = ("--engine", engine, "--per-process", 4, "--out", tmp_path / engine)
         done = run_comlad("run", file, *options, env=environment)
         assert done.returncode == 0, done.stderr
-        models.add(done.stdout.split("sha256 ")[1].split()[0])
+        models.add(summary_in(tmp_path / engine)["model_sha256"])
 
     assert len(models) == 1
 

@@ -225,7 +225,8 @@ def test_the_programs_print_a_bad_verdict_and_exit_with_1(tmp_path: Path) -> Non
         status, _ = server.end()
 
     assert (done.returncode, status) == (1, 1)
-    assert "\nverdict: diverged: " in f"\n{done.stdout}"
+    assert "\nverdict: diverged\n" in f"\n{done.stdout}"
+    assert "comlad: diverged: " in done.stderr
     *_, verdict, ending = (event for event in server.events() if event["event"] != "warning")
     assert (verdict["kind"], verdict["exit_status"]) == ("untrained", 1)
     assert ending["event"] == "finished"

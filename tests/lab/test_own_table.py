@@ -87,7 +87,7 @@ def test_says_that_the_loss_has_risen(tmp_path: Path, capsys: Capture) -> None:
     assert warning.code == "worse-than-at-start"
     assert "from 1.1 to " in warning.text  # the initial loss with 3 classes is ln 3
     assert warning.text.endswith("try a smaller learning rate, or [problem] standardize = true")
-    assert f"  warning   {warning}" in capsys.readouterr().out
+    assert f"warning: {warning}" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -108,6 +108,7 @@ def test_class_weights_find_a_rare_class(
     problem = problem | {"data": "my.csv", "held_out": 0.5}
 
     plain = run_on(tmp_path, problem, rounds=10, rate=0.1)
+    main(["report", str(tmp_path / "out")])
     weighted = run_on(tmp_path, problem | {"class_weights": "balanced"}, rate=0.3)
 
     # Always predicting "No" is correct for 97% of all samples.
@@ -253,7 +254,10 @@ def test_a_study_warns_once_until_the_table_is_mended(
     comlad.study(file, out=out, jobs=1)
 
     assert caplog.text.count("4 of 4 runs (sparse; unscaled): id: ") == 1
-    assert caplog.text.count("most values are zero") == caplog.text.count("worse than the") == 2
+    report = Path(out, "s.md").read_text("utf-8")
+    for weakness in ("most values are zero", "worse than the"):
+        assert report.count(weakness) == 1
+        assert weakness not in caplog.text
 
 
 class TestRegression:
@@ -274,7 +278,7 @@ class TestRegression:
         error = np.sqrt(np.mean((fitted.predict(features) - labels) ** 2))
         del metrics["held_out_loss"]
         assert metrics == pytest.approx({"r2": fitted.score(features, labels), "rmse": error})
-        assert f"R²        {metrics['r2']:.4g}" in capsys.readouterr().out
+        assert f"r2        {metrics['r2']:.6g}" in capsys.readouterr().out
 
     def test_splits_numbers_in_random_proportions(self, tmp_path: Path) -> None:
         data = RidgeRegression(data=str(tmp_path / "my.csv"), split="dirichlet").load(4, 0)

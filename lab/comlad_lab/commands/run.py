@@ -1,8 +1,9 @@
-"""`comlad run`: run an experiment file, show its progress and print its summary."""
+"""`comlad run`: run an experiment file, show its progress and print its result."""
 
 import logging
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,7 +23,8 @@ from comlad_lab.engines.replay import (
 )
 from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
-from comlad_lab.output.text import describe_summary
+from comlad_server.closing import closing_lines, saved_summary
+from comlad_server.records import Summary
 from comlad_server.setup import prepare, with_earlier_scales
 from comlad_server.storage.output_directory import default_directory
 
@@ -40,7 +42,7 @@ def run_file(
     as_json: bool,
     **options: Any,
 ) -> None:
-    """Run an experiment file, and print its summary.
+    """Run an experiment file, and print its closing lines.
 
     Args:
         path: The experiment file.
@@ -93,7 +95,10 @@ def run_file(
 
     with tracked(track, out, hidden=as_json) as start_tracker:
         is_slow = isinstance(experiment.problem, NeuralNetwork) or experiment.uses_scripts
-        with progress(name, rounds, hidden=as_json, is_slow=is_slow) as show:
+        with (
+            _closing_on_failure(out, hidden=as_json),
+            progress(name, rounds, hidden=as_json, is_slow=is_slow) as show,
+        ):
 
             def watch(event: dict[str, Any]) -> None:
                 start_tracker()
@@ -110,9 +115,29 @@ def run_file(
             difference = describe_decoding(undecoded, replayed)
             if difference:
                 log_notice(logger, Notice("replay-decodes-differently", difference))
-        print(summary.to_text().rstrip() if as_json else describe_summary(summary, out))
+        print(summary.to_text().rstrip() if as_json else _closing_text(summary, out), flush=True)
     if error := summary.error():
         raise error
+
+
+def _closing_text(summary: Summary, out: Path) -> str:
+    warnings = [f"warning: {notice}" for notice in summary.all_notices]
+    return "\n".join([*warnings, *closing_lines(summary, out)])
+
+
+@contextmanager
+def _closing_on_failure(out: Path, *, hidden: bool) -> Iterator[None]:
+    """Print the closing lines of a run that fails or is interrupted, if it has written results."""
+    earlier = saved_summary(out)
+    try:
+        yield
+    except (Exception, KeyboardInterrupt):
+        summary = saved_summary(out)
+        # A run that could not start must not show an earlier run's numbers as its own.
+        if summary is not None and summary != earlier and not hidden:
+            with suppress(OSError):  # a closed terminal must not hide the original error
+                print(_closing_text(summary, out), flush=True)
+        raise
 
 
 def _check_options(settings: RunSettings, replay: Path | None) -> None:

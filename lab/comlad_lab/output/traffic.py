@@ -21,7 +21,7 @@ _NOTES = {
 
 
 def describe_traffic(summary: Summary) -> list[str]:
-    """The lines about traffic in the summary that a run prints."""
+    """The lines about traffic in `describe_summary`."""
     traffic = summary.traffic
     lines = []
     for direction, layers in traffic.total.bytes.items():

@@ -13,7 +13,7 @@ Three observers see each closed round, and `_session.py`, which both engines dri
 from comlad_server.session._best_model import Selection
 from comlad_server.session._device_notes import DeviceNotes
 from comlad_server.session._job import Job
-from comlad_server.session._metric_names import compared_names
+from comlad_server.session._metric_names import compared_names, standard_name
 from comlad_server.session._round_phases import ClosedRound, OpenRound, RoundStep
 from comlad_server.session._session import Session
 from comlad_server.session._snapshot import Snapshot
@@ -28,4 +28,5 @@ __all__ = [
     "Session",
     "Snapshot",
     "compared_names",
+    "standard_name",
 ]

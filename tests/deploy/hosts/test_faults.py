@@ -171,7 +171,7 @@ def test_false_reports_and_floods_do_not_disturb_a_run(bed: Bed) -> None:
                 flood.kill()
 
     assert "\x1b" not in run.output + log_file.read_text()
-    assert "\nverdict" not in run.output
+    assert "\nverdict: bad" not in run.output
 
 
 def test_a_host_that_never_starts_its_devices_cannot_stall_the_start(bed: Bed) -> None:

@@ -226,7 +226,7 @@ def test_resumes_although_an_audit_has_banned_a_device_and_a_host_is_gone(bed: B
     tables = SIX_DEVICES | {"devices": devices | {"quorum": 5}, "audit": {"per_round": 9}}
     del tables["aggregator"]
     first = run_on_hosts(bed, tables)
-    assert "device 8 was caught" in first.stdout, first.stdout + first.stderr
+    assert "device 8 banned" in first.stdout, first.stdout + first.stderr
     bed["host-b"].stop_sshd()
 
     resumed = run_on_hosts(bed, tables | {"rounds": 11}, "--resume")

@@ -46,7 +46,7 @@ def test_a_browser_sees_the_end_of_a_short_run(tmp_path: Path, engine: str) -> N
     assert done.returncode == 0, done.stderr
     assert (view["id"], view["status"]["state"]) == ("out", "finished")
     assert "dashboard: http://127.0.0.1:" in done.stdout
-    assert done.stdout.endswith(f"  dashboard {out}/dashboard.html\n")
+    assert f"  dashboard {out}/dashboard.html\n" in done.stdout
 
 
 @pytest.mark.integration

@@ -1,4 +1,3 @@
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -24,7 +23,7 @@ SUMMARY: dict[str, Any] = {
 
 
 def described(**entries: Any) -> list[str]:
-    return describe_summary(summary_with(**SUMMARY | entries), Path("out")).splitlines()
+    return describe_summary(summary_with(**SUMMARY | entries)).splitlines()
 
 
 def test_lists_bytes_by_direction_and_layer() -> None:
