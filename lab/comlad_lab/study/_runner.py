@@ -12,7 +12,13 @@ from typing import NamedTuple
 
 from comlad.config import invalid_value_error, is_reference, require
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
-from comlad.experiment import Experiment, ExternalAttack, describe_default_defense, read_experiment
+from comlad.experiment import (
+    Experiment,
+    ExternalAttack,
+    describe_default_defense,
+    describe_overridden,
+    read_experiment,
+)
 from comlad.problems.datasets import is_on_devices
 from comlad.rounds import SITE_PREFIX
 from comlad.system.files import writing
@@ -151,6 +157,7 @@ class Runner:
         }
         self._warn_of_unequal_defaults(experiments)
         self._warn_of_unused_attacks(experiments)
+        self._warn_of_overridden_presets(experiments)
         for warning, labels in split_warnings(study, experiments):
             self._warnings[warning] = self._variants[labels]
 
@@ -192,6 +199,19 @@ class Runner:
             overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
             if not any("byzantine" in tables.get("devices", {}) for tables in overrides):
                 self._experiment_warnings.append(Occurrence(_UNUSED_ATTACK_WARNING, str(variant)))
+
+    def _warn_of_overridden_presets(
+        self, experiments: Mapping[tuple[str, ...], Experiment]
+    ) -> None:
+        """Warn if the common experiment overrides a preset. An axis does so on purpose."""
+        for labels, experiment in experiments.items():
+            variant = self._variants[labels]
+            overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
+            varied = {name for tables in overrides for name in tables}
+            text = describe_overridden(experiment)
+            if text and not varied.issuperset(experiment.overridden_tables):
+                warning = Notice("preset-overridden", text)
+                self._experiment_warnings.append(Occurrence(warning, str(variant)))
 
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
         """Check the experiment of one run, note its warnings, and return its job."""

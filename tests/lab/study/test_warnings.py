@@ -8,6 +8,7 @@ from support.notices import codes
 from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import Notice
+from comlad_lab.cli import main
 from comlad_lab.study import Report
 
 
@@ -25,3 +26,24 @@ def test_prints_doubts_and_unknown_warnings_and_saves_all(
     assert codes(caplog) == [*doubts, "warnings-in-report"]
     assert f"{tmp_path / 'rules.md'} for 2 warnings" in caplog.messages[-1]
     assert all(notice.text in page for notice in notices)
+
+
+@pytest.mark.parametrize(("place", "warns"), [("[experiment]", True), ("[axis.size.dense]", False)])
+def test_warns_if_a_preset_is_overridden_except_by_an_axis(
+    place: str, warns: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    study = """
+    [experiment]
+    rounds = 2
+    devices.count = 5
+    problem.kind = "softmax-regression"
+    [axis.method.coded]
+    preset = "com-lad"
+    [axis.size.dense]
+    """
+    file = tmp_path / "presets.toml"
+    file.write_text(study.replace(place, f"{place}\ncompressor.kind = 'identity'"))
+
+    main(["study", str(file), "--dry-run", f"--out={tmp_path / 'out'}"])
+
+    assert ("preset-overridden" in codes(caplog)) == warns
