@@ -9,7 +9,7 @@ _HEAD = """\
 
 comlad's features can be combined freely, except as listed on this page. comlad refuses to start an
 experiment that breaks one of these rules, and prints the reason and the fix shown here.
-Combinations that work but [train poorly](../concepts/compression.md#presets) only get a warning.
+Combinations that work but [train poorly](../guides/compression.md#presets) only get a warning.
 
 | Training data | Robust aggregation, compression | Gradient coding | Audits | Privacy |
 |---|---|---|---|---|
@@ -22,9 +22,9 @@ _TAIL = """\
 
 - **Estimator and compressor.** An estimator without error feedback requires an unbiased compressor.
   An estimator with error feedback requires a contractive one.
-  See [Compression](../concepts/compression.md).
+  See [Compression](../guides/compression.md).
 - **Sample weights and aggregator.** `bulyan`, `smea`, exact `mda` and `bucketing` do not support
-  [sample weights](../guides/federated-data.md#weight-sites-by-sample-count).
+  [sample weights](../guides/own-data.md#weight-devices-by-sample-count).
 - **`draco-cyclic` and compressor.** Decoding requires a linear compressor with float64 output.
 - **Audits and rounding.** [Audits](../guides/audits.md) refuse a host whose floating-point results
   differ from the server's, if tolerating the difference could hide an attack.

@@ -61,7 +61,7 @@ def host(tmp_path: Path) -> Path:
 
 @pytest.mark.long
 def test_the_quickstart_installs_comlad_from_a_clone(clone: Path) -> None:
-    (install,) = code_blocks(read_page("docs/tutorials/quickstart.md"), "bash")
+    (install,) = code_blocks(read_page("docs/quickstart.md"), "bash")
     run = "comlad run examples/digits/digits.toml --engine inprocess --set rounds=3"
 
     output = run_script(f"export PIP_NO_COMPILE=0\n{install}command -v comlad\n{run}", clone)

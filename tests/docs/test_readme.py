@@ -39,7 +39,7 @@ def test_states_the_accuracies_under_the_strongest_attacks() -> None:
 
 
 def test_states_the_speed_ups_of_the_defenses_with_local_training() -> None:
-    page = read_page("docs/results/time-to-quality.md")
+    page = read_page("lab/studies/time-to-quality/README.md")
     rows = re.findall(r"(?m)^\| (?!low-bandwidth)[^|]+ \| (\S+) ± \S+ \| (\S+) ± ", page)
     unattacked = [float(speed_up) for speed_up, _ in rows]
     attacked = [float(speed_up) for _, speed_up in rows]

@@ -92,7 +92,7 @@ def check_resumable(saved: Mapping[str, Any]) -> None:
         message = (
             "cannot be resumed, because the run used built-in differential privacy, which was "
             "removed after version 0.3.0. Built-in problems now train without noise; for privacy, "
-            "use a script with Opacus (see docs/guides/differential-privacy.md)"
+            "use a script with Opacus (see docs/guides/federation.md)"
         )
         raise ConfigError(message, key="privacy", code="removed")
     if was_asynchronous(saved):

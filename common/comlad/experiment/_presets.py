@@ -1,7 +1,7 @@
 """Presets: named bundles of settings.
 
 A preset only fills in keys that the experiment leaves unset. The resolved.toml of a run records the
-resulting settings. See docs/concepts/compression.md.
+resulting settings. See docs/guides/compression.md.
 
 A default must be stable even if local training reaches the optimum in every round. Suppose that a
 message contains s times a coordinate's distance to the optimum. The server's learning rate γ then

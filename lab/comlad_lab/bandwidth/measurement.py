@@ -2,6 +2,7 @@
 
 import logging
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ from comlad.config import error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import (
     Experiment,
+    describe_overridden,
     read_experiment,
     read_experiment_file,
 )
@@ -320,6 +322,8 @@ def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, di
         assignments.append(f"seed={changes.seed}")
     for path in files:
         experiment = read_experiment_file(path, assignments)
+        if overridden := describe_overridden(experiment):
+            print(f"{path}: {overridden}", file=sys.stderr)
         name = experiment.name
         seeds[path] = experiment.seed
         tables = dict(experiment.chosen)

@@ -54,7 +54,7 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
     print(f"Methods, figures and bytes by protocol layer: {out / 'demo.md'}")
     if dashboard and (page := _save_dashboard(study, out, options)):
         print(f"Dashboard of the runs: {page}")
-    print("Next, run your own experiment: docs/tutorials/quickstart.md")
+    print("Next, run your own experiment: docs/quickstart.md")
 
 
 def _save_dashboard(study: Study, out: Path, options: RunOptions) -> Path | None:

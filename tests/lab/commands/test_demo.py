@@ -60,7 +60,7 @@ def test_the_quickstart_shows_the_results(tmp_path: Path) -> None:
     main(["study", "demo.toml", "--engine=inprocess", "--jobs=1", f"--out={tmp_path}"])
 
     measured = rows_of((tmp_path / "table.md").read_text("utf-8"))
-    shown = rows_of(read_page("docs/tutorials/quickstart.md"))
+    shown = rows_of(read_page("docs/quickstart.md"))
     assert [*measured] == [*shown] == METHODS
     for method in METHODS:
         # The last column, the setup bytes, is not measured in one process.

@@ -1,6 +1,6 @@
 """The attack `filter`: a program in any language turns each honest update into a malicious one.
 
-docs/guides/other-languages.md specifies the messages, and examples/attacker has two programs.
+docs/guides/attackers.md specifies the messages, and examples/attacker has two programs.
 """
 
 import shlex
