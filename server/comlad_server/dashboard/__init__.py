@@ -4,7 +4,26 @@ Read `_process.py` first: it starts the separate process that serves the live da
 `_contents.py` builds the data that both forms show.
 """
 
+from comlad_server.dashboard._baselines import (
+    BASELINES_FILE,
+    Baseline,
+    Baselines,
+    compare_with_baselines,
+    format_score,
+    main_metric,
+)
 from comlad_server.dashboard._contents import RunContents, write_contents, write_dashboard
 from comlad_server.dashboard._process import Dashboard
 
-__all__ = ["Dashboard", "RunContents", "write_contents", "write_dashboard"]
+__all__ = [
+    "BASELINES_FILE",
+    "Baseline",
+    "Baselines",
+    "Dashboard",
+    "RunContents",
+    "compare_with_baselines",
+    "format_score",
+    "main_metric",
+    "write_contents",
+    "write_dashboard",
+]

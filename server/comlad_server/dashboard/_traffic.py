@@ -11,10 +11,9 @@ from comlad_server.ledger import (
     Figures,
     Purpose,
     TrafficSummary,
-    float32_round_bytes,
     two_way_saving,
 )
-from comlad_server.records import RunReader, finite
+from comlad_server.records import RunReader, Saving, finite
 
 
 def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | None:
@@ -29,14 +28,15 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
     ledger = run.totals.ledger
     traffic = ledger.summary()
     per_round = traffic.per_round
-    if parameters is None or not _has_layer(per_round, "payload"):
+    saving = Saving.of(traffic, parameters)
+    if saving is None:
         return None
 
     rounds = ledger.rounds_per_device()
     up = _payload_of_rounds(traffic, "up", rounds)
     down = _payload_of_rounds(traffic, "down", rounds)
-    round_payload = _two_way(per_round, "payload")
-    float32 = rounds * float32_round_bytes(parameters)
+    round_payload = saving.up + saving.down
+    float32 = rounds * saving.float32
     layer = "tcp" if _has_layer(per_round, "tcp") else "message"
 
     setup = None
@@ -59,10 +59,10 @@ def traffic_view(parameters: int | None, run: RunReader) -> dict[str, Any] | Non
         "has_tunnel": run.summary is not None and bool(run.summary.tunneled_hosts),
         "setup": setup,
         "float32_setup": float32_setup,
-        "saving": finite(two_way_saving(float32_round_bytes(parameters), round_payload)),
+        "saving": finite(saving.factor),
         "saving_with_setup": saving_with_setup,
-        "has_shared_downloads": per_round["down"]["payload"].is_estimate,
-        "includes_setup": any(layers["payload"].includes_setup for layers in per_round.values()),
+        "has_shared_downloads": saving.has_shared_downloads,
+        "includes_setup": saving.includes_setup,
     }
 
 

@@ -18,7 +18,7 @@ from support.samples import small
 
 from comlad.rounds import draw_tasks
 from comlad.system.locks import lock
-from comlad_server.dashboard import write_dashboard
+from comlad_server.dashboard import Baseline, Baselines, write_dashboard
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
 from comlad_server.dashboard._http import DashboardServer
@@ -78,7 +78,7 @@ def test_shows_what_the_files_say(run: RunFiles, browser: Browser) -> None:
     browser.open(write_dashboard(run.directory).as_uri())
 
     rows = browser.texts("tbody tr")
-    assert browser.texts("h1, #closed") == ["small", "round 3 of 4"]
+    assert browser.texts("#name, #closed") == ["small", "round 3 of 4"]
     assert browser.texts("figure:not([hidden]) output") == ["0.125", "87.5%"]
     # In each of 3 rounds, each of 3 devices sends 120 B and receives 1,200 B.
     # The last three totals are the missing, rejected and stray replies.
@@ -152,8 +152,6 @@ def test_shows_a_run_before_its_first_round(tmp_path: Path, browser: Browser) ->
     run.configure(devices={"count": 3, "byzantine": 1, "redraw": True})
 
     browser.open(write_dashboard(run.directory).as_uri())
-    browser.run("find('byzantine').click()")
-    browser.wait("find('byzantine-note').textContent")
 
     assert browser.texts("#closed, #byzantine-note") == [
         "round 0 of 100",
@@ -236,16 +234,16 @@ def test_an_axis_has_numbers_also_if_the_loss_diverges(run: RunFiles, browser: B
     assert browser.run("figures[0].plot.axes[1]._values.filter(Boolean).length") > 2
 
 
-def test_marks_byzantine_devices_on_request(run: RunFiles, browser: Browser) -> None:
+def test_marks_byzantine_devices_by_default(run: RunFiles, browser: Browser) -> None:
     run.configure(devices={"count": 3, "byzantine": [1]})
     browser.open(write_dashboard(run.directory).as_uri())
 
     before = browser.texts("tbody .mark")
     browser.run("document.querySelector('#byzantine').click()")
-    browser.wait("document.querySelector('tr.byzantine')")
+    browser.wait("!document.querySelector('tr.byzantine')")
 
-    assert before == [""] * 3
-    assert browser.texts("tbody .mark") == ["", "◆ Byzantine", ""]
+    assert before == ["", "◆ Byzantine", ""]
+    assert browser.texts("tbody .mark") == [""] * 3
 
 
 @pytest.mark.long
@@ -389,7 +387,7 @@ def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser
     assert drawing_texts(browser, ".subset") == ["1", "2", "0"]
     # Task t covers the columns t and (t + 1) mod 3. The rows are sorted by task.
     assert browser.run(MARKED_COLUMNS) == {"0": [0, 2], "1": [0, 1], "2": [1, 2]}
-    assert drawing_texts(browser, ".id") == ["1", "2", "0"]  # no attacker is marked
+    assert drawing_texts(browser, ".id") == ["1", "2", "0 ◆"]
     assert drawing_texts(browser, "text.influence") == ["75.0%", "–", "25.0%"]
     assert drawing_texts(browser, "text.sent") == ["120 B"] * 3
     assert drawing_texts(browser, ".unused .outcome") == ["missing"]
@@ -397,8 +395,8 @@ def test_draws_a_round_with_its_tasks_bytes_and_influence(run: RunFiles, browser
     assert browser.texts("#picked-text")[0].startswith("Task 2: subsets 0, 1. It sent 120")
 
     browser.run("find('coding-byzantine').click()")
-    browser.wait("document.querySelector('#matrix .marked')")
-    assert drawing_texts(browser, ".marked .id") == ["0 ◆"]
+    browser.wait("!document.querySelector('#matrix .marked')")
+    assert drawing_texts(browser, ".id") == ["1", "2", "0"]
 
 
 @pytest.mark.long
@@ -433,12 +431,37 @@ def test_the_drawing_is_exact_and_legible_at_every_width(
             assert browser.run("document.documentElement.scrollWidth") == width
 
 
+@pytest.mark.long
+def test_the_first_screen_has_the_outcome_and_the_drawing(
+    tmp_path: Path, resizable: Browser
+) -> None:
+    browser = resizable
+    # The mean ignores f, so the page also has a warning.
+    prepared = small("devices.count=10", "rounds=2", aggregator={"kind": "mean"})
+    run_simulated(prepared, tmp_path)
+    Baselines([Baseline("<b>itself", ".")]).write(tmp_path)
+    browser.open(write_dashboard(tmp_path).as_uri())
+
+    for width in (1280, 390):
+        browser.emulate(width)
+        browser.wait_for_drawing()
+
+        outcome, warnings, drawing = (
+            browser.run(f"find('{name}').getBoundingClientRect().bottom")
+            for name in ("outcome", "to-warnings", "matrix")
+        )
+        assert 0 < outcome < warnings < drawing < 700  # 800 pixels, less the browser's own bars
+        assert browser.run("document.documentElement.scrollWidth") == width
+    assert browser.texts("#baselines td:first-child")[1] == "<b>itself"
+
+
 def test_shows_the_verdict_first_and_as_text(run: RunFiles, browser: Browser) -> None:
     run.finish(verdict={"kind": "untrained", "reason": "<b>zeros</b>", "exit_status": 1})
 
     browser.open(write_dashboard(run.directory).as_uri())
 
-    assert browser.texts("h1 + #verdict") == ["Untrained: <b>zeros</b>"]
+    assert "has left the model untrained" in browser.texts("h1")[0]
+    assert browser.texts("#verdict") == ["Untrained: <b>zeros</b>"]
     assert browser.texts("#state") == ["✕ Failed"]
 
 

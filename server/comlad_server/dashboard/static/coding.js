@@ -120,7 +120,7 @@ function layOut(n, width, hasInfluence) {
 
   const room = width - left - sentWidth - (hasInfluence ? influenceWidth : 0);
   const column = Math.min(room / n, 44);
-  const row = hasLabels ? Math.max(Math.min(column, 32), n > 16 ? 16 : 22) : Math.min(600 / n, 9);
+  const row = hasLabels ? Math.max(Math.min(column, 25), n > 16 ? 16 : 22) : Math.min(600 / n, 9);
   const right = left + n * column;
   const bottom = HEADER_HEIGHT + n * row;
   const influenceX = right + sentWidth + gap;

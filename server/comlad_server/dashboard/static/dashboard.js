@@ -25,6 +25,7 @@ function render() {
     renderCurves(drawn);
     renderTraffic(view);
     renderCoding(view);
+    renderBaselines(view);
     renderChoice();
     renderOthers(drawn);
     renderDevices(view);

@@ -5,7 +5,7 @@
 const FEW_ROWS = 50;
 const FEW_COLUMNS = 10; // more than these do not fit, and are split into two sets
 let showsAll = false;
-let showsByzantine = false;
+let showsByzantine = true;
 
 /** The `text` of a value, the `className` of its cell, and the `absent` text of a missing value. */
 const numeric = (text) => ({ text, className: 'number' });

@@ -1,5 +1,5 @@
 'use strict';
-// The dashboard's header: the run's progress, totals and settings.
+// The run's outcome, progress, warnings, totals and settings.
 
 const STATES = {
   waiting: '○ Waiting for devices',
@@ -37,10 +37,14 @@ const roundsPerSecond = (status) =>
 function renderWarnings(warnings) {
   const list = find('warnings');
   list.hidden = !warnings.length;
+  find('to-warnings').hidden = !warnings.length;
+  write(find('to-warnings'), plural(warnings.length, 'warning'));
   while (list.children.length > warnings.length) list.lastChild.remove();
   while (list.children.length < warnings.length) list.append(element('li'));
   warnings.forEach((text, i) => write(list.children[i], `${text[0].toUpperCase()}${text.slice(1)}.`));
 }
+
+find('to-warnings').onclick = () => find('status').scrollIntoView();
 
 /** A trained model can have a flaw such as a lost class, so only a run without warnings is green. */
 function renderVerdict(verdict, warnings) {
@@ -54,12 +58,13 @@ function renderVerdict(verdict, warnings) {
   box.classList.toggle('bad', exitStatus !== 0 || kind === 'worse');
 }
 
-function renderRun({ experiment, status, selection, warnings }) {
+function renderRun({ experiment, status, selection, warnings, headline, coding }) {
   const { state, rounds, closed_rounds: closed } = status;
   const fraction = rounds ? closed / rounds : Number(state === 'finished');
   const progress = isOver(state) ? STATES[state] : percent(fraction, 0);
   document.title = `${progress} ${experiment.name}`;
   write(find('name'), experiment.name);
+  write(find('outcome'), headline);
   renderVerdict(status.verdict, warnings);
   write(find('parts'), describe(experiment));
   write(find('state'), state === 'training' && !rounds ? '● Evaluating' : STATES[state] ?? state);
@@ -69,7 +74,8 @@ function renderRun({ experiment, status, selection, warnings }) {
   const rest = left && Number.isFinite(left) ? `, about ${duration(Math.ceil(left))} left` : '';
   write(find('closed'), rounds ? `round ${count(closed)} of ${count(rounds)}${rest}` : 'evaluation only');
   write(find('reason'), status.reason);
-  find('reason').hidden = !status.reason || Boolean(status.verdict); // a verdict has the reason
+  // A verdict also has the reason, but the coding panel moves it off the first screen.
+  find('reason').hidden = !status.reason || (Boolean(status.verdict) && !coding);
   renderWarnings(warnings);
   write(find('selection'), describeSelection(selection));
   find('selection').hidden = !selection.best;
