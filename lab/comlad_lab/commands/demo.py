@@ -1,6 +1,7 @@
 """`comlad demo`: run demo.toml with the dashboard, and print only its main table."""
 
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 from comlad.config import require
@@ -11,11 +12,12 @@ from comlad_lab.study import (
     Runner,
     RunOptions,
     Study,
+    StudyResults,
     complete_study,
     report_results,
     study_file,
 )
-from comlad_server.dashboard import write_dashboard
+from comlad_server.dashboard import Baseline, Baselines, write_dashboard
 
 # These texts fit a terminal with 80 columns.
 _INTRODUCTION = (
@@ -26,6 +28,11 @@ _CAPTION = (
     "Test accuracy after {rounds} rounds, seed {seed}. *: best. Bytes: payload per round and\n"
     "device. Saving: compared with float32, without the one-time setup bytes."
 )
+_BASELINES_NOTE = "All methods ran with the same data, attack, rounds and seed."
+
+# Two of the labels in demo.toml.
+_UNDEFENDED = "no defense (mean)"
+_COM_LAD = "Com-LAD (paper), load 3"
 
 
 def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> None:
@@ -34,6 +41,8 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
     require(1 <= rounds < 2**32, "--rounds", rounds, "must be between 1 and 2^32 − 1")
     study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True, hidden=as_json)
+    directories = _run_directories(study, out, options)
+    _list_baselines(directories)
 
     with ExitStack() as stack:
         if not as_json:
@@ -44,24 +53,49 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
                 print(f"Watch the runs at {live_dashboard.url}")
             print(flush=True)
 
-        # The study would warn about its undefended baseline, which is deliberate.
-        results = complete_study(study, out, options, warn=False)
+        results = _train_com_lad_last(study, out, options)
         caption = _CAPTION.format(rounds=rounds, seed=seed)
         report_results(results, out, as_json=as_json, command="comlad demo", brief_caption=caption)
     if as_json:
         return
 
     print(f"Methods, figures and bytes by protocol layer: {out / 'demo.md'}")
-    if dashboard and (page := _save_dashboard(study, out, options)):
+    if dashboard and (page := _save_dashboard(directories, out)):
         print(f"Dashboard of the runs: {page}")
     print("Next, run your own experiment: docs/quickstart.md")
 
 
-def _save_dashboard(study: Study, out: Path, options: RunOptions) -> Path | None:
-    """Save the dashboard of the finished runs, if there are any, and return its path."""
+def _run_directories(study: Study, out: Path, options: RunOptions) -> dict[str, Path]:
+    """The output directory of each method, by its label."""
     jobs = Runner(study, out, options).jobs
-    runs = [job.out for job in jobs if job.out and (job.out / "summary.json").exists()]
-    if not runs:
-        return None
-    *others, best = runs  # demo.toml lists the best method last
-    return write_dashboard(best, *others, out=out)
+    return {job.tables["name"]: job.out for job in jobs if job.out}
+
+
+def _list_baselines(directories: dict[str, Path]) -> None:
+    """Let the dashboard compare each method with all the others."""
+    for directory in directories.values():
+        others = [
+            Baseline(label, f"../{other.name}", is_undefended=label == _UNDEFENDED)
+            for label, other in directories.items()
+            if other != directory
+        ]
+        Baselines(others, _BASELINES_NOTE).write(directory)
+
+
+def _train_com_lad_last(study: Study, out: Path, options: RunOptions) -> StudyResults:
+    """The live dashboard follows the newest run, so it ends with Com-LAD and all its baselines."""
+    methods = dict(study.axes["method"])
+    methods[_COM_LAD] = methods.pop(_COM_LAD)
+    # The study would warn about its undefended baseline, which is deliberate.
+    results = complete_study(replace(study, axes={"method": methods}), out, options, warn=False)
+
+    order = [tuple(variant.labels.values()) for variant in study.variants()]
+    runs = {labels: results.runs[labels] for labels in order}
+    return replace(results, study=study, runs=runs)
+
+
+def _save_dashboard(directories: dict[str, Path], out: Path) -> Path | None:
+    """Save the dashboard of the finished runs, if there are any, and return its path."""
+    runs = [run for run in directories.values() if (run / "summary.json").exists()]
+    runs.sort(key=lambda run: run != directories[_COM_LAD])  # the page opens with the first run
+    return write_dashboard(*runs, out=out) if runs else None

@@ -107,6 +107,13 @@ def test_compares_five_methods(
     for figure in ("curves.png", "bytes.png"):
         assert (tmp_path / figure).read_bytes().startswith(PNG)
 
+    page = (tmp_path / "dashboard.html").read_text("utf-8")
+    view, *_ = json.loads(page.partition('id="views">')[2].partition("<")[0])
+    accuracies = [run["metrics"]["accuracy"][-1] for run in results["runs"]]
+    own = accuracies.pop(METHODS.index(COM_LAD))
+    assert view["headline"].startswith(f"Com-LAD reaches {own:.1%} accuracy ({accuracies[0]:.1%} ")
+    assert [row["score"] for row in view["comparison"]["rows"]] == [own, *accuracies]
+
 
 @pytest.mark.parametrize(
     ("rounds", "seed", "key"), [(0, 0, "--rounds"), (300, -1, "--seed"), (300, 2**63, "--seed")]
