@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # make cluster-demo: builds the image, checks the settings, runs a cluster, and prints its report.
 # .env lists the variables. DATA=own runs the five hospitals in hospitals/ instead.
+# On a terminal, the dashboard then stays up until Ctrl-C.
 #
 # The host needs no Python, so the decisions are made in the image, by lab/comlad_lab/cluster.
 # Only the report and the image are kept. The exit status is 2 if the image refuses the settings. It is
@@ -16,9 +17,7 @@ main() {
   # Ignore further signals, which would interrupt the cleanup. make forwards SIGTERM a second time.
   trap 'trap "" INT TERM HUP; exit 130' INT TERM HUP
 
-  say "building the image $COMLAD_IMAGE, which takes a few minutes the first time"
-  compose compose.yaml build setup \
-    || fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
+  build_image
   inspect_attacker_image
   generate_compose_file
   check_attacker_image
@@ -30,8 +29,11 @@ main() {
   start_cluster
   follow_run
 
-  [[ $(docker wait "$report") = 0 ]] || exit 1
-  say "the results are in $OUT; open dashboard.html"
+  run_status=0
+  [[ $(docker wait "$report") = 0 ]] || run_status=1
+  [[ ! -e $OUT/dashboard.html ]] || say "the results are in $OUT; open dashboard.html or report.txt"
+  [[ -z $KEEP_DASHBOARD ]] || keep_dashboard
+  exit "$run_status"
 }
 
 say() {
@@ -66,6 +68,10 @@ read_settings() {
   export COMPOSE_PROJECT_NAME=${COMPOSE_PROJECT_NAME:-comlad-demo}
   project=label=com.docker.compose.project=$COMPOSE_PROJECT_NAME
   has_port=${DASHBOARD_PORT:+yes}
+  export KEEP_DASHBOARD=
+  if [[ -t 0 && -t 1 ]]; then
+    KEEP_DASHBOARD=yes
+  fi
 
   cd "$(dirname "$0")"
   if [[ ${DATA-} = own ]]; then
@@ -112,6 +118,33 @@ find_compose() {
 compose() {
   "${compose_command[@]}" --project-directory . --file "$@" >"$scratch/log" 2>&1 \
     || { tail -n 30 "$scratch/log" >&2; return 1; }
+}
+
+build_image() {
+  say "building the image $COMLAD_IMAGE, which takes a few minutes the first time"
+  if ! "${compose_command[@]}" --file compose.yaml build setup 2>&1 </dev/null \
+    | tee "$scratch/log" | show_build_progress; then
+    tail -n 30 "$scratch/log" >&2
+    fail "the image build failed; if Docker Hub is unreachable, set PYTHON_IMAGE to a local image with Python 3.11 or newer and pip"
+  fi
+}
+
+# Reduce the build's log to its steps and its large downloads. A cached step prints nothing.
+show_build_progress() {
+  local line
+  local buildkit_prefix='^#[0-9]+ [0-9.]+ (.*)'
+  local package='^ *Downloading (.*/)?([^-/]+)-.* (\([0-9.]+ [MG]B\))'
+  local layer=': Pull complete|^#[0-9]+ extracting sha256:.* done'
+  while IFS= read -r line; do
+    [[ ! $line =~ $buildkit_prefix ]] || line=${BASH_REMATCH[1]}
+    if [[ $line = "==> "* ]]; then
+      echo "  ${line#==> }"
+    elif [[ $line =~ $package ]]; then
+      echo "    downloading ${BASH_REMATCH[2]} ${BASH_REMATCH[3]}"
+    elif [[ $line =~ $layer ]]; then
+      echo "  downloaded a layer of the base image"
+    fi
+  done
 }
 
 inspect_attacker_image() {
@@ -199,6 +232,17 @@ show_dashboard() {
   if address=$(docker port "$server" 8080 2>/dev/null); then
     say "the dashboard is at http://localhost:${address##*:}"
   fi
+}
+
+# The run is over, so a signal no longer changes the exit status.
+keep_dashboard() {
+  local address
+  address=$(docker port "$server" 8080 2>/dev/null) || return 0
+  trap 'trap "" INT TERM HUP; exit "$run_status"' INT TERM HUP
+  say "the dashboard stays at http://localhost:${address##*:} until you press Ctrl-C"
+  while true; do
+    sleep 1 || true
+  done
 }
 
 # Show the progress and the report, and react to containers that exit, until the report has ended.

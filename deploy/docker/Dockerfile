@@ -2,9 +2,12 @@
 #
 #   docker build -f deploy/docker/Dockerfile -t comlad:local .
 #
-# EXTRAS=lab,torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu selects
-# its small CPU-only build. EXTRAS=lab,models also adds transformers and peft. A read-only container
-# needs the model in a mounted directory, or HF_HOME on a volume. PACKAGES="monai lightning" adds the
+# Of the extra `lab`, it has only rich, for reports, and scikit-learn, for the datasets. EXTRAS=lab
+# adds the rest, which studies, trackers and --hosts need. Separate several extras with commas.
+#
+# EXTRAS=torch adds PyTorch; PIP_EXTRA_INDEX_URL=https://download.pytorch.org/whl/cpu selects its
+# small CPU-only build. EXTRAS=models also adds transformers and peft. A read-only container needs
+# the model in a mounted directory, or HF_HOME on a volume. PACKAGES="monai lightning" adds the
 # packages that a training script imports.
 #
 # constraints.txt pins the installed packages, except PyTorch and its own dependencies.
@@ -15,13 +18,13 @@ ARG PYTHON_IMAGE=python:3.12-slim
 
 # Extract the requirements first, so that most source changes reuse the cached dependency layer.
 FROM ${PYTHON_IMAGE} AS requirements
-ARG EXTRAS=lab
+ARG EXTRAS=""
 COPY pyproject.toml /
 RUN python3 -c 'import os, tomllib; table = tomllib.load(open("/pyproject.toml", "rb")); \
 project = table["project"]; \
-build, run = table["build-system"]["requires"], project["dependencies"]; \
+build, run = table["build-system"]["requires"], project["dependencies"] + ["rich", "scikit-learn"]; \
 open("/build.txt", "w").write("\n".join(build)); \
-extras = [project["optional-dependencies"][name] for name in os.environ["EXTRAS"].split(",")]; \
+extras = [project["optional-dependencies"][name] for name in os.environ["EXTRAS"].split(",") if name]; \
 open("/run.txt", "w").write("\n".join(sum(extras, run)))'
 
 FROM ${PYTHON_IMAGE} AS build
@@ -34,18 +37,22 @@ COPY --from=requirements /build.txt /run.txt ./
 COPY constraints.txt ./
 # Remove tests, headers and extension sources. Precompile the Python files, which a read-only container
 # would otherwise compile at every start. Errors are ignored: some of PyTorch's .py files are templates.
-RUN python3 -m venv /opt/build && python3 -m venv --without-pip /opt/comlad \
+# demo.sh shows the lines that start with "==>" as the progress.
+RUN echo "==> installing the build tools" \
+ && python3 -m venv /opt/build && python3 -m venv --without-pip /opt/comlad \
  && /opt/build/bin/python -m pip install --quiet --upgrade "pip>=25.1" \
  && /opt/build/bin/python -m pip install --quiet -r build.txt \
- && /opt/build/bin/python -m pip --python /opt/comlad install --quiet --no-compile -r run.txt \
+ && echo "==> installing the dependencies" \
+ && /opt/build/bin/python -m pip --python /opt/comlad install --no-compile -r run.txt \
       --constraint constraints.txt \
+ && echo "==> compiling the dependencies" \
  && cd /opt/comlad/lib/python3*/site-packages \
  && find . -type d '(' -name tests -o -name test -o -name sample_data ')' -prune -exec rm -rf {} + \
  && find . -type f '(' -name '*.pyi' -o -name '*.pyx' -o -name '*.pxd' -o -name '*.h' \
       -o -name '*.hpp' -o -name '*.c' -o -name '*.a' ')' -delete \
  && { /opt/comlad/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash . || true; }
 ARG PACKAGES
-RUN [ -z "$PACKAGES" ] || /opt/build/bin/python -m pip --python /opt/comlad install --quiet $PACKAGES
+RUN [ -z "$PACKAGES" ] || /opt/build/bin/python -m pip --python /opt/comlad install $PACKAGES
 COPY pyproject.toml ./
 COPY README.md LICENSE ./
 COPY proto proto
@@ -55,7 +62,8 @@ COPY device device
 COPY deploy/comlad_deploy deploy/comlad_deploy
 COPY lab/comlad_lab lab/comlad_lab
 # protoc finds its plug-ins on the PATH.
-RUN export PATH="/opt/build/bin:$PATH" \
+RUN echo "==> installing comlad" \
+ && export PATH="/opt/build/bin:$PATH" \
  && python -m pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /src/wheel . \
  && python -m pip --python /opt/comlad install --quiet --no-compile --no-deps wheel/*.whl \
  && /opt/comlad/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash \
@@ -64,7 +72,8 @@ RUN export PATH="/opt/build/bin:$PATH" \
 COPY deploy/docker/bin /files/bin
 COPY deploy/metrics /files/metrics
 # With the file container-image, the error about a missing package advises to rebuild the image.
-RUN chmod -R a+rX /files && chmod a+x /files/bin/* && touch /opt/comlad/container-image
+RUN echo "==> assembling the image" \
+ && chmod -R a+rX /files && chmod a+x /files/bin/* && touch /opt/comlad/container-image
 
 FROM ${PYTHON_IMAGE}
 LABEL org.opencontainers.image.title="comlad" \

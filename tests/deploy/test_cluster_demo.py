@@ -1,6 +1,5 @@
 """`make cluster-demo` on a Docker engine, with its defaults and with a foreign attacker."""
 
-import json
 import os
 import re
 from pathlib import Path
@@ -41,12 +40,15 @@ def report(demo: Path) -> dict[str, Any]:
     return report_in(demo)
 
 
-def test_prints_the_progress_the_dashboard_and_one_report(demo: Path) -> None:
+def test_prints_the_progress_the_dashboard_and_one_verdict(demo: Path) -> None:
     output = (demo.parent / "cluster.log").read_text()
 
     assert re.search(r"the dashboard is at http://localhost:[1-9]", output)
     assert re.search(r"(?m)^round \d+ of 300, loss", output)
-    assert output.count((demo / "report.txt").read_text()) == output.count("model     sha256") == 1
+    assert output.count("verdict:") == 1
+    assert "the same model, bit for bit" in output
+    assert "|" not in output  # no Markdown
+    assert "accepted" not in output  # no device table
 
 
 def test_trains_with_seven_honest_and_three_byzantine_containers(report: dict[str, Any]) -> None:
@@ -67,12 +69,22 @@ def test_gives_the_model_of_an_in_process_run(demo: Path, report: dict[str, Any]
 
 
 def test_compares_the_result_with_four_baselines(demo: Path, report: dict[str, Any]) -> None:
-    runs = json.loads((demo / "comparison" / "results.json").read_text())["runs"]
+    output = (demo.parent / "cluster.log").read_text()
+    baselines = {path.name: summary_in(path) for path in (demo / "comparison").iterdir()}
+    undefended = baselines["no-defense"]["accuracy"]
 
-    mean, _, _, _, cluster = (run["metrics"]["accuracy"][-1] for run in runs)
+    assert len({summary["model_sha256"] for summary in baselines.values()}) == 4
+    assert undefended < 0.9 < report["accuracy"]
+    assert re.search(rf"no defense \(mean\) +{undefended:.1%}", output)
+    sentence = f"Com-LAD reaches {report['accuracy']:.1%} accuracy ({undefended:.1%} without"
+    assert sentence in (demo / "dashboard.html").read_text()
 
-    assert mean < 0.9 < cluster
-    assert cluster == report["accuracy"] or any(each["missing"] for each in report["by_device"])
+
+@pytest.mark.usefixtures("demo")  # builds the image
+def test_the_image_lacks_the_tools_that_no_container_uses() -> None:
+    listing = run("docker", "run", "--rm", IMAGE, "sh", "-c", "ls /opt/comlad/lib/*/site-packages")
+
+    assert {"numpy", "matplotlib", "tensorboardX", "uv"} & set(listing.split()) == {"numpy"}
 
 
 def test_counts_every_layer_of_every_container(report: dict[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -9,6 +10,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
 from support.cluster import SMALL, summary_in, wait_for_count, wait_until, write_experiment_file
@@ -45,17 +47,14 @@ def test_hospitals_train_on_data_of_their_own(tmp_path: Path) -> None:
     output = run("make", "-sC", ROOT, "cluster-demo", DATA="own", OUT=str(tmp_path), ROUNDS="50")
 
     report = json.loads((tmp_path / "report.json").read_text())
-    alone = json.loads((tmp_path / "comparison" / "results.json").read_text())["runs"]
     assert report["configured_byzantine"] == [4]  # as in deploy/compose/hospitals/experiment.toml
     assert report["transport"] == "mtls"
     assert report["replay"]["equal"]
     assert report["accuracy"] > 0.9
-    assert [run["labels"]["experiment"] for run in alone] == [
-        *(f"device {device} alone" for device in range(4)),
-        "all together",
-    ]
-    assert "| device 3 alone |" in output
-    assert (tmp_path / "comparison" / "curves.png").exists()
+    for device in range(4):
+        alone = summary_in(tmp_path / "comparison" / f"device-{device}-alone")
+        assert re.search(rf"device {device} alone +{alone['accuracy']:.1%}", output)
+    assert "device 3 alone" in (tmp_path / "dashboard.html").read_text()
     assert remaining_objects() == []
 
 
@@ -223,6 +222,43 @@ def test_finishes_under_alie_after_the_server_and_a_device_were_killed(tmp_path:
     assert report["resumed"]
     assert report["by_device"][3]["missing"] > 0
     assert report["replay"]["equal"]
+
+
+def test_a_terminal_keeps_the_dashboard_until_ctrl_c(tmp_path: Path) -> None:
+    settings = {"DEVICES": "4", "BYZANTINE": "0", "ROUNDS": "20", "OUT": str(tmp_path)}
+    screen, terminal = os.openpty()
+    process = subprocess.Popen(
+        ["env", "--default-signal=INT", "setsid", "--ctty", ROOT / "deploy/compose/demo.sh"],
+        env={**os.environ, **SETTINGS, **settings},
+        stdin=terminal,
+        stdout=terminal,
+        stderr=terminal,
+    )
+    os.close(terminal)
+
+    with process, open(screen, encoding="utf-8") as lines:
+        line = next(line for line in lines if "until you press Ctrl-C" in line)
+        (url,) = re.findall(r"http://\S+", line)
+        server = container("server")
+        wait_until(lambda: "--listen" not in run("docker", "top", server), "the server's exit")
+        wait_until(lambda: "without a defense" in headline_at(url), "the kept dashboard")
+
+        run("docker", "restart", server)
+        new_url = f"http://{run('docker', 'port', server, '8080').strip()}"
+        wait_until(lambda: "without a defense" in headline_at(new_url), "the new dashboard")
+
+        os.write(screen, b"\x03")  # Ctrl-C
+        process.wait()
+
+    assert process.returncode == 0
+    assert remaining_objects() == []
+
+
+def headline_at(url: str) -> str:
+    """The first sentence of the cluster's dashboard; empty if it does not answer."""
+    with suppress(OSError), urlopen(f"{url}/runs/results", timeout=30) as response:
+        return str(json.load(response)["headline"])
+    return ""
 
 
 def kill(service: str) -> None:

@@ -92,6 +92,7 @@ class TestIsolation:
             "setup": {
                 EXPERIMENT,
                 "plan:/plan",
+                "comparison:/comparison",
                 "results:/results",
                 "experiment-copy:/copies/experiment",
                 "prometheus-settings:/copies/prometheus",
@@ -103,10 +104,16 @@ class TestIsolation:
             "server": {
                 *shared,
                 "results:/results",
+                "comparison:/comparison:ro",
                 "key-server:/keys:ro",
                 "key-watcher:/watcher:ro",
             },
-            "report": {*shared, "results:/results:ro", "${OUT:-./out}:/out"},
+            "report": {
+                *shared,
+                "results:/results:ro",
+                "comparison:/comparison",
+                "${OUT:-./out}:/out",
+            },
             "prometheus": {"prometheus-settings:/etc/prometheus:ro", "prometheus:/prometheus"},
             "grafana": {
                 "grafana-settings:/etc/grafana/provisioning:ro",
@@ -289,6 +296,30 @@ def test_only_attackers_use_the_image_of_a_filter() -> None:
 def test_refuses_an_invalid_number_of_devices(count: int) -> None:
     with raises("invalid-value", "--devices"):
         compose_file(count)
+
+
+@pytest.mark.parametrize("prefix", ["", "#9 12.3 "], ids=["classic builder", "BuildKit"])
+def test_demo_shows_the_progress_and_the_error_of_a_build(tmp_path: Path, prefix: str) -> None:
+    docker = tmp_path / "docker"
+    docker.write_text(f"""#!/bin/sh
+        case "$*" in *build*)
+            echo 'RUN echo "==> a cached step"'
+            echo '{prefix}==> installing'
+            echo '{prefix}Downloading numpy-2.0-cp312-linux.whl (16.9 MB)'
+            echo '{prefix}no space left'
+            exit 1
+        esac
+    """)
+    docker.chmod(0o755)
+    variables = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+
+    done = subprocess.run(
+        [COMPOSE / "demo.sh"], env=variables, capture_output=True, text=True, check=False
+    )
+
+    assert done.stdout.splitlines()[1:] == ["  installing", "    downloading numpy (16.9 MB)"]
+    assert "no space left" in done.stderr
+    assert done.returncode == 1
 
 
 def test_demo_names_a_missing_experiment_file(tmp_path: Path) -> None:

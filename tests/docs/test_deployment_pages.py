@@ -58,18 +58,13 @@ def test_runs_on_emulated_links(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_cluster_runs_the_com_lad_of_the_demo(tmp_path: Path) -> None:
-    shutil.copy(COMPOSE / "experiment.toml", tmp_path)
-    baselines = (COMPOSE / "baselines.toml").read_text("utf-8").replace("/results/", "")
-    (tmp_path / "baselines.toml").write_text(baselines)
+    file = COMPOSE / "experiment.toml"
 
-    ours, demo = (
-        models(study, tmp_path / f"out-{number}")
-        for number, study in enumerate((str(tmp_path / "baselines.toml"), "demo.toml"))
-    )
+    main(["run", str(file), "--engine=inprocess", "--set=rounds=3", f"--out={tmp_path / 'run'}"])
+    demo = models("demo.toml", tmp_path / "demo")
 
-    assert "\nrounds = 300\n" in (COMPOSE / "experiment.toml").read_text("utf-8")
-    assert len(set(ours)) == 5
-    assert ours[-1] == demo[3]
+    assert "\nrounds = 300\n" in file.read_text("utf-8")
+    assert summary_in(tmp_path / "run")["model_sha256"] == demo[3]
 
 
 def models(study: str, out: Path) -> list[str]:

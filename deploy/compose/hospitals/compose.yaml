@@ -4,7 +4,7 @@
 #   docker compose up                 trains, then writes a dashboard and tables to ./out
 #   docker compose down --volumes     deletes the run and the certificates
 #
-# The live dashboard is at http://localhost:8080. After the run, open ./out/run/dashboard.html.
+# The live dashboard is at http://localhost:8080. After the run, open ./out/dashboard.html.
 # Add --profile metrics before `up` and `down` to run Grafana on http://127.0.0.1:3000 and
 # Prometheus on http://127.0.0.1:9090.
 #
@@ -46,7 +46,7 @@ services:
       network: ${BUILD_NETWORK:-host}
       args:
         - PYTHON_IMAGE=${PYTHON_IMAGE:-python:3.12-slim}
-        - EXTRAS=${EXTRAS:-lab}
+        - EXTRAS=${EXTRAS-}
         - PACKAGES=${PACKAGES-}
         - PIP_INDEX_URL
         - PIP_EXTRA_INDEX_URL
@@ -71,6 +71,7 @@ services:
     volumes:
       - plan:/plan
       - results:/results
+      - comparison:/comparison
       - *experiment
       - experiment-copy:/copies/experiment
       - prometheus-settings:/copies/prometheus
@@ -114,6 +115,7 @@ services:
       - experiment-copy:/copies/experiment:ro
       - plan:/plan:ro
       - results:/results
+      - comparison:/comparison:ro
       - key-server:/keys:ro
       - key-watcher:/watcher:ro
       - data-server:/data/server:ro
@@ -123,7 +125,8 @@ services:
       timeout: 10s
       start_period: 30s
 
-  # Waits for the run to end, then writes the report as the owner of the output directory.
+  # Simulates the baselines, waits for the run to end, and writes the report. It runs as the owner of
+  # the output directory.
   report:
     <<: *comlad
     depends_on: [server]
@@ -137,6 +140,7 @@ services:
       - experiment-copy:/copies/experiment:ro
       - plan:/plan:ro
       - results:/results:ro
+      - comparison:/comparison
       - ${OUT:-./out}:/out
       - data-server:/data/server:ro
       - data-device-0:/data/device-0:ro
@@ -242,6 +246,7 @@ networks:
 volumes:
   plan:
   results:
+  comparison:
   experiment-copy:
   prometheus:
   prometheus-settings:

@@ -6,10 +6,10 @@ import sys
 from comlad.errors import ConfigError
 
 
-def run_comlad(*arguments: str) -> None:
+def run_comlad(*arguments: str, timeout_s: float | None = None) -> None:
     """Run `comlad ARGUMENTS`; raises ConfigError with the command's last message if it fails."""
     command = [sys.executable, "-m", "comlad_lab.cli", *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=timeout_s)
     if done.returncode != 0:
         last_line = done.stderr.strip().rpartition("\n")[2]
         raise ConfigError(f"comlad {arguments[0]} failed: {last_line.removeprefix('comlad: ')}")

@@ -9,15 +9,12 @@ import os
 import shutil
 import stat
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from comlad.config import DEVICE_ID, is_reference, read_toml
-from comlad.errors import ConfigError, join_names
+from comlad.config import DEVICE_ID, is_reference
+from comlad.errors import join_names
 from comlad_lab.cluster._volumes import OutsideRootError, Volumes
-
-BASELINES = "baselines.toml"
 
 
 def share_experiment(
@@ -40,7 +37,7 @@ def share_experiment(
     target = volumes.copies / "experiment"
     _remove_contents(target)
 
-    named = {file, file.with_name(BASELINES), *_named_paths(source, file, tables, data)}
+    named = {file, *_named_paths(source, file, tables, data)}
     files = set(_files_in(source, file.parent))
     for path in named:
         files.update(_files_in(source, path))
@@ -72,10 +69,8 @@ def share_metrics_settings(volumes: Volumes) -> None:
 def _named_paths(
     root: Path, file: Path, tables: Mapping[str, Any], data: str | None
 ) -> Iterator[Path]:
-    """Yield each string of the experiment and of its baselines as a path relative to `root`."""
+    """Yield each string of the experiment as a path relative to `root`."""
     texts = list(_strings_in({name: tables[name] for name in tables if name != "name"}))
-    with suppress(ConfigError):  # the baselines are optional
-        texts += _strings_in(read_toml(root / file.with_name(BASELINES)))
     if data is not None:
         texts.append(data)
 

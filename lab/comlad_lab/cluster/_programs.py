@@ -29,7 +29,7 @@ def check_script(plan: Plan) -> None:
         missing = sorted(set(_missing_modules(script)))
         if "torch" in missing:
             missing.remove("torch")
-            fix = "set EXTRAS=lab,torch"
+            fix = "set EXTRAS=torch"
             if missing:
                 fix += f", and add the packages of {', '.join(missing)} to PACKAGES"
             raise ConfigError(f"{script} imports torch, which the image lacks; {fix}")

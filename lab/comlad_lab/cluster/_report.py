@@ -10,49 +10,64 @@ import time
 from contextlib import redirect_stdout
 from io import StringIO
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from textwrap import fill
 
 from comlad.algorithms.attacks import runs_program
 from comlad.config import DEVICE_ID, RESOLVED_FILE
 from comlad.errors import ComladError, ConfigError
-from comlad.experiment import Experiment, ExternalAttack, read_experiment_file
+from comlad.experiment import Experiment, read_experiment_file
+from comlad_lab.cluster._baselines import obstacle_to_simulation, simulate_baselines
 from comlad_lab.cluster._cli import run_comlad
 from comlad_lab.cluster._server import ABSENCE_LIMIT_S
 from comlad_lab.cluster._volumes import Variables, Volumes, set_aside
 from comlad_lab.commands.report import ReplayOutcome, write_report
 from comlad_lab.engines.replay import replay_run
+from comlad_lab.output.tables import Table
+from comlad_server.closing import closing_lines
+from comlad_server.dashboard import (
+    BASELINES_FILE,
+    Baselines,
+    compare_with_baselines,
+    format_score,
+    main_metric,
+    write_dashboard,
+)
 from comlad_server.records import RunReader, read_summary
+from comlad_server.storage.run_file import RUN_FILE
 
 _POLL_S = 0.5
-_MAX_COMPARED_ROUNDS = 1000
+_LINE_WIDTH = 80
 _RESULT_PATTERNS = (
     "summary.json",
     "rounds.jsonl",
     "experiment.toml",
     RESOLVED_FILE,
     "model.npy",
-    "dashboard.html",
+    RUN_FILE,
+    BASELINES_FILE,
     "*.safetensors",
     "best*",
 )
 
 
 def report_run(volumes: Volumes, _variables: Variables) -> None:
-    """Write the results to /out as its owner, and print the report.
+    """Write the results to /out as its owner, and print the outcome and the comparison.
 
     Raises:
         ComladError: The run has failed, or its replay gives a different model.
     """
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # PID 1 ignores it
     _become_owner(volumes.out)
+    settings = json.loads((volumes.plan / "report.json").read_text("utf-8"))
+    omissions = simulate_baselines(volumes, settings["data"])
+
     failure = wait_for_outcome(volumes, ABSENCE_LIMIT_S)
     if failure and read_summary(volumes.results) is None:
         raise ComladError(failure)
 
     experiment = read_experiment_file(volumes.plan / "experiment.toml")
-    settings = json.loads((volumes.plan / "report.json").read_text("utf-8"))
     _copy_results(volumes)
-    obstacle = _obstacle_to_simulation(experiment, settings["has_attacker_image"])
+    obstacle = obstacle_to_simulation(experiment, settings["has_attacker_image"])
     if failure:
         replay: ReplayOutcome = "not replayed: the run has failed"
     elif obstacle:
@@ -60,24 +75,25 @@ def report_run(volumes: Volumes, _variables: Variables) -> None:
     else:
         replay = replay_if_possible(experiment, volumes.results, settings["data"])
 
-    try:
-        with redirect_stdout(StringIO()):  # it names a path inside the container
-            write_report(volumes.results, volumes.out, replay_outcome=replay, as_json=False)
-    finally:
-        if (volumes.out / "report.txt").exists():
-            print((volumes.out / "report.txt").read_text("utf-8"))
+    run = _read_run(volumes.out / "run")
+    _print_outcome(run, replay)
+    with redirect_stdout(StringIO()):  # the details are only for report.txt
+        write_report(volumes.results, volumes.out, replay_outcome=replay, as_json=False)
     if failure:
         raise ComladError(failure)
 
-    try:
-        if settings["data"] is not None:
+    _print_baselines(run)
+    for sentence in omissions:
+        print(sentence)
+    if settings["data"] is not None:
+        try:
             _compare_with_local_training(volumes, experiment, settings["data"])
-        elif settings["baselines"] is not None and obstacle:
-            print(f"The baselines were skipped: {obstacle}.")
-        elif settings["baselines"] is not None:
-            _compare_with_baselines(volumes, experiment, settings["baselines"])
-    except ConfigError as error:  # the comparison is optional
-        print(f"The comparison was skipped, because {error}")
+        except ConfigError as error:  # the comparison is optional
+            print(f"The comparison with local training was skipped, because {error}")
+
+    # Unlike the dashboard of `write_report`, this one also has the curves of the other runs.
+    summaries = sorted((volumes.out / "comparison").glob("*/summary.json"))
+    write_dashboard(run.directory, *(file.parent for file in summaries), out=volumes.out)
 
 
 def wait_for_outcome(volumes: Volumes, absence_limit_s: float) -> str:
@@ -98,9 +114,7 @@ def replay_if_possible(experiment: Experiment, results: Path, data: str | None) 
     if experiment.uses_scripts:
         return "not replayed: only the devices run the training script"
 
-    run = RunReader(results)
-    for _ in run.read():  # completes the totals
-        pass
+    run = _read_run(results)
     replayed = replay_run(run, data)
     if replayed.equal:
         return replayed
@@ -114,13 +128,31 @@ def replay_if_possible(experiment: Experiment, results: Path, data: str | None) 
     return replayed
 
 
-def _obstacle_to_simulation(experiment: Experiment, has_attacker_image: bool) -> str | None:
-    """The reason why this container cannot simulate the attack; None if it can."""
-    if isinstance(experiment.attack, ExternalAttack):
-        return "one process cannot simulate an external attacker"
-    if has_attacker_image:  # it is not trusted, and this container can read all data
-        return "only the attackers' containers run ATTACKER_IMAGE"
-    return None
+def _read_run(directory: Path) -> RunReader:
+    run = RunReader(directory)
+    for _ in run.read():  # completes the totals
+        pass
+    return run
+
+
+def _print_outcome(run: RunReader, replay: ReplayOutcome) -> None:
+    """Print the closing lines. The server has logged the warnings, and demo.sh knows the path."""
+    *lines, _path = closing_lines(run.final_summary(), run.directory)
+    print("", *lines, f"  replay    {replay}", "", sep="\n")
+
+
+def _print_baselines(run: RunReader) -> None:
+    comparison = compare_with_baselines(run, run.status())
+    if comparison is None:
+        return
+
+    rows = []
+    for row in comparison.rows:
+        size = "–" if row.round_bytes is None else f"{row.round_bytes:,.0f}"
+        saving = "–" if row.saving is None else f"{row.saving:.1f}×"
+        rows.append([row.label, row.score_text, size, saving])
+    print(Table(["method", comparison.metric, "bytes up + down", "saving"], rows).to_text())
+    print(fill(Baselines.read(run.directory).note, _LINE_WIDTH), end="\n\n")
 
 
 def _is_locked(path: Path) -> bool:
@@ -142,50 +174,43 @@ def _become_owner(directory: Path) -> None:
 
 
 def _copy_results(volumes: Volumes) -> None:
-    """Copy the run's files to /out/run, and move those of a previous run out of the way."""
+    """Copy the run and its baselines to /out, and move previous results out of the way."""
     out = volumes.out
     names = ("run", "comparison", "report.txt", "report.json", "dashboard.html")
     if previous := [out / name for name in names if (out / name).exists()]:
         set_aside(previous, out)
 
-    (out / "run").mkdir()
+    _copy_run(volumes.results, out / "run")
+    for summary in volumes.comparison.glob("*/summary.json"):
+        _copy_run(summary.parent, out / "comparison" / summary.parent.name)
+
+
+def _copy_run(source: Path, target: Path) -> None:
+    target.mkdir(parents=True)
     for pattern in _RESULT_PATTERNS:
-        for path in volumes.results.glob(pattern):
+        for path in source.glob(pattern):
             copy = shutil.copytree if path.is_dir() else shutil.copyfile
-            copy(path, out / "run" / path.name)
+            copy(path, target / path.name)
 
 
 def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data: str) -> None:
     """Train each honest device alone for the same number of rounds."""
     honest = [device for device in experiment.devices.members if device not in experiment.byzantine]
-    with TemporaryDirectory() as directory:
-        runs = [f"{directory}/{device}" for device in honest]
-        for device, run in zip(honest, runs, strict=True):
-            run_comlad(
-                "run",
-                str(volumes.plan / "experiment.toml"),
-                "--engine=inprocess",
-                f"--out={run}",
-                f"--data={data.replace(DEVICE_ID, str(device))}",
-                "--set=devices={count=1, byzantine=0, tolerate=0}",
-                "--set=aggregator={kind='mean'}",
-                "--set=attack={kind='sign-flip'}",  # no device runs it; the run's may need several
-                f"--set=name=device {device} alone",
-            )
-        title = "Accuracy on the server's held-out samples, for each honest device alone and for"
-        _compare(volumes, f"{title} joint training:", *runs, str(volumes.results))
+    runs = [volumes.out / "comparison" / f"device-{device}-alone" for device in honest]
+    for device, run in zip(honest, runs, strict=True):
+        run_comlad(
+            "run",
+            str(volumes.plan / "experiment.toml"),
+            "--engine=inprocess",
+            f"--out={run}",
+            f"--data={data.replace(DEVICE_ID, str(device))}",
+            "--set=devices={count=1, byzantine=0, tolerate=0}",
+            "--set=aggregator={kind='mean'}",
+            "--set=attack={kind='sign-flip'}",  # no device runs it; the run's may need several
+            f"--set=name=device {device} alone",
+        )
 
-
-def _compare_with_baselines(volumes: Volumes, experiment: Experiment, baselines: str) -> None:
-    if experiment.rounds > _MAX_COMPARED_ROUNDS:
-        print(f"The baselines were skipped: the run has more than {_MAX_COMPARED_ROUNDS} rounds.")
-    else:
-        title = "The same experiment with other defenses, each run in one process (one seed):"
-        _compare(volumes, title, baselines, "--jobs=1")
-
-
-def _compare(volumes: Volumes, title: str, *arguments: str) -> None:
-    comparison = volumes.out / "comparison"
-    run_comlad("study", *arguments, f"--out={comparison}")
-    print(title)
-    print((comparison / "table.md").read_text("utf-8"))
+    statuses = [_read_run(run).status() for run in (volumes.results, *runs)]
+    if metric := main_metric(statuses[0].metrics):
+        rows = [[each.name, format_score(metric, each.metrics.get(metric))] for each in statuses]
+        print(Table(["joint or local training", metric], rows).to_text(), end="\n\n")

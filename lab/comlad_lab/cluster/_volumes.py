@@ -33,7 +33,7 @@ class Volumes:
 
     @property
     def plan(self) -> Path:
-        """experiment.toml, resolved.toml, report.json, and a start script for each device."""
+        """experiment.toml, resolved.toml, report.json, start scripts, and baseline experiments."""
         return self.root / "plan"
 
     @property
@@ -47,6 +47,11 @@ class Volumes:
     @property
     def results(self) -> Path:
         return self.root / "results"
+
+    @property
+    def comparison(self) -> Path:
+        """The results of the baselines."""
+        return self.root / "comparison"
 
     @property
     def outcome(self) -> Path:

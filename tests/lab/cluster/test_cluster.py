@@ -25,7 +25,7 @@ from comlad.config import read_toml
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import ExternalAttack, read_experiment_file, write_experiment
 from comlad_lab.cli import main
-from comlad_lab.cluster import _setup
+from comlad_lab.cluster import _baselines, _setup
 from comlad_lab.cluster._exits import explain_exit
 from comlad_lab.cluster._files import share_experiment
 from comlad_lab.cluster._plan import Plan, read_plan
@@ -38,6 +38,7 @@ from comlad_lab.cluster._setup import (
     set_up,
 )
 from comlad_lab.cluster._volumes import OutsideRootError, Volumes
+from comlad_server.dashboard import Baselines
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = sorted(
@@ -359,6 +360,57 @@ class TestStartScripts:
 
         words = device_command(volumes, device)
         assert words[words.index("--") + 1 :] == ["cluster-script", str(plan.file.parent), *script]
+
+
+class TestBaselines:
+    def planned(self, volumes: Volumes, variables: dict[str, str]) -> list[str]:
+        _write_plan(read_plan(volumes, variables), volumes)
+        return [Path(run.path).name for run in Baselines.read(volumes.results).runs]
+
+    def test_follow_the_variables(self, volumes: Volumes) -> None:
+        variables = {"DEVICES": "20", "ATTACK": "alie", "ATTACK_PARAMETERS": "z=1.5"}
+
+        names = self.planned(volumes, variables)
+
+        cluster = read_experiment_file(volumes.plan / "experiment.toml")
+        assert names == ["no-defense", "low-bandwidth", "no-coding", "momentum"]
+        for name in names:
+            baseline = read_experiment_file(volumes.plan / name / "experiment.toml")
+            for key in ("seed", "rounds", "devices", "problem", "attack"):
+                assert getattr(baseline, key) == getattr(cluster, key)
+
+    @pytest.mark.parametrize(
+        ("file", "variables", "expected"),
+        [
+            ("deploy/compose/experiment.toml", {"BYZANTINE": ""}, ["low-bandwidth"]),
+            ("deploy/compose/experiment.toml", {"ROUNDS": "1001"}, []),
+            ("deploy/compose/experiment.toml", image(["/attack"]), []),
+            ("deploy/compose/hospitals/experiment.toml", {"DATA": "own"}, ["no-defense"]),
+            ("examples/digits/low-bandwidth.toml", {}, ["no-defense"]),
+            ("examples/scikit-learn/experiment.toml", {}, []),
+        ],
+    )
+    def test_are_omitted_where_they_do_not_apply(
+        self, volumes: Volumes, file: str, variables: dict[str, str], expected: list[str]
+    ) -> None:
+        shutil.copy(ROOT / file, volumes.experiment / "experiment.toml")
+
+        assert self.planned(volumes, variables) == expected
+
+    def test_never_reuse_the_results_of_an_earlier_start(self, volumes: Volumes) -> None:
+        (volumes.comparison / "no-defense").mkdir(parents=True)
+
+        self.planned(volumes, {})
+
+        assert list(volumes.comparison.iterdir()) == []
+
+    def test_have_a_time_limit(self, volumes: Volumes, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(_baselines, "_TIME_LIMIT_S", 0)
+        self.planned(volumes, {})
+
+        (omission,) = _baselines.simulate_baselines(volumes, data=None)
+
+        assert "skipped after 0 s" in omission
 
 
 NEEDED = ["data/a.csv", "experiment.toml", "lib/model.py", "train.py"]

@@ -1,0 +1,131 @@
+"""Derive the baselines from a cluster's experiment, and simulate them while the cluster trains.
+
+`setup` writes one experiment for each baseline that applies, and lists them for the dashboard.
+`report` runs them in the volume `comparison`, which the server can read.
+"""
+
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from subprocess import TimeoutExpired
+from typing import Any, NamedTuple
+
+from comlad.errors import ConfigError
+from comlad.experiment import Experiment, ExternalAttack, read_experiment, write_experiment
+from comlad_lab.cluster._cli import run_comlad
+from comlad_lab.cluster._volumes import Volumes
+from comlad_server.dashboard import Baseline, Baselines
+from comlad_server.records import read_summary
+from comlad_server.storage.result_files import write_experiment_file
+
+_MAX_ROUNDS = 1000
+_TIME_LIMIT_S = 180  # for all baselines together
+_METHOD_TABLES = ("preset", "coding", "estimator", "compressor", "aggregator", "step", "downlink")
+_UNDEFENDED = "no-defense"
+_NOTE = "The baselines were simulated with the same data, attack, rounds and seed, without tuning."
+
+
+class _Candidate(NamedTuple):
+    name: str  # of its directory
+    label: str
+    tables: Mapping[str, Any]
+
+
+def plan_baselines(volumes: Volumes, experiment: Experiment, *, has_attacker_image: bool) -> None:
+    """Write the baselines' experiments, and remove the results of earlier ones."""
+    volumes.comparison.mkdir(exist_ok=True)
+    volumes.comparison.chmod(0o777)  # `report` runs as the unknown owner of the output directory
+    for directory in volumes.comparison.iterdir():
+        shutil.rmtree(directory)
+
+    if obstacle := _obstacle(experiment, has_attacker_image):
+        Baselines(note=f"The baselines were skipped: {obstacle}.").write(volumes.results)
+        return
+
+    runs = []
+    for name, label, tables in _candidates(experiment):
+        try:
+            baseline = read_experiment({**tables, "name": label})
+        except ConfigError:  # this method does not apply to the experiment
+            continue
+        if write_experiment(baseline) == write_experiment(experiment) | {"name": label}:
+            continue
+        write_experiment_file(volumes.plan / name, baseline)
+        # This path also leads from the copy of the run to the copy of the baseline.
+        path = f"../{volumes.comparison.name}/{name}"
+        runs.append(Baseline(label, path, is_undefended=name == _UNDEFENDED))
+    Baselines(runs, note=_NOTE if runs else "").write(volumes.results)
+
+
+def simulate_baselines(volumes: Volumes, data: str | None) -> list[str]:
+    """Run the baselines that have no result yet; return a sentence for each omission."""
+    baselines = Baselines.read(volumes.results)
+    if not baselines.runs:
+        return [baselines.note] if baselines.note else []
+
+    omissions: list[str] = []
+    deadline = time.monotonic() + _TIME_LIMIT_S
+    for baseline in baselines.runs:
+        name = baseline.path.rpartition("/")[2]
+        if _has_result(volumes, name):  # this container was restarted
+            continue
+
+        options = ["--engine=inprocess", f"--out={volumes.comparison / name}", "--overwrite"]
+        if data is not None:
+            options.append(f"--data={data}")
+        file = volumes.plan / name / "experiment.toml"
+        try:
+            run_comlad("run", str(file), *options, timeout_s=deadline - time.monotonic())
+        except TimeoutExpired:
+            return [*omissions, f"The remaining baselines were skipped after {_TIME_LIMIT_S} s."]
+        except ConfigError as error:
+            if not _has_result(volumes, name):  # divergence is a result
+                omissions.append(f'The baseline "{baseline.label}" was skipped, because {error}')
+    return omissions
+
+
+def obstacle_to_simulation(experiment: Experiment, has_attacker_image: bool) -> str | None:
+    """The reason why the report's container cannot simulate the attack; None if it can."""
+    if isinstance(experiment.attack, ExternalAttack):
+        return "one process cannot simulate an external attacker"
+    if has_attacker_image:  # it is not trusted, and that container can read all data
+        return "only the attackers' containers run ATTACKER_IMAGE"
+    return None
+
+
+def _obstacle(experiment: Experiment, has_attacker_image: bool) -> str | None:
+    if experiment.uses_scripts:
+        return "only the devices run the training script"
+    if not 0 < experiment.rounds <= _MAX_ROUNDS:
+        return f"they require a run with 1 to {_MAX_ROUNDS:,} rounds"
+    return obstacle_to_simulation(experiment, has_attacker_image)
+
+
+def _candidates(experiment: Experiment) -> Iterator[_Candidate]:
+    """The simpler defenses keep the run's compressor and step. The preset uses its defaults."""
+    chosen = {name: table for name, table in experiment.chosen.items() if name != "audit"}
+    resolved = write_experiment(experiment)
+    coding = resolved["coding"]
+    uncoded = chosen | {
+        "coding": {"kind": "cyclic", "load": 1, "tasks": coding.get("tasks", "redrawn")}
+    }
+    is_attacked = experiment.devices.byzantine_count > 0
+
+    if is_attacked:
+        mean = uncoded | {"aggregator": {"kind": "mean"}}
+        yield _Candidate(_UNDEFENDED, "no defense (mean)", mean)
+
+    task = {name: table for name, table in chosen.items() if name not in _METHOD_TABLES}
+    yield _Candidate("low-bandwidth", "low-bandwidth preset", task | {"preset": "low-bandwidth"})
+
+    # These two show how much of the result is due to the coding.
+    if is_attacked and coding.get("load", 1) > 1 and resolved["estimator"]["kind"] == "plain":
+        robust = uncoded | {"aggregator": {"kind": "trimmed-mean", "before": [{"kind": "nnm"}]}}
+        yield _Candidate("no-coding", "NNM + trimmed mean", robust)
+        with_momentum = robust | {"estimator": {"kind": "momentum"}}
+        yield _Candidate("momentum", "NNM + trimmed mean, worker momentum", with_momentum)
+
+
+def _has_result(volumes: Volumes, name: str) -> bool:
+    summary = read_summary(volumes.comparison / name)
+    return summary is not None and summary.has_judged_model
