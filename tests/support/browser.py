@@ -82,9 +82,14 @@ class Browser:
         )
         return found
 
-    def emulate(self, width: int, color_scheme: str = "light") -> None:
+    def emulate(self, width: int, color_scheme: str = "light", pixel_ratio: int = 1) -> None:
         """Set the width of the window in pixels, and the "light" or "dark" mode."""
-        size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": width < 500}
+        size = {
+            "width": width,
+            "height": 900,
+            "deviceScaleFactor": pixel_ratio,
+            "mobile": width < 500,
+        }
         self.command("Emulation.setDeviceMetricsOverride", **size)
         self.command("Emulation.setScrollbarsHidden", hidden=True)
         features = [{"name": "prefers-color-scheme", "value": color_scheme}]

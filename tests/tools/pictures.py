@@ -2,7 +2,7 @@
 
     PYTHONPATH=tests python -m tools.pictures
 
-The screenshots show real networked runs of the digits examples, and need Chromium.
+The screenshots show the Com-LAD run of `comlad demo`, and need Chromium.
 """
 
 from io import BytesIO
@@ -13,9 +13,8 @@ import numpy as np
 from PIL import Image
 from support.browser import Browser, open_browser
 
-import comlad
 from comlad.algorithms.coding import Cyclic
-from comlad_server.dashboard import write_dashboard
+from comlad_lab.commands.demo import demo
 
 ROOT = Path(__file__).parents[2]
 DRAWING = ROOT / "docs/concepts/cyclic-code.svg"
@@ -90,33 +89,29 @@ def _cell(position: int, y: int, subset: int | None) -> str:
     return box + _text(x + _COLUMN // 2, y + 21, _gradient(subset), f' fill="#fff"{_CENTERED}')
 
 
-def _show_run(browser: Browser, example: str, directory: Path) -> None:
-    out = directory / example
-    comlad.run(ROOT / f"examples/digits/{example}.toml", engine="processes", out=out)
-    browser.command("Page.navigate", url="about:blank")
-    browser.open(write_dashboard(out).as_uri())
-
-
 def _save(screenshot: bytes, path: str) -> None:
     """Save a screenshot with a palette, which takes a third of the space."""
     image = Image.open(BytesIO(screenshot)).convert("RGB")
     image.quantize(256, Image.Quantize.MAXCOVERAGE).save(ROOT / path, optimize=True)
 
 
+def take_screenshots(browser: Browser, page: Path) -> None:
+    browser.emulate(width=1140, pixel_ratio=2)
+    browser.open(page.as_uri())
+    browser.run("document.querySelector('header').style.visibility = 'hidden'")
+    _save(browser.screenshot("#overview", "#baselines"), "docs/guides/dashboard-coding.png")
+
+    browser.emulate(width=1140)
+    _save(browser.screenshot("#devices", "#scrolled"), "docs/guides/cluster-devices.png")
+
+
 def main() -> None:
     DRAWING.write_text(cyclic_code_svg(), "utf-8")
     with TemporaryDirectory(ignore_cleanup_errors=True) as name:
         directory = Path(name)
+        demo(directory, rounds=100, seed=0, as_json=False, dashboard=True)
         with open_browser(directory / "profile") as browser:
-            browser.emulate(width=1140)
-            _show_run(browser, "digits", directory)
-            _save(browser.screenshot("header", "#options"), "docs/guides/dashboard-curves.png")
-            _save(browser.screenshot("#devices", "#scrolled"), "docs/guides/cluster-devices.png")
-            _save(browser.screenshot("header", "#scrolled"), "docs/tutorials/report.png")
-
-            _show_run(browser, "low-bandwidth", directory)
-            browser.run("find('coding-byzantine').click()")
-            _save(browser.screenshot("#traffic", "#coding"), "docs/guides/dashboard-coding.png")
+            take_screenshots(browser, directory / "dashboard.html")
 
 
 if __name__ == "__main__":
