@@ -4,5 +4,4 @@
 set -eu
 
 # Prints the table of README.md.
-python -m bench.defaults --presets none low-bandwidth fedavg validated-fedavg \
-  diloco streaming-diloco sparseloco robust-fine-tuning
+python -m bench.defaults
