@@ -263,7 +263,7 @@ def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
     test_set = set()
     if own_data:
         problem = 'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}'
-        experiment = sized_experiment(None, 4, 1, [problem, "coding={}"])
+        experiment = sized_experiment(None, 4, 1, [problem, "preset=byz-dm21"])
         objects = objects_of(Deployment(experiment, data="{device}.csv"))
         init |= {"claim/comlad-data:/data:ro", "own:/own"}
         device.add("own:/own:ro")
@@ -547,7 +547,10 @@ def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path
 
 
 def test_no_program_mounts_the_data_of_other_devices() -> None:
-    own = ['problem={kind="softmax-regression", data="devices", test="/data/t.csv"}', "coding={}"]
+    own = [
+        'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}',
+        "preset=byz-dm21",
+    ]
     experiment = sized_experiment(None, 4, 1, own)
 
     objects = objects_of(Deployment(experiment, data="site {device}/samples.csv"))

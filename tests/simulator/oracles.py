@@ -347,7 +347,9 @@ class Oracles:
         self.subsets.opened(opened.plan, session.method.coding)
         self._is_training = True
         state = session.state
-        self._models[number] = (state.sent or state).model.tobytes()
+        model = (state.sent or state).model
+        sent_type = session.method.downlink.settings.dtype or model.dtype  # it may be narrower
+        self._models[number] = model.astype(sent_type).astype(model.dtype).tobytes()
         coding = session.method.coding
         for device, subsets in enumerate(opened.plan.task_subsets(coding).tolist()):
             self._tasks.add((number, device, tuple(subsets), opened.plan.mask_key(device)))

@@ -86,7 +86,8 @@ class Scenario:
     @property
     def codes_scripts(self) -> bool:
         """True if the server assigns data subsets to scripts."""
-        has_coding = "coding" in self.tables or self.tables.get("preset") == "low-bandwidth"
+        has_coding_preset = self.tables.get("preset") in ("com-lad", "low-bandwidth")
+        has_coding = "coding" in self.tables or has_coding_preset
         return self.uses_scripts and has_coding
 
     @property

@@ -102,11 +102,12 @@ def test_says_what_it_ignores_and_which_bytes_it_counts() -> None:
     assert "the message layer" in text
 
 
-def test_more_devices_enlarge_only_the_downlink_of_top_k() -> None:
+def test_more_devices_enlarge_only_the_permutation_and_the_downlink_of_top_k() -> None:
     few = estimate_json("--parameters 1e6 --devices 2")["presets"]
     many = estimate_json("--parameters 1e6 --devices 20")["presets"]
 
-    assert [name for name in few if few[name]["bytes"] != many[name]["bytes"]] == ["sparseloco"]
+    enlarged = [name for name in few if few[name]["bytes"] != many[name]["bytes"]]
+    assert enlarged == ["com-lad", "sparseloco"]
 
 
 def test_devices_share_the_link_of_the_server() -> None:
