@@ -46,6 +46,11 @@ class UserSettings(NamedTuple):
         return runs_scripts(self.problem)
 
     @property
+    def is_regression(self) -> bool:
+        """True for the squared error, which has more curvature than the cross-entropy."""
+        return isinstance(self.problem, SampleData) and self.problem.is_regression()
+
+    @property
     def has_cyclic_coding(self) -> bool:
         return bool(self.tables.get("coding", {}).get("kind", "cyclic") == "cyclic")
 
@@ -72,7 +77,7 @@ class ComLad:
     every round, and sends a random 30% of the coordinates. The server applies NNM and the trimmed
     mean. A higher coding.load withstands stronger attacks, and costs more computation.
 
-    The default learning rate is 0.5, or 0.1 in a regression. Tune it for your problem.
+    The default learning rate is 0.5, or 0.1 for a regression's gradients. Tune it for your data.
     """
 
     needs_optimizer: ClassVar[bool] = False
@@ -80,7 +85,8 @@ class ComLad:
     def defaults(self, settings: UserSettings) -> Table:
         _check_changing_tasks("com-lad", settings)
         coding = {"load": min(3, settings.devices.count), "tasks": "redrawn"}
-        return _papers_common_defaults(settings) | {
+        rate = 0.1 if settings.is_regression and not settings.sends_model_changes else 0.5
+        return _papers_common_defaults(settings, rate) | {
             "coding": coding if settings.has_cyclic_coding else {},
             "compressor": {"kind": "random-sparsification", "keep": 0.3},
         }
@@ -97,13 +103,22 @@ class ByzDm21:
     In the paper, each device keeps its subset, as with coding.tasks = "fixed". That is much less
     robust on non-IID data.
 
-    The default learning rate is 0.5, or 0.1 in a regression. Tune it for your problem.
+    The default learning rate is 0.5. It is 0.02 for a regression's gradients, and 0.1 for scripts
+    and local optimizers. Tune it for your data.
     """
 
     needs_optimizer: ClassVar[bool] = False
 
     def defaults(self, settings: UserSettings) -> Table:
-        return _papers_common_defaults(settings) | {
+        # The momenta and the error feedback delay each update, which lowers the stable rate.
+        if settings.sends_model_changes:
+            rate = 0.1
+        elif settings.is_regression:
+            rate = 0.02
+        else:
+            rate = 0.5
+
+        return _papers_common_defaults(settings, rate) | {
             "coding": {"tasks": "redrawn"} if _can_redraw_subsets(settings) else {},
             "estimator": {"kind": "byz-dm21", "eta": 0.4},
             "compressor": {"kind": "top-k", "keep": 0.1},
@@ -383,7 +398,8 @@ def with_preset(preset: Preset, name: str, settings: UserSettings) -> tuple[Tabl
     """The tables with the preset's defaults, and the dotted keys that were added."""
     if preset.needs_optimizer and not settings.sends_model_changes:
         example = '{ kind = "adamw", learning_rate = 2e-4 }'
-        message = f"{name} requires a local optimizer; set local.optimizer = {example}"
+        problem = f"{name} requires a local optimizer, usually with local.steps = 10 or more"
+        message = f"{problem}; for fine-tuning, set local.optimizer = {example}"
         raise ConfigError(message, key="local.optimizer", code="missing")
     with error_context("[preset]"):
         return fill_in(settings.tables, preset.defaults(settings))
@@ -434,8 +450,8 @@ def _check_changing_tasks(preset: str, settings: UserSettings) -> None:
     if is_on_devices(settings.problem):
         message = (
             f'{preset} shares the data among the devices, but data = "devices" keeps it '
-            'private; use preset = "validated-fedavg" for non-IID data, or set '
-            'coding = { load = 1, tasks = "fixed" } if the data is IID'
+            'private; use preset = "validated-fedavg" for non-IID data; for IID data, use '
+            'preset = "byz-dm21", or set coding = { load = 1, tasks = "fixed" }'
         )
         raise ConfigError(message, key="kind", code="conflict")
     if settings.devices.overlap:
@@ -458,14 +474,11 @@ def _can_redraw_subsets(settings: UserSettings) -> bool:
     return settings.has_cyclic_coding
 
 
-def _papers_common_defaults(settings: UserSettings) -> Table:
+def _papers_common_defaults(settings: UserSettings, learning_rate: float) -> Table:
     """The defaults that Com-LAD and Byz-DM21 share. Neither paper compresses the downlink."""
-    problem = settings.problem
-    # The squared error has several times the curvature of the cross-entropy.
-    is_regression = isinstance(problem, SampleData) and problem.is_regression()
     return {
         "aggregator": robust_aggregator(),
-        "step": _sgd_step(settings, {"learning_rate": 0.1 if is_regression else 0.5}),
+        "step": _sgd_step(settings, {"learning_rate": learning_rate}),
         "downlink": {} if _chose_downlink_format(settings) else {"dtype": "float32"},
     }
 

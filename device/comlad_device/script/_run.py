@@ -152,9 +152,9 @@ def _as_list(patterns: Iterable[str]) -> list[str]:
 class Run:
     """A device's participation in a run: a context manager, and an iterator over its rounds.
 
-    `config`, `rounds` and `device_count` can change when the server resumes the run, so read them
-    only inside the loop. comlad refuses an update that may depend on an outdated value, and a saved
-    state that may do so; see `accept_changes` of `comlad.join`.
+    `config`, `rounds` and `device_count` can change when the server resumes the run. A script that
+    has read them before its loop must then start again. comlad refuses an update or a saved state
+    that may depend on an outdated value; see `accept_changes` of `comlad.join`.
 
     Attributes:
         id: The run's random id, as 32 hexadecimal digits. A resumed run keeps its id.

@@ -46,6 +46,7 @@ class SubsetReader:
             problem = "the experiment sets [coding], but the script has not read round.subsets"
             fix = (
                 "train on the subsets that it lists, or remove [coding] from the experiment; "
-                'the preset "low-bandwidth" also sets [coding], and does not suit private data'
+                'the presets "com-lad" and "low-bandwidth" also set [coding], so replace them with '
+                '"byz-dm21" or "robust-fine-tuning" if each device keeps its own data'
             )
         raise ConfigError(f"{problem}; {fix}", key="coding", code="conflict")

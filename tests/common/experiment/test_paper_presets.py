@@ -57,8 +57,9 @@ def test_byz_dm21_never_moves_data_that_belongs_to_a_device(settings: str, tasks
 
 
 @pytest.mark.parametrize("preset", ["com-lad", "byz-dm21"])
-def test_the_default_rate_is_stable_in_a_regression(preset: str) -> None:
-    problem = {"kind": "ridge-regression", "data": "diabetes"}
+@pytest.mark.parametrize("data", ["diabetes", "wine", "breast-cancer"])
+def test_the_default_rate_is_stable_in_a_regression(preset: str, data: str) -> None:
+    problem = {"kind": "ridge-regression", "data": data}
 
     run = comlad.run(TASK | {"preset": preset, "problem": problem}, progress=False)
 
@@ -73,6 +74,7 @@ def test_the_default_rate_is_stable_in_a_regression(preset: str) -> None:
         ("preset=com-lad step.learning_rate=1", []),
         ("preset=com-lad compressor.keep=0.1", ["compressor"]),
         ("preset=com-lad aggregator.kind=trimmed-mean", ["aggregator"]),  # this drops NNM
+        ("preset=com-lad estimator.kind=momentum", ["estimator"]),  # the preset has none
         ("preset=byz-dm21 estimator.kind=ef21", ["estimator"]),
         ("preset=low-bandwidth downlink.dtype=float32", ["downlink"]),
         ("preset=diloco preset.bits=4 problem.kind=script downlink.bits=32", ["downlink"]),
