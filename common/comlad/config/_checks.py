@@ -134,7 +134,8 @@ def combined_error(errors: Sequence[ConfigError]) -> ConfigError:
         return first
 
     lines = [f"{len(distinct)} problems:"]
-    lines += [f"  - {error}" for error in distinct[:_MAX_LISTED_ERRORS]]
+    for error in distinct[:_MAX_LISTED_ERRORS]:
+        lines.append(f"  - {error}".replace("\n", "\n    "))
     if len(distinct) > _MAX_LISTED_ERRORS:
         lines.append(f"  - and {len(distinct) - _MAX_LISTED_ERRORS} more")
     combined = ConfigError("\n".join(lines), key=first.key, code=first.code)

@@ -72,3 +72,23 @@ def test_reports_the_conflicts_of_different_settings_together() -> None:
     tables = [problem.split()[0] for problem in problems_in(text)]
 
     assert tables == ["[devices]", "[sampling]", "[evaluation]"]
+
+
+def test_a_misspelled_key_hides_neither_conflicts_nor_problems_of_the_data() -> None:
+    text = """
+    rounds = 3
+    devices = { count = 10, byzantine = 3 }
+    problem = { kind = "softmax-regression", data = "absent.csv" }
+    coding = { load = 20 }
+    step = { lr = 1 }
+    """
+
+    tables = [problem.split()[0] for problem in problems_in(text)]
+
+    assert tables == ["[step]", "[devices]", "[coding]", "[problem]"]
+
+
+def test_suggests_the_table_devices_although_device_is_a_key_elsewhere() -> None:
+    first, *_ = problems_in(VALID.replace("devices", "device"))
+
+    assert "'devices'" in first
