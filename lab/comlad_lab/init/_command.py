@@ -3,12 +3,13 @@
 import json
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from comlad.config import read_file, require_packages
-from comlad.errors import ConfigError
+from comlad.config import read_file, read_toml, require_packages
+from comlad.errors import ConfigError, join_names
 from comlad.problems.datasets import is_table_file
 from comlad.system.files import write_file
 from comlad_lab.check import save_initial_model
@@ -75,15 +76,19 @@ def _init_table(path: Path, label: str | None) -> Iterator[str]:
     write_file(_EXPERIMENT, _render("table.toml.in", name=path.stem, data=str(path), plan=plan))
 
     yield f"Wrote {_EXPERIMENT}: a linear model predicts {plan.label!r} ({plan.task})."
+    if plan.classes is None:
+        yield '  If its values are classes, set problem.kind = "softmax-regression".'
     for column in plan.columns:
         if column.note:
             yield f"  {column.name!r} {column.note}"
+    if unchanged := [repr(column.name) for column in plan.columns if not column.note]:
+        yield f"  used as numbers: {join_names(unchanged, max_count=30)}"
 
 
 def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
     # A user who has changed the model deletes the initial file, and keeps the experiment.
-    names_initial = _EXPERIMENT.exists() and _INITIAL.name.encode() in read_file(_EXPERIMENT)
-    keeps_experiment = names_initial and script.name.encode() in read_file(_EXPERIMENT)
+    command = ["python", str(script), *arguments]
+    keeps_experiment = _is_experiment_for(command)
     if not keeps_experiment:
         _refuse_existing(_EXPERIMENT)
     _refuse_existing(_INITIAL)
@@ -95,20 +100,28 @@ def _init_script(script: Path, arguments: Sequence[str]) -> Iterator[str]:
         write_file(script, _render("train.py.in"))
         yield f"Wrote {script}: an example. Replace its data, model and optimizer with yours."
 
-    command = ["python", str(script), *arguments]
     save_initial_model(command, _INITIAL)
     yield f"Wrote {_INITIAL}: the model that {script} passes to comlad.join."
 
     if not keeps_experiment:
         write_file(_EXPERIMENT, _render("script.toml.in", name=script.stem, command=command))
-        yield f"Wrote {_EXPERIMENT}: three devices run {script}."
+        yield f"Wrote {_EXPERIMENT}: four devices run {script}."
+
+
+def _is_experiment_for(command: Sequence[str]) -> bool:
+    """Return True if the experiment exists, and runs this command from the initial file."""
+    with suppress(ConfigError):
+        match read_toml(_EXPERIMENT):
+            case {"devices": {"command": saved}, "problem": {"initial": _INITIAL.name}}:
+                return bool(saved == command)
+    return False
 
 
 def _check_uses_comlad(script: Path) -> None:
     """Refuse to start an ordinary script, which would train to its end and save its results."""
     if b"comlad" not in read_file(script):
         problem = f"{script} does not import comlad"
-        fix = "wrap its training loop as follows, and run this command again"
+        fix = "add the import, wrap the training loop as follows, and run this command again"
         raise ConfigError(f"{problem}; {fix}:\n{_WRAPPED_LOOP}", key="FILE", code="missing")
 
 

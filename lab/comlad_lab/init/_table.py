@@ -23,6 +23,7 @@ from comlad.problems.datasets import (
     Scales,
     Table,
     data_error,
+    is_number,
     normalized_label,
     open_table,
     read_samples,
@@ -32,6 +33,8 @@ _LABEL_NAMES = ("label", "target", "class", "y")
 # Matches "id", "customer_id" and "PassengerId", but not "paid" or "PAID".
 _ID_NAME = re.compile(r"(?i:(?:^|[\W_])id)$|[a-z](?:Id|ID)$")
 _MAX_CATEGORIES = 50
+# A column of numbers may have this many different texts, such as "unknown".
+_MAX_PLACEHOLDERS = 3
 # An integer label with more distinct values than this is a quantity.
 _MAX_INTEGER_CLASSES = 20
 # With fewer rows, distinct or sorted values could be a coincidence.
@@ -117,6 +120,8 @@ def _label_column(table: Table, label: str | None) -> str:
     if len(candidates) == 1:
         return candidates[0]
 
+    if all(is_number(name) for name in table.header[:-1]):
+        problem += "; if the first line is a sample, add a line of column names above it"
     example = shlex.join(["comlad", "init", table.source, "--label", table.header[-1]])
     choices = join_names([name for name in table.header if name], max_count=100)
     message = f"{table.source}: {problem}; choose from {choices}, as in:\n  {example}"
@@ -147,21 +152,31 @@ def _plan_column(name: str, cells: Cells) -> ColumnPlan:
 
     if _ID_NAME.search(name):
         return _plan_categories(name, present, otherwise="it looks like an ID")
-    if len(numbers) < len(present):
-        text = next(cell for cell in present if cell not in numbers)
-        reason = f"it has {len(present):,} different values, including the text {text[:30]!r}"
-        return _plan_categories(name, present, otherwise=reason)
+    texts = [cell for cell in present if cell not in numbers]
+    if texts and not _are_placeholders(texts, distinct_numbers=len(numbers)):
+        reason = f"it has {len(present):,} different values, such as {texts[0][:30]!r}"
+        return _plan_categories(name, present, otherwise=f"{reason}; to use it, make it numeric")
     if len(present) == cells.total() and _are_row_numbers(list(numbers.values())):
         return _left_out(name, "it looks like an ID")
-    return _plan_numbers(name, [numbers[cell] for cell in present.elements()], rows=cells.total())
+
+    values = [numbers[cell] for cell in present.elements() if cell in numbers]
+    return _plan_numbers(name, values, placeholders=texts, rows=cells.total())
 
 
-def _plan_numbers(name: str, numbers: Sequence[float], rows: int) -> ColumnPlan:
+def _are_placeholders(texts: Sequence[str], distinct_numbers: int) -> bool:
+    are_words = all(not is_number(text) and "\n" not in text for text in texts)  # unlike "inf"
+    return are_words and len(texts) <= _MAX_PLACEHOLDERS < distinct_numbers
+
+
+def _plan_numbers(
+    name: str, numbers: Sequence[float], *, placeholders: Sequence[str], rows: int
+) -> ColumnPlan:
     if len(numbers) == rows:
         return ColumnPlan(name, [name])
-    fill = median_low(numbers)
-    note = f"lacks {rows - len(numbers):,} of {rows:,} values, which become its median"
-    return ColumnPlan(name, [Feature(name, fill=fill).name], note)
+    features = [Feature(name, fill=median_low(numbers))]
+    features += [Feature(name, category=text) for text in placeholders]
+    note = f"has no number in {rows - len(numbers):,} of {rows:,} rows, which get the median"
+    return ColumnPlan(name, [feature.name for feature in features], note)
 
 
 def _plan_categories(name: str, cells: Cells, *, otherwise: str) -> ColumnPlan:

@@ -12,6 +12,7 @@ from support.expected_errors import raises
 
 import comlad
 from comlad.errors import ComladError
+from comlad.problems.datasets import read_samples
 from comlad_lab.init import init_experiment
 
 ROWS = 300
@@ -78,6 +79,15 @@ def test_trains_and_predicts_on_a_table_with_ids_text_and_gaps(suffix: str) -> N
     assert problem["columns"] == ["plan=basic", 'plan=the "pro", 50 €', "age or 30", "paid"]
     assert model.predict(file).metrics["accuracy"] == 1
     assert model.predict(table.drop(columns="churned")).labels.tolist() == list(table["churned"])
+
+
+def test_keeps_a_column_of_numbers_that_has_a_stray_word() -> None:
+    Path("loans.csv").write_text("score,label\n1,a\n2,a\n3,a\n4,b\n5,b\nunknown,b\n")
+
+    columns = init("loans.csv")["columns"]
+
+    assert columns == ["score or 3", "score=unknown"]
+    assert read_samples("loans.csv", columns=columns).features[-2:].tolist() == [[5, 0], [3, 1]]
 
 
 def test_chooses_a_stable_rate_for_a_regression_under_the_suggested_attack() -> None:
@@ -159,6 +169,8 @@ def test_saves_the_model_of_a_script_again_after_it_has_changed() -> None:
     Path("train.py").write_text(NUMPY_SCRIPT)
     Path("initial.safetensors").unlink()
 
+    with raises("exists"):  # the experiment would still pass 3
+        init("train.py", "5")
     init("train.py", "3")
     run = comlad.run(experiment, progress=False)
 

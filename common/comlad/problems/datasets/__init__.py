@@ -35,7 +35,13 @@ from comlad.problems.datasets._sample_data import (
     states_samples_at_join,
     weights_by_samples,
 )
-from comlad.problems.datasets._samples import MISSING_VALUES, Samples, UnusedPart, data_error
+from comlad.problems.datasets._samples import (
+    MISSING_VALUES,
+    Samples,
+    UnusedPart,
+    data_error,
+    is_number,
+)
 from comlad.problems.datasets._sources import (
     NAMED,
     PACKAGED,
@@ -82,6 +88,7 @@ __all__ = [
     "far_columns",
     "hold_out",
     "is_json_file",
+    "is_number",
     "is_on_devices",
     "is_table_file",
     "normalized_label",

@@ -4,6 +4,8 @@
     "age or 40"   the same, but 40 where the value is missing
     "plan=basic"  1 where the column plan has the text "basic", otherwise 0
 
+If "age=unknown" is also an entry, "age or 40" treats that text as a missing value.
+
 The entries are also the model's feature names, so a prediction reads a raw table in the same way.
 """
 
@@ -46,7 +48,7 @@ class Feature:
         if not columns:
             return None
         column = max(columns, key=len)
-        return cls(column, category=normalized_label(name.removeprefix(f"{column}=")))
+        return cls(column, category=_category_of(name.removeprefix(f"{column}=")))
 
     @property
     def name(self) -> str:
@@ -64,7 +66,7 @@ class Feature:
     def value(self, cell: str) -> float | None:
         """The number for the stripped text of a cell; None if the text is not valid here."""
         if self.category is not None:
-            return float(normalized_label(cell) == self.category)
+            return float(_category_of(cell) == self.category)
         if cell in MISSING_VALUES and self.fill is not None:
             return self.fill
         if is_number(cell):
@@ -78,8 +80,15 @@ def describe_unlisted(features: Sequence[Feature], column: str, cells: Iterable[
     if None in listed:  # the column is also read as a number
         return ""
 
-    found = {normalized_label(cell) for cell in cells if cell not in MISSING_VALUES}
+    found = {_category_of(cell) for cell in cells if cell not in MISSING_VALUES}
     unlisted = [repr(category) for category in sorted(found - listed)]
     if not unlisted:
         return ""
     return f"ignoring {join_names(unlisted)} in column {column!r}, which the model has no input for"
+
+
+def _category_of(cell: str) -> str:
+    """Spell a category in the same way, whether it comes from a file or from pandas."""
+    if cell in MISSING_VALUES:
+        return "None"  # pandas reads the category None as a missing value
+    return normalized_label(cell.removesuffix(" 00:00:00"))  # pandas adds a time to a date

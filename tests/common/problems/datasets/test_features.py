@@ -40,6 +40,15 @@ def test_reads_a_data_frame_like_its_file(table: str) -> None:
     assert samples.features.tolist() == FEATURES
 
 
+def test_recognizes_categories_that_pandas_has_converted(table: str) -> None:
+    Path(table).write_text("pain,day,label\nNone,2020-01-01,0\nHigh,2020-01-02,1\n")
+    columns = ["pain=None", "day=2020-01-01"]
+
+    _, samples = read_new_samples(pd.read_csv(table, parse_dates=["day"]), "label", columns)
+
+    assert samples.features.tolist() == [[1, 1], [0, 0]]
+
+
 def test_reports_a_category_for_which_the_model_has_no_input(table: str) -> None:
     (unused,) = read_samples(table, columns=["plan=basic"]).unused
 
