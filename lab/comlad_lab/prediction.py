@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from threadpoolctl import threadpool_limits
 
+from comlad.arrays.tensor_files import TensorFiles
 from comlad.config import error_context, load_references, read_saved_tables, require_packages
 from comlad.errors import ConfigError, Notice, describe_exception, log_notice
 from comlad.problems import (
@@ -173,8 +174,8 @@ class Model:
     def to_sklearn(self) -> Any:
         """Convert a linear model to scikit-learn's LogisticRegression or LinearRegression.
 
-        The estimator takes raw rows, because standardization is folded into its coefficients. It
-        does not depend on comlad.
+        The estimator takes the unscaled inputs that `encoding.columns` names, because
+        standardization is folded into its coefficients. It does not depend on comlad.
 
         Raises:
             ConfigError: The model is not linear, its data is not tabular, it uses `unit_rows`, or
@@ -290,7 +291,22 @@ def load_model(directory: str | Path, **functions: Callable[..., Any]) -> Model:
         raise ConfigError(message, code="mismatch")
 
     buffers = read_start_buffers(str(directory), model.objective.initial_buffers())
-    return replace(model, objective=model.objective.with_buffers(buffers))
+    model = replace(model, objective=model.objective.with_buffers(buffers))
+    if "model" in functions:
+        _check_saved_tensors(model, directory / "model.safetensors")
+    return model
+
+
+def _check_saved_tensors(model: Model, file: Path) -> None:
+    """Refuse a module whose frozen tensors differ from the run's. model.npy lacks these tensors."""
+    if not file.exists():  # a Hugging Face model is exported in its own format
+        return
+    saved = TensorFiles(file)
+    for name, array in model.objective.named_arrays(model.parameters).items():
+        if name not in saved or not np.array_equal(array, saved[name], equal_nan=True):
+            problem = f"the tensor {name} of this model differs from the one that the run used"
+            fix = f"load {file} into your module with load_state_dict, and pass that module"
+            raise ConfigError(f"{problem}; {fix}", key="model", code="mismatch")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -307,6 +323,8 @@ class ModelDescription:
         file = directory / "model.json"
         if not file.is_file():
             hint = "it is written when a classification or regression run finishes"
+            if (directory / "model.safetensors").exists():
+                hint = "load a script's model from model.safetensors, with load_state_dict"
             raise ConfigError(f"{file} does not exist; {hint}", code="unreadable")
         with translate_read_errors(file):
             description = json.loads(file.read_text("utf-8"))

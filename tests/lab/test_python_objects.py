@@ -282,6 +282,23 @@ class TestNetworks:
             train(**problem).predict(X)
         assert set(train(**problem, classes=2).predict(X).labels) == {0, 1}
 
+    def test_loads_no_model_with_different_frozen_weights(self) -> None:
+        from safetensors.torch import load_file
+        from torch import nn
+
+        def build() -> Any:
+            return nn.Sequential(nn.Linear(4, 8).requires_grad_(False), nn.Linear(8, 2))
+
+        expected = comlad.run(experiment(model=build()), out="a").predict(X)
+        module = build()
+
+        with raises("mismatch", "model"):
+            comlad.load_model("a", model=module)
+        module.load_state_dict(load_file("a/model.safetensors"))
+
+        loaded = comlad.load_model("a", model=module).predict(X)
+        np.testing.assert_array_equal(loaded.probabilities, expected.probabilities)
+
     def test_result_can_be_pickled(self) -> None:
         result = train(model=notebook()["build"])
 
