@@ -111,7 +111,8 @@ def _describe_influence(influence: Influence) -> str:
     if influence.share is None:
         return f"{count}; influence not measured"
     period = " since the last rollback" if influence.is_since_rollback else ""
-    return f"{count}, with {format_share(influence.share)} of the influence{period}"
+    share = format_share(influence.share)
+    return f"{count}, with {share} of the influence in sampled rounds{period}"
 
 
 def _traffic(saving: Saving | None) -> Iterator[_Entry]:

@@ -103,7 +103,7 @@ def test_an_audited_run_names_the_ban_and_the_period_of_its_influence(
     run(tmp_path, audit={"per_round": 0.01, "closing": 1})
 
     printed = capsys.readouterr().out
-    assert "with 0% of the influence since the last rollback" in printed
+    assert "with 0% of the influence in sampled rounds since the last rollback" in printed
     assert "device 0 banned" in printed
     assert "rejected (device 0)" in printed  # the replies of a banned device count as rejected
 

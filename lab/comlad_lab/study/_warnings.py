@@ -47,7 +47,6 @@ REPORT_ONLY_CODES = frozenset(
         "server-step-far-from-average",
         "sparse-updates-discarded",
         "too-few-votes",
-        "trusted-device-lacks-classes",
         "vote-step-too-long",
         "vote-with-double-momentum",
         "vote-with-fixed-data",

@@ -87,7 +87,8 @@ def _describe_attackers(status: RunStatus, influence: Influence | None) -> str:
     else:
         verb = "gets" if is_single else "get"
         share = format_share(influence.share)
-        text = f", while {attackers} among {devices} {verb} {share} of the influence on average"
+        text = f", while {attackers} among {devices} {verb} {share} of the influence"
+        text += " in sampled rounds"
         if influence.is_since_rollback:
             text += " after the last rollback"
 

@@ -43,7 +43,9 @@ def advise(run: LoadedRun, symptom: Symptom) -> str:
     experiment = run.experiment
     on_training = _advise_on_training(run, symptom)
     # A robust aggregator limits every step, so it takes a large learning rate to diverge.
-    has_large_steps = symptom is Symptom.DIVERGING and not experiment.is_undefended
+    may_miss_attack = experiment.audit is not None and experiment.devices.byzantine_count > 0
+    limits_steps = not (experiment.is_undefended or may_miss_attack)
+    has_large_steps = symptom is Symptom.DIVERGING and limits_steps
     needs_weights = symptom is Symptom.IMBALANCED and _lacks_class_weights(experiment)
     suspects_training = has_large_steps or needs_weights
 
@@ -119,10 +121,10 @@ def _advise_under_attack(run: LoadedRun, on_training: str, *, suspects_training:
     on_defense = f"the attack may have defeated the defense: {_stronger_defense(run)}"
     training_first = f"{on_training}; if the model is good without attackers, {on_defense}"
     defense_first = f"{on_defense}; if the model is also bad without attackers, {on_training}"
-    if experiment.audit is not None:
-        return defense_first
     if suspects_training:
         return training_first
+    if experiment.audit is not None:
+        return defense_first
     if _can_use_default_aggregator(experiment):
         return on_defense if _first_coding_settings(run) else defense_first
     if experiment.keeps_subsets and _filters_updates(experiment):
@@ -150,7 +152,7 @@ def _stronger_defense(run: LoadedRun) -> str:
     if settings := _default_defense_settings(run):
         return f"set {' and '.join(settings)}"
     if coding := _coding_settings(run):
-        return f"set {coding}"
+        return f"set {coding}; a strong attack may need a load close to {experiment.devices.count}"
 
     clipped_mean = Aggregation.from_table(tomllib.loads(_CLIPPED_MEAN_LINE)["aggregator"])
     can_recompute = not (experiment.has_device_data or experiment.uses_scripts)

@@ -75,7 +75,7 @@ def test_states_only_measured_results(
 @pytest.mark.parametrize(
     ("devices", "ending"),
     [
-        (ATTACKED, "while 1 attacker among 3 devices gets 20% of the influence on average."),
+        (ATTACKED, "while 1 attacker among 3 devices gets 20% of the influence in sampled rounds."),
         ({"count": 3}, "with 3 devices and no configured attacker."),
         ({"count": 3, "byzantine": 1, "redraw": True}, "3 devices, redrawn in every round."),
     ],
