@@ -16,7 +16,7 @@ import pytest
 import tomli_w
 import yaml
 from support.command_lines import unknown_options
-from support.document_text import read_page
+from support.document_text import code_blocks, read_page
 from support.example_copies import run_script
 from support.summaries import summary_with
 
@@ -306,6 +306,9 @@ class TestExperiments:
         print_compose_file(volumes, data)
 
 
+GUIDE_COMMANDS = code_blocks(read_page("docs/guides/docker-compose.md"), "sh")[1].splitlines()
+
+
 class TestStartScripts:
     def test_attackers_run_the_custom_attack_of_the_guide(self, volumes: Volumes) -> None:
         (command,) = re.findall(r"`(EXPERIMENT=.+?)`", read_page("docs/guides/attackers.md"))
@@ -320,6 +323,22 @@ class TestStartScripts:
         experiment = read_experiment_file(volumes.plan / "experiment.toml")
         assert type(experiment.attack).__name__ == "NextDigit"
         assert device_command(volumes, 0)[0] == "comlad-byzantine"
+
+    @pytest.mark.parametrize("command", GUIDE_COMMANDS)
+    def test_plans_the_changed_experiments_of_the_guide(
+        self, command: str, volumes: Volumes
+    ) -> None:
+        _make, _target, *assignments = shlex.split(command)
+        variables = dict(assignment.split("=", 1) for assignment in assignments)
+        file = ROOT / variables.get("EXPERIMENT", "deploy/compose/experiment.toml")
+        for source in (file, *file.parent.glob("*.py")):
+            shutil.copy(source, volumes.experiment)
+
+        plan = read_plan(volumes, variables | {"EXPERIMENT": file.name})
+        _write_plan(plan, volumes)
+
+        attacker = min(plan.experiment.byzantine)
+        assert device_command(volumes, attacker)[0] == "comlad-byzantine"
 
     def test_server_and_attackers_read_the_resolved_experiment(self, volumes: Volumes) -> None:
         plan = read_plan(volumes, {"ATTACK": "alie", "ROUNDS": "7"})
