@@ -84,7 +84,7 @@ def test_experiments_run_in_one_process(directory: Path) -> None:
         experiment = read_experiment_file(directory / "digits.toml", [*changes, "rounds=2"])
         run_simulated(prepare(experiment), directory / f"{hash(changes)}")
 
-    assert len(runs) > 8
+    assert len(runs) == sum(page.count("\ncomlad run digits.toml") for page in PAGES.values()) > 0
 
 
 def test_study_has_the_rows_and_columns_of_its_table(directory: Path) -> None:

@@ -5,6 +5,7 @@ from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
+from matplotlib.axes import Axes
 
 from comlad_lab.output.figures import COLORS, drawing
 
@@ -13,7 +14,7 @@ SUBSETS = 10
 GRAY, RED, GREEN, BLUE, *_ = COLORS
 
 
-def main():
+def main() -> None:
     with drawing(8.2, 2.9) as figure:
         axes = figure.subplots()
         draw_curve(axes, "no attack", GRAY, label_at=(1, 0.97), style="--")
@@ -35,7 +36,9 @@ def main():
     figure.save_reproducibly(HERE / "load.png")
 
 
-def draw_curve(axes, attackers, color, label_at, style="o-"):
+def draw_curve(
+    axes: Axes, attackers: str, color: str, label_at: tuple[float, float], style: str = "o-"
+) -> None:
     by_load = read_accuracies(attackers)
     accuracies = np.array(list(by_load.values()))
     means = accuracies.mean(axis=1)
@@ -45,7 +48,7 @@ def draw_curve(axes, attackers, color, label_at, style="o-"):
     axes.text(*label_at, attackers, color=color, weight="bold")
 
 
-def read_accuracies(attackers):
+def read_accuracies(attackers: str) -> dict[int, list[float]]:
     """Map each load to the accuracies of its seeds."""
     by_load = defaultdict(list)
     with (HERE / "load-sweep/results.csv").open(encoding="utf-8") as file:

@@ -98,7 +98,8 @@ def create_torch_environment(host: BareHost) -> None:
 
 
 def test_the_example_continues_without_host_b_and_pauses_without_host_a(bed: Bed) -> None:
-    tables = tomllib.loads(files_in(GUIDE)["experiment.toml"]) | {"rounds": 10**7}
+    tables = tomllib.loads(files_in(GUIDE)["experiment.toml"])
+    tables["rounds"] = 10**7
     tables["devices"]["deadline_s"] = SAFE_DEADLINE_S
 
     with live_run(bed, tables) as run:
