@@ -36,12 +36,11 @@ def run_block(bed: Bed, block: str) -> str:
 
 def test_the_readme_deploys_with_one_command(bed: Bed) -> None:
     copy_examples(bed.laptop.home, rounds=5)
-    (bed.laptop.home / ".venv").symlink_to(sys.prefix)
     (block,) = code_blocks(read_page("README.md"), "bash")
 
     run_block(bed, block)
 
-    assert block.count("comlad ") == 1
+    assert len(block.splitlines()) == 1
     assert len(summary_in(bed.laptop.home / "out/com-lad")["hosts"]) == 3
 
 
