@@ -7,6 +7,12 @@ a run that is ready to start.
 
 from comlad.experiment._compatibility import CONFLICTS, Setup, check_compatibility
 from comlad.experiment._defense import ROBUST_LINE, naming_default_defense, robust_aggregator
+from comlad.experiment._descriptions import (
+    describe_default_defense,
+    describe_filled_in,
+    describe_overridden,
+    describe_surprises,
+)
 from comlad.experiment._device_data import HeldOutEvaluator, can_evaluate, secrets_of
 from comlad.experiment._experiment import Experiment, ExternalAttack
 from comlad.experiment._files import (
@@ -22,10 +28,6 @@ from comlad.experiment._toml_tables import (
     as_control,
     changed_tables,
     code_directories,
-    describe_default_defense,
-    describe_filled_in,
-    describe_overridden,
-    describe_surprises,
     fixed_settings,
     is_experiment_key,
     python_files,

@@ -56,7 +56,9 @@ def advise(run: LoadedRun, symptom: Symptom) -> str:
         return _advise_under_attack(run, on_training, suspects_training=suspects_training)
     # Real attackers are not in devices.byzantine.
     if experiment.is_undefended and _can_use_default_aggregator(experiment):
-        return f"{on_training}; if a device attacks, the mean is no defense: set {ROBUST_LINE}"
+        return (
+            f"{on_training}; the mean is not a defense, so if a device attacks, set {ROBUST_LINE}"
+        )
     if _filters_updates(experiment) and not suspects_training:
         return _advise_on_unusual_data(run, otherwise=on_training)
     return on_training
