@@ -124,7 +124,7 @@ def keys(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def no_figures(monkeypatch: pytest.MonkeyPatch) -> None:
     """Write the reports of studies without figures, which take longer than small runs."""
-    monkeypatch.setattr("comlad_lab.study._report.Report.figure", Mock())
+    monkeypatch.setattr("comlad_lab.study._report.StudyReport.figure", Mock())
 
 
 @pytest.fixture

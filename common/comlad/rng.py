@@ -1,7 +1,8 @@
 """Keyed random generators: every draw is a function of the seed, the stream and the round.
 
 Each use of randomness has its own numbered stream. `RandomStream` lists the server's streams, and
-`Purpose` lists those of a device. Never renumber them: a seed must always give the same run.
+`DeviceRandomStream` lists those of a device. Never renumber them: a seed must always give the
+same run.
 
 No generator is kept between calls, so draws do not depend on the order in which devices reply,
 restart or are simulated.
@@ -46,7 +47,7 @@ class RandomStream(IntEnum):
     TRACE_POSITIONS = 16  # the positions at which the devices start to replay a link trace
 
 
-class Purpose(IntEnum):
+class DeviceRandomStream(IntEnum):
     """A device's random streams, which are derived from its own key."""
 
     COMPRESSION = 0
@@ -85,13 +86,15 @@ def device_key(seed: int, device: int) -> bytes:
     return server_key(seed, RandomStream.DEVICE, round=device)
 
 
-def device_generator(key: bytes, purpose: Purpose, round: int) -> Generator:
+def device_generator(key: bytes, purpose: DeviceRandomStream, round: int) -> Generator:
     """A device's generator for one purpose and round; `key` is its `device_key`."""
     counter = np.array([0, 0, purpose, round], np.uint64)
     return Generator(Philox(_cached_key(key), counter=counter))  # type: ignore[arg-type]  # numpy's stubs
 
 
-def reset_generator(generator: Generator, key: bytes, purpose: Purpose, round: int) -> Generator:
+def reset_generator(
+    generator: Generator, key: bytes, purpose: DeviceRandomStream, round: int
+) -> Generator:
     """Reset `generator` in place to `device_generator(key, purpose, round)`, and return it.
 
     This is faster than creating a new generator. `generator` must be a Philox generator.
@@ -100,7 +103,7 @@ def reset_generator(generator: Generator, key: bytes, purpose: Purpose, round: i
 
 
 def generator_resetter(
-    generator: Generator, purpose: Purpose, round: int
+    generator: Generator, purpose: DeviceRandomStream, round: int
 ) -> Callable[[bytes], Generator]:
     """Return a function that resets `generator` to the `device_generator` of a key.
 

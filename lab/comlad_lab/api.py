@@ -56,7 +56,7 @@ if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
     from pandas import DataFrame
 
     from comlad_lab.output.figures import StyledFigure
-    from comlad_lab.study import Report
+    from comlad_lab.study import StudyReport
 
 __all__ = ["FinishedRun", "FinishedStudy", "run", "study"]
 
@@ -241,7 +241,7 @@ def study(
         RoundError: Every run failed.
     """
     require_packages("a study", *STUDY_PACKAGES)
-    from comlad_lab.study import Changes, Report, RunOptions, complete_study, find_study
+    from comlad_lab.study import Changes, RunOptions, StudyReport, complete_study, find_study
 
     objects = PythonObjects(Path("out" if out is None else out), is_inprocess=False)
     study = objects.replaced(study)
@@ -259,7 +259,7 @@ def study(
     options = RunOptions(jobs, on, hidden=not progress)
     results = complete_study(definition, directory, options)
 
-    report = Report(results)
+    report = StudyReport(results)
     report.write(directory)
     report.results.log_warnings(directory, with_failures=True)
     if not report.results.finished:
@@ -382,7 +382,7 @@ class FinishedRun:
 class FinishedStudy:
     """The results of `comlad.study`; `directory` contains its report, tables and figures."""
 
-    def __init__(self, directory: Path, report: "Report") -> None:
+    def __init__(self, directory: Path, report: "StudyReport") -> None:
         self.directory = directory
         self._report = report
 

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from comlad.rng import (
-    Purpose,
+    DeviceRandomStream,
     RandomStream,
     device_generator,
     device_key,
@@ -24,20 +24,20 @@ def test_server_draws_repeat() -> None:
 
 
 def test_device_draws_repeat() -> None:
-    first = device_generator(KEY, Purpose.COMPRESSION, 3).random(5)
-    second = device_generator(KEY, Purpose.COMPRESSION, 3).random(5)
+    first = device_generator(KEY, DeviceRandomStream.COMPRESSION, 3).random(5)
+    second = device_generator(KEY, DeviceRandomStream.COMPRESSION, 3).random(5)
 
     assert first.tobytes() == second.tobytes()
 
 
 @pytest.mark.parametrize("drawn", [0, 1, 3])
 def test_a_restarted_generator_draws_as_a_new_one(drawn: int) -> None:
-    used = device_generator(bytes(16), Purpose.ATTACK, 9)
+    used = device_generator(bytes(16), DeviceRandomStream.ATTACK, 9)
     used.integers(2**32, size=drawn, dtype=np.uint32)  # leaves half a number after odd ones
 
-    again = reset_generator(used, KEY, Purpose.COMPRESSION, 2**32 - 1)
+    again = reset_generator(used, KEY, DeviceRandomStream.COMPRESSION, 2**32 - 1)
 
-    new = device_generator(KEY, Purpose.COMPRESSION, 2**32 - 1)
+    new = device_generator(KEY, DeviceRandomStream.COMPRESSION, 2**32 - 1)
     assert again is used
     for generator in (again, new):
         generator.integers(2**32, dtype=np.uint32)
@@ -65,7 +65,7 @@ def test_device_keys_have_16_bytes() -> None:
 def test_device_draws_of_purposes_and_rounds_never_overlap() -> None:
     streams = [
         device_generator(KEY, purpose, round).bit_generator.random_raw(4000)
-        for purpose in Purpose
+        for purpose in DeviceRandomStream
         for round in (0, 1, 2**32 - 1)
     ]
 
@@ -75,7 +75,7 @@ def test_device_draws_of_purposes_and_rounds_never_overlap() -> None:
 @pytest.mark.parametrize(("seed", "device"), [(0, 1), (1, 0)])
 def test_device_draws_differ_between_keys(seed: int, device: int) -> None:
     draws = [
-        device_generator(key, Purpose.SAMPLING, 0).random()
+        device_generator(key, DeviceRandomStream.SAMPLING, 0).random()
         for key in (device_key(0, 0), device_key(seed, device))
     ]
 
@@ -99,7 +99,9 @@ class TestDrawsOfEarlierVersions:
         assert device_key(0, 1).hex() == "dfa8bb785f96312b972ad09b48675117"
 
     def test_of_devices_stay(self) -> None:
-        drawn = [int(device_generator(KEY, purpose, 1).integers(2**32)) for purpose in Purpose]
+        drawn = [
+            int(device_generator(KEY, purpose, 1).integers(2**32)) for purpose in DeviceRandomStream
+        ]
 
         assert drawn == [
             *(3611224431, 2217750865, 1379322976),

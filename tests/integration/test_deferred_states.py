@@ -27,7 +27,7 @@ from comlad.experiment import read_experiment
 from comlad_device.client import ClientOptions
 from comlad_device.storage.kept_states import KeptStates
 from comlad_device.storage.state_files import StateFiles
-from comlad_lab.engines.device_states import Resume, networked_resume, state_directory
+from comlad_lab.engines.device_states import ResumePoint, networked_resume, state_directory
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoints import find_checkpoint
@@ -86,7 +86,7 @@ def serve(run: PreparedRun, directory: Path, *, saves: bool = True) -> dict[str,
     return summary
 
 
-def resume_point(run: PreparedRun, out: Path, per_process: int = 3) -> Resume:
+def resume_point(run: PreparedRun, out: Path, per_process: int = 3) -> ResumePoint:
     newest = find_checkpoint(out, run)
     assert newest is not None
     return networked_resume(run, out, newest, per_process, chosen=None)
@@ -138,7 +138,7 @@ def test_resumes_from_the_newest_checkpoint_that_all_devices_have_saved(
         )
         serve(prepared(MOMENTUM, 7), tmp_path)
     longer = prepared(MOMENTUM, 10)
-    assert resume_point(longer, tmp_path / "out") == Resume(checkpoint=None, has_states=False)
+    assert resume_point(longer, tmp_path / "out") == ResumePoint(checkpoint=None, has_states=False)
     for name in ("summary.json", "model.npy"):  # only an unfinished run may repeat rounds
         (tmp_path / "out" / name).unlink()
     settings = RunSettings("processes", per_process=3, checkpoint_every=4, resume=True)
@@ -192,7 +192,7 @@ def test_a_signal_to_comlad_run_loses_no_state(number: signal.Signals, tmp_path:
     stopped = summary_in(out)["rounds"]
     longer = prepared(MOMENTUM, stopped + 5)
 
-    assert resume_point(longer, out) == Resume(checkpoint=None, has_states=True)
+    assert resume_point(longer, out) == ResumePoint(checkpoint=None, has_states=True)
     summary = serve(longer, tmp_path)
     assert "lost_states" not in summary
     assert summary["model_sha256"] == uninterrupted(MOMENTUM, stopped + 5, tmp_path)

@@ -10,7 +10,7 @@ from support.cluster import run_comlad, summary_in
 from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples, run_script
 
-from comlad.rng import Purpose, device_generator, device_key
+from comlad.rng import DeviceRandomStream, device_generator, device_key
 
 pytestmark = [pytest.mark.integration, pytest.mark.torch, pytest.mark.long]
 torch = pytest.importorskip("torch")
@@ -38,7 +38,7 @@ def fedavg_by_hand(rounds: int) -> tuple[dict[str, Any], float]:
         exec(SCRIPT, site)
     for round in range(rounds):
         for device, site in enumerate(sites):
-            generator = device_generator(device_key(0, device), Purpose.SCRIPT, round)
+            generator = device_generator(device_key(0, device), DeviceRandomStream.SCRIPT, round)
             torch.manual_seed(int(generator.integers(2**31)))  # this is `round.seed`
             data = TensorDataset(site["images"][device:1500:5], site["labels"][device:1500:5])
             for batch, targets in DataLoader(data, batch_size=30, shuffle=True):

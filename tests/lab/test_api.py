@@ -26,7 +26,7 @@ from comlad.algorithms.aggregation._coordinate_wise import Median
 from comlad.errors import ErrorCode, RoundError
 from comlad_lab.cli import main
 from comlad_lab.output.histogram import count_classes
-from comlad_lab.study import Report, _runner
+from comlad_lab.study import StudyReport, _runner
 
 ROOT = Path(__file__).parents[2]
 MOMENTUM = tables("devices.count=3", estimator={"kind": "momentum"}, aggregator=None)
@@ -346,7 +346,7 @@ class TestStudy:
 
     @pytest.mark.long
     def test_draws_the_classes_of_each_split(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(Report, "write", lambda *_: None)
+        monkeypatch.setattr(StudyReport, "write", lambda *_: None)
         axes = {"split": {"label": {}, "iid": {"problem": {"split": "iid"}}}, "rule": {"a": {}}}
         study = {"experiment": tables(problem=DIGITS), "axis": axes, "histogram": True}
 

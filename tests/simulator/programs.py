@@ -27,7 +27,7 @@ from comlad.wire import starts_with_event
 from comlad_device.client import Client, ClientOptions, keep_running
 from comlad_device.client._attempt import Attempt
 from comlad_device.client._trainer import Trainer
-from comlad_device.connection.diagnosis import Cause, Failure
+from comlad_device.connection.diagnosis import Cause, ConnectionFailure
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.pending_reply import Computed
 from comlad_device.connection.reconnect import Connector, NoServerError, ServerRefusedError
@@ -168,7 +168,7 @@ class Server(Program):
     def without_sockets(self) -> Iterator[None]:
         """Let `serve` and the clients use the simulated network and the oracles in the block."""
         slots = SimpleNamespace(monitor=lambda: asyncio.sleep(0))
-        no_server = Failure(Cause.ABSENT, "nothing listens")
+        no_server = ConnectionFailure(Cause.ABSENT, "nothing listens")
         may_replace = has_certificates(self._oracles.scenario)
         real_join = Connections.join
 

@@ -23,7 +23,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad_server.coordinator import events
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox
-from comlad_server.rounds import Outcome, Replies, close_round, plan_round
+from comlad_server.rounds import Replies, RoundOutcome, close_round, plan_round
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.stages import RoundAggregator
 
@@ -248,7 +248,7 @@ def close_with(
     *,
     samples: Mapping[int, int] | None = None,
     measure: bool = False,
-) -> tuple[ServerState, Outcome]:
+) -> tuple[ServerState, RoundOutcome]:
     """Close a round with these replies, and reject this number of other devices' replies."""
     replies = replies_to(prepared, plan)
     for device, payload in payloads.items():

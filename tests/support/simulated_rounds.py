@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.inprocess._simulated_devices import Observer
-from comlad_server.rounds import Outcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.session import Job
 
 __all__ = ["simulate"]
@@ -13,7 +13,7 @@ __all__ = ["simulate"]
 
 def simulate(
     job: Job, observe: Observer = lambda *_: None
-) -> Iterator[tuple[ServerState, Outcome]]:
+) -> Iterator[tuple[ServerState, RoundOutcome]]:
     """Yield the server's state and the outcome after each round, without recording anything."""
     simulation = Simulation(job, observe=observe)
     while not simulation.session.is_over:

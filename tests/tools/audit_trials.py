@@ -28,7 +28,7 @@ from comlad.experiment import read_experiment
 from comlad.problems import rounding_bound
 from comlad.rounds import Arithmetic, ArithmeticProbe, ServerState, describe_build
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.audit import Auditor, Case, Verdict, Verifier, has_same_arithmetic
+from comlad_server.audit import Auditor, AuditVerdict, Case, Verifier, has_same_arithmetic
 from comlad_server.setup import PreparedRun, prepare
 
 __all__ = ["COMPRESSOR_TABLES", "WITHOUT_AVX", "audit_different_host"]
@@ -191,8 +191,8 @@ def _emit(prepared: PreparedRun) -> None:
         pickle.dump(cases, sys.stdout.buffer)
 
 
-def _ask_for_states(self: Verifier, case: Case, scale: float) -> Verdict:
-    return Verdict(scale, needs_after=bool(case.sent.after) and case.after is None)
+def _ask_for_states(self: Verifier, case: Case, scale: float) -> AuditVerdict:
+    return AuditVerdict(scale, needs_after=bool(case.sent.after) and case.after is None)
 
 
 if __name__ == "__main__":

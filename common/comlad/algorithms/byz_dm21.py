@@ -35,7 +35,13 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.rng import Purpose, RandomStream, device_generator, device_key, server_generator
+from comlad.rng import (
+    DeviceRandomStream,
+    RandomStream,
+    device_generator,
+    device_key,
+    server_generator,
+)
 
 Floats = NDArray[np.float64]
 
@@ -84,7 +90,7 @@ def byz_dm21(
     for t, learning_rate in enumerate(learning_rates):
         for i, count in enumerate(sample_counts):
             # Step 1: device i draws a minibatch ξ, and computes s = ∇f_i(x_t; ξ).
-            rng = device_generator(device_key(seed, i), Purpose.SAMPLING, t)
+            rng = device_generator(device_key(seed, i), DeviceRandomStream.SAMPLING, t)
             batch = rng.choice(count, min(batch_size, count), replace=False, shuffle=False)
             s = gradient(model, i, batch)
 
@@ -106,7 +112,7 @@ def byz_dm21(
 
         for i in range(devices):
             # Step 5: device i sends c_i = C(u_i − g_i), as in EF21 (arXiv 2106.05203).
-            rng = device_generator(device_key(seed, i), Purpose.COMPRESSION, t)
+            rng = device_generator(device_key(seed, i), DeviceRandomStream.COMPRESSION, t)
             message = compress(targets[i] - g[i], rng).astype(np.float32)
 
             # Step 6: the device and the server both add c_i to g_i.

@@ -24,7 +24,13 @@ import numpy as np
 from numpy.random import Generator
 from numpy.typing import NDArray
 
-from comlad.rng import Purpose, RandomStream, device_generator, device_key, server_generator
+from comlad.rng import (
+    DeviceRandomStream,
+    RandomStream,
+    device_generator,
+    device_key,
+    server_generator,
+)
 
 Floats = NDArray[np.float64]
 
@@ -86,7 +92,7 @@ def com_lad(
         # Step 5: device i sends ĝ_i^t = C(g_i^t), equation (8).
         messages = np.zeros_like(coded)
         for i in range(devices):
-            rng = device_generator(device_key(seed, i), Purpose.COMPRESSION, t)
+            rng = device_generator(device_key(seed, i), DeviceRandomStream.COMPRESSION, t)
             messages[i] = sparsify(coded[i], keep, rng).astype(np.float32)
 
         # Step 6: the server aggregates the messages into ĝ^t, equation (11).

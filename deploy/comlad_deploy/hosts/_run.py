@@ -28,7 +28,7 @@ from comlad_deploy.hosts._openssh import OpenSsh
 from comlad_deploy.hosts._plan import DeviceOptions, place_devices, plan_hosts, tolerance_warning
 from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
-from comlad_deploy.hosts._supervision import FinalWait, HostStatus, Supervision
+from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
 from comlad_deploy.launch import describe_devices
 from comlad_deploy.server_process import ProcessError, ServerProcess, Watch
 from comlad_server.records import Summary, read_hosts, read_summary
@@ -302,7 +302,7 @@ async def _wait_for_devices(
     if experiment.uses_scripts and summary.final_model is not None:
         saving.update(summary.final_model.received)
 
-    wait = FinalWait(experiment.devices, time.monotonic())
+    wait = DeviceExitWait(experiment.devices, time.monotonic())
     while True:
         running = {device for host in hosts for device in host.running_devices}
         if wait.is_over(running, saving, time.monotonic()):

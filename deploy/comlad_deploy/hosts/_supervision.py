@@ -115,7 +115,7 @@ def _running(hosts: Sequence[HostStatus]) -> set[int]:
     return {device for host in hosts for device in host.devices if device not in host.exited}
 
 
-class FinalWait:
+class DeviceExitWait:
     """The wait for the device processes after the server has exited at the time `now`."""
 
     def __init__(self, devices: Devices, now: float) -> None:

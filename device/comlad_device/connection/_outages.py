@@ -29,7 +29,7 @@ _CHECKS_AFTER_OUTAGE = 3
 _CHECKS_BETWEEN_TESTS = 3
 
 
-class Link(Protocol):
+class LinkProbe(Protocol):
     """What a device can observe about its connection. Each call takes about a second at most."""
 
     async def stalls(self) -> bool:
@@ -39,7 +39,7 @@ class Link(Protocol):
         """Return True if the peer accepts a new connection."""
 
 
-async def wait_until_stuck(link: Link) -> None:
+async def wait_until_stuck(link: LinkProbe) -> None:
     """Return once a transfer remains stalled although an outage has ended."""
     while True:
         if not await _stalls_throughout(link, _CHECKS_BETWEEN_TESTS):
@@ -51,14 +51,14 @@ async def wait_until_stuck(link: Link) -> None:
                 return
 
 
-async def _stalls_throughout(link: Link, checks: int) -> bool:
+async def _stalls_throughout(link: LinkProbe, checks: int) -> bool:
     for _ in range(checks):
         if not await link.stalls():
             return False
     return True
 
 
-async def _failed_tests(link: Link) -> int:
+async def _failed_tests(link: LinkProbe) -> int:
     """Test the link until it works, and return the number of failures.
 
     The tests also end if the transfer continues, because a firewall may refuse new connections.
@@ -69,7 +69,7 @@ async def _failed_tests(link: Link) -> int:
     return failures
 
 
-async def _is_down(link: Link) -> bool:
+async def _is_down(link: LinkProbe) -> bool:
     """Return True if a test connection fails, and the transfer stalls in the meantime."""
     watching = asyncio.create_task(link.stalls())
     try:
@@ -79,7 +79,7 @@ async def _is_down(link: Link) -> bool:
 
 
 class TcpLink:
-    """The `Link` of a TCP connection to the server, or to a proxy.
+    """The `LinkProbe` of a TCP connection to the server, or to a proxy.
 
     Args:
         tcp: The connection.

@@ -54,7 +54,7 @@ class Cause(IntEnum):
     KEYS = auto()  # one side rejects the other's certificate, or only one side uses TLS
 
 
-class Failure(NamedTuple):
+class ConnectionFailure(NamedTuple):
     """Why a connection failed; `reason` is written for the user."""
 
     cause: Cause
@@ -63,7 +63,7 @@ class Failure(NamedTuple):
 
 def explain_failure(
     server: str, keys: TlsCredentials | None, proxy: Proxy | None = None
-) -> Failure | None:
+) -> ConnectionFailure | None:
     """Explain why connecting to HOST:PORT fails, or return None if it works.
 
     The call blocks, possibly for several seconds.
@@ -74,7 +74,7 @@ def explain_failure(
 
     host, _ = split_address(server)
     bypass = f"no_proxy={host} bypasses it"
-    return Failure(failure.cause, f"through {proxy} ({bypass}): {failure.reason}")
+    return ConnectionFailure(failure.cause, f"through {proxy} ({bypass}): {failure.reason}")
 
 
 def is_error_page(details: str) -> bool:
@@ -119,7 +119,9 @@ def certified_device(keys: Path) -> int | None:
     return None
 
 
-def _try_addresses(server: str, keys: TlsCredentials | None, proxy: Proxy | None) -> Failure | None:
+def _try_addresses(
+    server: str, keys: TlsCredentials | None, proxy: Proxy | None
+) -> ConnectionFailure | None:
     """Try each IP address of the server, or of its proxy; None as soon as one works."""
     context = _tls_context(keys)
     host, port = split_address(server if proxy is None else proxy.address)
@@ -129,7 +131,7 @@ def _try_addresses(server: str, keys: TlsCredentials | None, proxy: Proxy | None
         reason = f"unknown host {host}"
         if isinstance(error, OSError) and error.errno == socket.EAI_AGAIN:
             reason += " (DNS is unreachable)"
-        return Failure(Cause.ROUTE, reason)
+        return ConnectionFailure(Cause.ROUTE, reason)
     addresses = [socket.getnameinfo(endpoint, _NUMERIC)[0] for *_, endpoint in resolved]
 
     @contextmanager
@@ -146,13 +148,13 @@ def _try_addresses(server: str, keys: TlsCredentials | None, proxy: Proxy | None
         if failure is None or failure.cause >= Cause.DATES:
             return failure
         place = "" if address == host else f" at {address}"
-        failures.append(Failure(failure.cause, failure.reason + place))
+        failures.append(ConnectionFailure(failure.cause, failure.reason + place))
 
     cause = max(failure.cause for failure in failures)
     reason = ", ".join(failure.reason for failure in failures)
     if proxy is None and _REFUSED in reason:
         reason += _loopback_hint(server, addresses)
-    return Failure(cause, reason)
+    return ConnectionFailure(cause, reason)
 
 
 def _loopback_hint(server: str, addresses: Sequence[str]) -> str:
@@ -167,7 +169,7 @@ def _loopback_hint(server: str, addresses: Sequence[str]) -> str:
 
 def _try_handshake(
     connect: _Connect, context: ssl.SSLContext, keys: TlsCredentials | None
-) -> Failure | None:
+) -> ConnectionFailure | None:
     """Try a TLS handshake, and return why it fails or None if nothing is wrong."""
     try:
         # Try twice, because the server may have been shutting down during the first attempt.
@@ -181,13 +183,13 @@ def _try_handshake(
         is_rejected = "ALERT" in str(error.reason)  # non-gRPC servers refuse with a TLS alert
         if not is_rejected and keys is not None:
             reason = f"the server does not use TLS ({error.reason}); start it with --keys"
-            return Failure(Cause.KEYS, reason)
+            return ConnectionFailure(Cause.KEYS, reason)
     except OSError as error:
         return _explain_connection(error)
     return _explain_own_certificate(keys) if is_rejected else None
 
 
-def _explain_connection(error: OSError) -> Failure:
+def _explain_connection(error: OSError) -> ConnectionFailure:
     match error:
         case (
             ssl.SSLEOFError()
@@ -195,14 +197,14 @@ def _explain_connection(error: OSError) -> Failure:
             | ConnectionResetError()
             | BrokenPipeError()
         ):
-            return Failure(Cause.ROUTE, "connection closed immediately")
+            return ConnectionFailure(Cause.ROUTE, "connection closed immediately")
         case TimeoutError():
-            return Failure(Cause.ABSENT, "no answer")
+            return ConnectionFailure(Cause.ABSENT, "no answer")
         case ConnectionRefusedError(strerror=str()):
-            return Failure(Cause.ABSENT, _REFUSED)
+            return ConnectionFailure(Cause.ABSENT, _REFUSED)
         case OSError(strerror=str(text)):  # from the system, such as "No route to host"
-            return Failure(Cause.ABSENT, text.lower())
-    return Failure(Cause.ROUTE, str(error))  # from a proxy
+            return ConnectionFailure(Cause.ABSENT, text.lower())
+    return ConnectionFailure(Cause.ROUTE, str(error))  # from a proxy
 
 
 def _tls_context(keys: TlsCredentials | None) -> ssl.SSLContext:
@@ -230,10 +232,12 @@ def _first_byte(connect: _Connect, context: ssl.SSLContext) -> bytes:
         return secure.recv(1)
 
 
-def _explain_server_certificate(error: ssl.SSLCertVerificationError, connect: _Connect) -> Failure:
+def _explain_server_certificate(
+    error: ssl.SSLCertVerificationError, connect: _Connect
+) -> ConnectionFailure:
     if error.verify_code in _WRONG_DATES:
         period = _server_period(connect)
-        return Failure(Cause.DATES, f"the server's certificate is {period}, but {_now()}")
+        return ConnectionFailure(Cause.DATES, f"the server's certificate is {period}, but {_now()}")
 
     if error.verify_code in _WRONG_PURPOSE_OR_NAME:
         problem = "is not a comlad server certificate; start it with the keys in server/"
@@ -241,7 +245,7 @@ def _explain_server_certificate(error: ssl.SSLCertVerificationError, connect: _C
         problem = "was issued by a different CA; create all keys in one comlad keys directory"
     else:
         problem = f"was rejected ({error.verify_message})"
-    return Failure(Cause.KEYS, f"the server's certificate {problem}")
+    return ConnectionFailure(Cause.KEYS, f"the server's certificate {problem}")
 
 
 def _server_period(connect: _Connect) -> str:
@@ -254,10 +258,12 @@ def _server_period(connect: _Connect) -> str:
     return "valid for a different period"
 
 
-def _explain_own_certificate(keys: TlsCredentials | None) -> Failure:
+def _explain_own_certificate(keys: TlsCredentials | None) -> ConnectionFailure:
     """List the possible reasons why the server rejected our certificate; TLS does not say which."""
     if keys is None:
-        return Failure(Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR")
+        return ConnectionFailure(
+            Cause.KEYS, "the server requires a TLS certificate; pass --keys DIR"
+        )
 
     start, end = _validity(keys.certificate)
     file = keys.directory / "cert.pem"
@@ -265,7 +271,7 @@ def _explain_own_certificate(keys: TlsCredentials | None) -> Failure:
     fix = "check the server's clock, and that this is a device or watcher certificate"
     reason = f"the server rejected {file} ({dates}); {fix} from the server's CA"
     cause = Cause.DATES if datetime.now(UTC) < start else Cause.KEYS
-    return Failure(cause, reason)
+    return ConnectionFailure(cause, reason)
 
 
 def _describe_period(start: datetime, end: datetime) -> str:

@@ -31,7 +31,12 @@ from comlad.system.tls import SERVER_NAME, TlsCredentials, read_keys
 from comlad.v1 import training_pb2 as pb
 from comlad_device.connection._outages import recover_from_outages
 from comlad_device.connection._proxy import proxy_for
-from comlad_device.connection.diagnosis import Cause, Failure, explain_failure, is_error_page
+from comlad_device.connection.diagnosis import (
+    Cause,
+    ConnectionFailure,
+    explain_failure,
+    is_error_page,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -64,7 +69,7 @@ _OPTIONS: list[tuple[str, Any]] = [
     ("grpc.http2.max_pings_without_data", 0),
 ]
 
-_UNEXPLAINED = Failure(Cause.ROUTE, "the program at this address does not speak gRPC")
+_UNEXPLAINED = ConnectionFailure(Cause.ROUTE, "the program at this address does not speak gRPC")
 _SERVICE = pb.DESCRIPTOR.services_by_name["TrainingService"]
 _REPORT_METHOD = f"/{_SERVICE.full_name}/ReportRetransmissions"
 
@@ -227,7 +232,7 @@ class Connector:
         name = ("grpc.ssl_target_name_override", SERVER_NAME)
         return api.secure_channel(target, credentials, [*self._options, name])
 
-    def _record(self, failure: Failure) -> None:
+    def _record(self, failure: ConnectionFailure) -> None:
         """Log a failed attempt, or raise ServerRefusedError if retrying cannot help."""
         is_unreachable = failure.cause < Cause.DATES
         if is_unreachable:

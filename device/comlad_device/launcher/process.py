@@ -20,7 +20,7 @@ from comlad.arrays.tensors import Array
 from comlad.errors import ComladError, ConfigError, Notice, log_notice
 from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
-from comlad.rng import Purpose, device_generator
+from comlad.rng import DeviceRandomStream, device_generator
 from comlad.rounds.stages import Failure, FailureReason, ScriptResult, ScriptUpdate, TrainedModel
 from comlad.system.watchdog import kill_descendants
 from comlad_device.script import (
@@ -228,7 +228,9 @@ class ScriptProcess:
         )
 
     def _round_seed(self, round: int) -> int:
-        return int(device_generator(self._key, Purpose.SCRIPT, round).integers(_SEED_LIMIT))
+        return int(
+            device_generator(self._key, DeviceRandomStream.SCRIPT, round).integers(_SEED_LIMIT)
+        )
 
     def score(self, model: Array, buffers: Array) -> None:
         """Let the script evaluate the global model of the round that it has trained, if due."""

@@ -13,12 +13,12 @@ from collections import Counter
 from collections.abc import Sequence
 
 from bench.published_runs.check import Agreement, check_report
-from bench.published_runs.reports import Report, find_reports
+from bench.published_runs.reports import PublishedReport, find_reports
 
 _MAX_DETAILS = 12
 
 
-def main(reports: Sequence[Report], arguments: Sequence[str]) -> int:
+def main(reports: Sequence[PublishedReport], arguments: Sequence[str]) -> int:
     """Check the reports that the command line selects, and return the exit status."""
     parser = argparse.ArgumentParser(prog="python -m bench.published_runs", description=__doc__)
     parser.add_argument(
@@ -42,7 +42,7 @@ def main(reports: Sequence[Report], arguments: Sequence[str]) -> int:
 
     seed = random.randrange(10**6) if options.seed is None else options.seed
     print(f"sample seed: {seed}")
-    agreements: dict[Report, Counter[Agreement]] = {}
+    agreements: dict[PublishedReport, Counter[Agreement]] = {}
     for report in selected:
         print(f"\n{report.name}", flush=True)
         agreements[report] = Counter()
@@ -64,7 +64,7 @@ def _is_checked(counts: Counter[Agreement]) -> bool:
     return counts.total() > counts["not checked"]
 
 
-def _print_summary(agreements: dict[Report, Counter[Agreement]], seed: int) -> None:
+def _print_summary(agreements: dict[PublishedReport, Counter[Agreement]], seed: int) -> None:
     agreeing = sum(counts["agrees"] for counts in agreements.values())
     inconclusive = [report for report, counts in agreements.items() if counts["inconclusive"]]
     unchecked = [report for report, counts in agreements.items() if not _is_checked(counts)]
@@ -78,7 +78,7 @@ def _print_summary(agreements: dict[Report, Counter[Agreement]], seed: int) -> N
         print(f"to recompute {topic}, run make results-{topic}")
 
 
-def _print_reports(agreement: Agreement, reports: Sequence[Report]) -> None:
+def _print_reports(agreement: Agreement, reports: Sequence[PublishedReport]) -> None:
     if reports:
         print(f"{agreement}: {', '.join(report.name for report in reports)}")
 

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 from bench.harness import in_new_process
 from bench.published_runs.comparison import Deviation, Row, deviations, is_within_noise
-from bench.published_runs.reports import NotCheckableError, Report
+from bench.published_runs.reports import NotCheckableError, PublishedReport
 from comlad.errors import describe_exception
 
 Agreement = Literal["agrees", "inconclusive", "not checked", "differs"]
@@ -42,7 +42,7 @@ class CheckResult:
 
 
 def check_report(
-    report: Report, count: int, seed: int, max_seconds: float = math.inf
+    report: PublishedReport, count: int, seed: int, max_seconds: float = math.inf
 ) -> Iterator[CheckResult]:
     """Check that a report has a row for each run, and repeat some of the runs.
 
@@ -81,7 +81,7 @@ def check_report(
         yield _check_run(report, name, expected[name], published[name])
 
 
-def _check_run(report: Report, name: str, run: Row, published: Row) -> CheckResult:
+def _check_run(report: PublishedReport, name: str, run: Row, published: Row) -> CheckResult:
     try:
         row = _closest_rerun(report, run, published)
         found = deviations(published, row)
@@ -110,7 +110,7 @@ def _explains(noise: Sequence[Deviation], found: Sequence[Deviation]) -> bool:
     return all(is_within_noise(deviation, noise) for deviation in found)
 
 
-def _closest_rerun(report: Report, run: Row, target: Row) -> Row:
+def _closest_rerun(report: PublishedReport, run: Row, target: Row) -> Row:
     """Repeat a run. Among several choices of a tuned setting, return the closest to `target`."""
 
     def distance(row: Row) -> float:
@@ -124,7 +124,7 @@ def _closest_rerun(report: Report, run: Row, target: Row) -> Row:
     return min(rows, key=distance)
 
 
-def _control_run(report: Report, run: Row, target: Row, kernels: Mapping[str, str]) -> Row:
+def _control_run(report: PublishedReport, run: Row, target: Row, kernels: Mapping[str, str]) -> Row:
     """Repeat a run with different rounding. The libraries select their kernels when they load."""
     with patch.dict(os.environ, kernels):
         row: Row = in_new_process(_closest_rerun, report, run, target)

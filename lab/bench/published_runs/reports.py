@@ -46,7 +46,7 @@ class NotCheckableError(Exception):
 
 
 @dataclass(frozen=True)
-class Report(ABC):
+class PublishedReport(ABC):
     """A file of published results.
 
     Attributes:
@@ -81,7 +81,7 @@ class Report(ABC):
 
 
 @dataclass(frozen=True)
-class StudyReport(Report):
+class StudyFileReport(PublishedReport):
     """The results.csv or tuning.csv of the study file `source`."""
 
     source: Path
@@ -137,7 +137,7 @@ class StudyReport(Report):
 
 
 @dataclass(frozen=True)
-class ScriptReport(Report):
+class ScriptReport(PublishedReport):
     """The results.csv of a topic with its own scripts, next to which is a rerun.py.
 
     That module defines `runs()`, which yields the identifying columns of each run, and
@@ -153,7 +153,7 @@ class ScriptReport(Report):
 
 
 @dataclass(frozen=True)
-class CalculationReport(Report):
+class CalculationReport(PublishedReport):
     """The rows that `comlad reproduce` calculates without training, identified by number."""
 
     def rows(self) -> list[Row]:
@@ -172,7 +172,7 @@ class CalculationReport(Report):
 
 
 @dataclass(frozen=True)
-class UncheckedReport(Report):
+class UncheckedReport(PublishedReport):
     """Results that cannot be checked run by run, and the reason."""
 
     reason: str
@@ -184,9 +184,9 @@ class UncheckedReport(Report):
         raise NotCheckableError(self.reason)
 
 
-def find_reports(root: Path = ROOT) -> list[Report]:
+def find_reports(root: Path = ROOT) -> list[PublishedReport]:
     """List all reports of a repository, and the topics that publish no rows."""
-    reports: list[Report] = []
+    reports: list[PublishedReport] = []
     for recipe in sorted(root.glob("lab/studies/*/run.sh")):
         topic = recipe.parent.name
         directory = recipe.parent
@@ -204,7 +204,7 @@ def find_reports(root: Path = ROOT) -> list[Report]:
     return reports
 
 
-def _report_of(file: Path, topic_directory: Path) -> Report:
+def _report_of(file: Path, topic_directory: Path) -> PublishedReport:
     path = file.relative_to(topic_directory.parent).as_posix()
     name = path.removesuffix("/results.csv").removesuffix(".csv")
     if path in _MEASURED_ON_LINKS:
@@ -221,7 +221,7 @@ def _report_of(file: Path, topic_directory: Path) -> Report:
     source = topic_directory / f"{stem}.toml"
     if not source.exists() and study_file(stem).exists():
         source = study_file(stem)
-    return StudyReport(name, file, source)  # if the source is missing, the check says so
+    return StudyFileReport(name, file, source)  # if the source is missing, the check says so
 
 
 def _compute(study: Study) -> RunResult:

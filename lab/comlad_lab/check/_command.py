@@ -10,11 +10,11 @@ from tempfile import TemporaryDirectory
 
 from comlad.errors import ComladError
 from comlad_lab.check._rehearsal import Rehearsal
-from comlad_lab.check._report import Report, counted
+from comlad_lab.check._report import CheckReport, counted
 from comlad_lab.check._session import started_script
 from comlad_lab.check._setup import Setup, read_setup
 from comlad_lab.check._traffic import estimate_traffic
-from comlad_lab.check._verdicts import Verdict, judge
+from comlad_lab.check._verdicts import CheckVerdict, judge
 from comlad_lab.engines.interrupts import interrupt_on_signals
 
 
@@ -59,7 +59,7 @@ def check_script(
         observations = Rehearsal(setup, initial, verbose=verbose, announce=_announce).run()
         traffic = [] if observations.update is None else estimate_traffic(setup, initial)
 
-    report = Report(
+    report = CheckReport(
         tensors=observations.tensors,
         traffic=traffic,
         # The first rounds are slower, because of compilation, caches and the inspection itself.
@@ -98,7 +98,7 @@ def _announce(step: str) -> None:
         print(f"  {step}", file=sys.stderr)
 
 
-def _conclude(verdicts: Sequence[Verdict], *, strict: bool) -> tuple[bool, str]:
+def _conclude(verdicts: Sequence[CheckVerdict], *, strict: bool) -> tuple[bool, str]:
     """Return whether the script has passed, and a sentence that says so."""
     statuses = [verdict.status for verdict in verdicts]
     failures = statuses.count("failed")

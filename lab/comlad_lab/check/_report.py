@@ -11,8 +11,8 @@ from typing import Any, get_args
 from comlad.wire import readable_bytes
 from comlad_device.script import TensorEntry, TensorKind
 from comlad_lab.bandwidth.traffic import RANGE_NOTE, readable_download
-from comlad_lab.check._traffic import Traffic
-from comlad_lab.check._verdicts import Verdict
+from comlad_lab.check._traffic import PresetTraffic
+from comlad_lab.check._verdicts import CheckVerdict
 from comlad_lab.output.tables import Table
 
 _MAX_WIDTH = 100
@@ -21,13 +21,13 @@ _MAX_NAMES = 6  # for each kind of tensor
 
 
 @dataclass(frozen=True)
-class Report:
+class CheckReport:
     """The results of a check. `seconds` is the time per round."""
 
     tensors: Sequence[TensorEntry]
-    traffic: Sequence[Traffic]
+    traffic: Sequence[PresetTraffic]
     seconds: float
-    verdicts: Sequence[Verdict]
+    verdicts: Sequence[CheckVerdict]
 
     def to_json(self) -> dict[str, Any]:
         return {

@@ -13,14 +13,14 @@ _OWN_SETTINGS = "your experiment"
 _METHOD_TABLES = ("preset", "coding", "estimator", "compressor", "downlink", "step")
 
 
-class Traffic(NamedTuple):
+class PresetTraffic(NamedTuple):
     """The message bytes of one device with a preset, or with the user's settings."""
 
     settings: str
     sizes: MessageSizes
 
 
-def estimate_traffic(setup: Setup, initial: Path) -> list[Traffic]:
+def estimate_traffic(setup: Setup, initial: Path) -> list[PresetTraffic]:
     """Return the traffic with each preset, and with the user's own settings if there are any."""
     federation = Federation(read_layout(initial), setup.experiment.devices.count)
     rows = federation.traffic_of_presets()
@@ -29,4 +29,4 @@ def estimate_traffic(setup: Setup, initial: Path) -> list[Traffic]:
     if own.keys() - {"step"}:
         own["problem"] = setup.tables["problem"]
         rows[_OWN_SETTINGS] = federation.traffic(own, setup.tables_directory)
-    return [Traffic(settings, sizes) for settings, sizes in rows.items()]
+    return [PresetTraffic(settings, sizes) for settings, sizes in rows.items()]

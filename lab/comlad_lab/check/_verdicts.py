@@ -24,7 +24,7 @@ _SEEDING_FIX = (
 _LOG_PREFIX = re.compile(r"comlad: (device \d+(, round \d+)?: )?")
 
 
-class Verdict(NamedTuple):
+class CheckVerdict(NamedTuple):
     """The result of one check. A warning is a likely mistake that a correct script can cause."""
 
     check: str
@@ -32,13 +32,13 @@ class Verdict(NamedTuple):
     text: str
 
 
-def judge(observations: Observations) -> list[Verdict]:
+def judge(observations: Observations) -> list[CheckVerdict]:
     """Return the verdicts of all checks, followed by the other warnings of the script."""
     verdicts = [
-        Verdict("weights", *_judge_weights(observations)),
-        Verdict("frozen", *_judge_frozen(observations)),
-        Verdict("ranks", *_judge_ranks(observations)),
-        Verdict("restart", *_judge_restart(observations)),
+        CheckVerdict("weights", *_judge_weights(observations)),
+        CheckVerdict("frozen", *_judge_frozen(observations)),
+        CheckVerdict("ranks", *_judge_ranks(observations)),
+        CheckVerdict("restart", *_judge_restart(observations)),
     ]
     return verdicts + list(_judge_updates(observations))
 
@@ -148,17 +148,17 @@ def _depends_on_one_seed(restart: RestartResult) -> bool:
     return restart.seed_effect > max(_NOISE_FACTOR * restart.noise, _ROUNDING)
 
 
-def _judge_updates(observations: Observations) -> Iterator[Verdict]:
+def _judge_updates(observations: Observations) -> Iterator[CheckVerdict]:
     change = None if observations.update is None else observations.update.change
     if change is None:
-        yield Verdict("updates", "failed", "the script sent no update; call round.send()")
+        yield CheckVerdict("updates", "failed", "the script sent no update; call round.send()")
     elif not change.any():
-        yield Verdict("updates", "failed", "no round has changed the weights")
+        yield CheckVerdict("updates", "failed", "no round has changed the weights")
 
     other_loggers = {warning.logger for warning in observations.warnings}
     for name in sorted(other_loggers - {FROZEN_LOGGER, RANKS_LOGGER}):
         for text in _logged_by(name, observations):
-            yield Verdict("log", "warning", text)
+            yield CheckVerdict("log", "warning", text)
 
 
 def _logged_by(logger: str, observations: Observations) -> list[str]:

@@ -13,7 +13,7 @@ from comlad.errors import ConfigError
 from comlad.system.files import write_file
 from comlad_lab.output.tables import Table
 from comlad_lab.study.shipped import dm21, lad, lad_theory
-from comlad_lab.study.shipped.verdicts import Finding, Outcome, Paper
+from comlad_lab.study.shipped.verdicts import Paper, PaperFinding, ReadingOutcome
 
 _TEMPLATE = Path(__file__).with_name("reproduction.md.in")
 _ENTRY_FILE = "findings.json"
@@ -37,7 +37,7 @@ class ReportEntry:
     name: str
     title: str
     conditions: str
-    findings: tuple[Finding, ...]
+    findings: tuple[PaperFinding, ...]
 
     @property
     def page(self) -> str:
@@ -99,7 +99,7 @@ def _our_table(entries: Sequence[ReportEntry]) -> str:
 
 def _with_linked_evidence(
     entries: Sequence[ReportEntry], paper: Paper | None
-) -> list[tuple[Finding, str]]:
+) -> list[tuple[PaperFinding, str]]:
     """The findings about a paper, each with its evidence and a link to its report."""
     return [
         (finding, f"{finding.evidence} ([report]({entry.page}))")
@@ -109,7 +109,7 @@ def _with_linked_evidence(
     ]
 
 
-def _verdict(finding: Finding) -> str:
+def _verdict(finding: PaperFinding) -> str:
     """The verdict in Markdown. The readings are named only if their outcomes differ."""
     is_ours = finding.statement.paper is None
     by_reading = {each.reading: _describe(each, is_ours) for each in finding.outcomes}
@@ -120,7 +120,7 @@ def _verdict(finding: Finding) -> str:
     return "; ".join(f"{reading}: {text}" for reading, text in by_reading.items())
 
 
-def _describe(outcome: Outcome, is_ours: bool) -> str:
+def _describe(outcome: ReadingOutcome, is_ours: bool) -> str:
     text = _OUR_VERDICTS[outcome.verdict] if is_ours else outcome.verdict
     if outcome.verdict == "not reproduced":
         text = f"**{text}**"

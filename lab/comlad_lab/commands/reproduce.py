@@ -9,7 +9,7 @@ import msgspec
 from comlad.config import require, unknown_name_error
 from comlad.system.files import write_file
 from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
-from comlad_lab.study import Changes, Report, RunOptions, complete_study, study_file
+from comlad_lab.study import Changes, RunOptions, StudyReport, complete_study, study_file
 from comlad_lab.study.shipped import dm21_rates, lad_theory
 from comlad_lab.study.shipped.calculation import Calculation
 from comlad_lab.study.shipped.verdicts import findings_of
@@ -136,7 +136,7 @@ def _calculate(name: str, directory: Path, is_quiet: bool) -> ReportEntry:
 
 def _run_study(file: Path, changes: Changes, options: RunOptions, directory: Path) -> ReportEntry:
     study = changes.read(file)
-    report = Report(complete_study(study, directory, options), changes.command(file))
+    report = StudyReport(complete_study(study, directory, options), changes.command(file))
     report.write(directory)
     if not options.hidden:
         report.print(directory)

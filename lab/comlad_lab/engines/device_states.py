@@ -23,7 +23,7 @@ from comlad_server.storage.output_directory import summary_in
 logger = logging.getLogger(__name__)
 
 
-class Resume(NamedTuple):
+class ResumePoint(NamedTuple):
     """The point from which device processes resume a run."""
 
     checkpoint: Path | None  # None selects the newest one
@@ -39,7 +39,7 @@ def state_directory(experiment: Experiment, out: Path) -> Path | None:
 
 def networked_resume(
     prepared: PreparedRun, out: Path, found: Checkpoint, per_process: int, *, chosen: Path | None
-) -> Resume:
+) -> ResumePoint:
     """Select the newest checkpoint for which all device processes have saved their states.
 
     If all processes were killed during a checkpoint, only the server may have completed it.
@@ -50,12 +50,12 @@ def networked_resume(
     experiment = prepared.experiment
     parent = state_directory(experiment, out)
     if parent is None:
-        return Resume(chosen, has_states=True)
+        return ResumePoint(chosen, has_states=True)
     is_inprocess = bool(found.snapshot.device_states())  # any files are then outdated
     if is_inprocess or found.run is None:
-        return Resume(chosen, has_states=False)
+        return ResumePoint(chosen, has_states=False)
     if experiment.device_state.has_script:  # a script reports a lost state itself
-        return Resume(chosen, has_states=parent.exists())
+        return ResumePoint(chosen, has_states=parent.exists())
 
     honest, byzantine = device_processes(experiment, per_process)
     groups = honest if isinstance(experiment.attack, ExternalAttack) else honest + byzantine
@@ -65,15 +65,15 @@ def networked_resume(
         return all(has_saved_checkpoint(parent, run_id, ids, round) for ids in groups)
 
     if is_saved(found.snapshot.round):
-        return Resume(chosen, has_states=True)
+        return ResumePoint(chosen, has_states=True)
     summary = summary_in(out)
     is_finished = summary and summary.stopped is None  # its rounds must not be replaced
     if chosen is None and not is_finished:
         for path in list_checkpoints(parent.parent):
             round = int(path.stem.removeprefix("round-"))
             if is_saved(round):
-                return Resume(path, has_states=True)
-    return Resume(chosen, has_states=False)
+                return ResumePoint(path, has_states=True)
+    return ResumePoint(chosen, has_states=False)
 
 
 def has_states_on_hosts(

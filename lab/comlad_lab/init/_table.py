@@ -18,7 +18,7 @@ from comlad.errors import ConfigError, join_names
 from comlad.problems.datasets import (
     INDEX_HEADERS,
     MISSING_VALUES,
-    Feature,
+    InputFeature,
     Samples,
     Scales,
     Table,
@@ -143,7 +143,7 @@ def _plan_column(name: str, cells: Cells) -> ColumnPlan:
     if not present:
         return _left_out(name, "it is empty")
 
-    as_number = Feature(name)
+    as_number = InputFeature(name)
     numbers = {}
     for cell in present:
         number = as_number.value(cell)
@@ -173,8 +173,8 @@ def _plan_numbers(
 ) -> ColumnPlan:
     if len(numbers) == rows:
         return ColumnPlan(name, [name])
-    features = [Feature(name, fill=median_low(numbers))]
-    features += [Feature(name, category=text) for text in placeholders]
+    features = [InputFeature(name, fill=median_low(numbers))]
+    features += [InputFeature(name, category=text) for text in placeholders]
     note = f"has no number in {rows - len(numbers):,} of {rows:,} rows, which get the median"
     return ColumnPlan(name, [feature.name for feature in features], note)
 
@@ -185,7 +185,7 @@ def _plan_categories(name: str, cells: Cells, *, otherwise: str) -> ColumnPlan:
     is_prose = any("\n" in category for category in categories)
     if is_prose or len(categories) > min(_MAX_CATEGORIES, cells.total() / 2):
         return _left_out(name, otherwise)
-    features = [Feature(name, category=category).name for category in categories]
+    features = [InputFeature(name, category=category).name for category in categories]
     return ColumnPlan(name, features, "is one-hot encoded")
 
 

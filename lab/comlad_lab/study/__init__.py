@@ -26,15 +26,15 @@ from comlad_lab.study._runner import Runner, RunOptions
 
 # Importing a report imports matplotlib, which would delay the start of every worker process.
 if TYPE_CHECKING:
-    from comlad_lab.study._report import Report
+    from comlad_lab.study._report import StudyReport
 else:
 
     def __getattr__(name: str) -> object:
-        if name != "Report":
+        if name != "StudyReport":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        from comlad_lab.study._report import Report
+        from comlad_lab.study._report import StudyReport
 
-        return Report
+        return StudyReport
 
 
 __all__ = [
@@ -43,11 +43,11 @@ __all__ = [
     "Changes",
     "Claim",
     "Comparison",
-    "Report",
     "RunOptions",
     "RunResult",
     "Runner",
     "Study",
+    "StudyReport",
     "StudyResults",
     "TableOptions",
     "complete_study",

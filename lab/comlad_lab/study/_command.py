@@ -26,7 +26,7 @@ from comlad_lab.study._warnings import log_warnings
 from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # worker processes import this module too, and need no matplotlib
-    from comlad_lab.study._report import Report
+    from comlad_lab.study._report import StudyReport
 
 logger = logging.getLogger(__name__)
 
@@ -233,10 +233,10 @@ def report_results(
     brief_caption: str = "",
     traffic_first: bool = False,
 ) -> None:
-    """Write and print the report of a study; see `finish_study` and `Report`."""
-    from comlad_lab.study._report import Report
+    """Write and print the report of a study; see `finish_study` and `StudyReport`."""
+    from comlad_lab.study._report import StudyReport
 
-    report = Report(results, command, traffic_first=traffic_first)
+    report = StudyReport(results, command, traffic_first=traffic_first)
     _warn_of_dropped_runs(report, out)
     _write_and_print(report, out, as_json, brief_caption)
 
@@ -309,7 +309,7 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
     Raises:
         ConfigError: The rows do not all have the same seeds.
     """
-    from comlad_lab.study._report import Report
+    from comlad_lab.study._report import StudyReport
 
     runs_by_directory = {directory: _read_with_all_warnings(directory) for directory in runs}
     groups = _with_labels(_group_by_experiment(runs_by_directory))
@@ -335,7 +335,7 @@ def compare_runs(runs: Sequence[Path], out: Path, as_json: bool = False, pdf: bo
         seeds=seeds,
         pdf=pdf,
     )
-    report = Report(StudyResults(study, results))
+    report = StudyReport(StudyResults(study, results))
     report.results.log_warnings(out)
     _write_and_print(report, out, as_json)
 
@@ -419,7 +419,7 @@ def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
     return distinct_seed_sets.pop()
 
 
-def _warn_of_dropped_runs(report: "Report", out: Path) -> None:
+def _warn_of_dropped_runs(report: "StudyReport", out: Path) -> None:
     """Warn if the report in `out` contains runs that the new report lacks."""
 
     def finished_runs(results: dict[str, Any]) -> set[str]:
@@ -440,7 +440,9 @@ def _warn_of_dropped_runs(report: "Report", out: Path) -> None:
             log_notice(logger, notice)
 
 
-def _write_and_print(report: "Report", out: Path, as_json: bool, brief_caption: str = "") -> None:
+def _write_and_print(
+    report: "StudyReport", out: Path, as_json: bool, brief_caption: str = ""
+) -> None:
     """Write and print the results; raises RoundError if every run failed."""
     report.write(out)
     if as_json:

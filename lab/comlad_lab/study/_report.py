@@ -46,7 +46,7 @@ class _PlannedFigure(NamedTuple):
     notes: Sequence[str] = ()  # about failed and marked runs; a PDF keeps them
 
 
-class Report:
+class StudyReport:
     """The report of a study: its tables, figures, claims and raw results.
 
     Args:

@@ -27,9 +27,10 @@ from comlad_server.audit._kept_replies import KeptReplies
 from comlad_server.audit._lookback import Lookback
 from comlad_server.audit._reassignment import Reassignment
 from comlad_server.audit._rollback import Rollback
-from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.audit._verifier import AuditVerdict, Verifier
 
 __all__ = [
+    "AuditVerdict",
     "Auditor",
     "Case",
     "Debt",
@@ -38,7 +39,6 @@ __all__ = [
     "Reassignment",
     "Rollback",
     "SentReply",
-    "Verdict",
     "Verifier",
     "has_negligible_tolerance",
     "has_same_arithmetic",

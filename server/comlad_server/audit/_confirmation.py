@@ -22,7 +22,7 @@ from comlad.config import format_ids
 from comlad.errors import Notice, RoundError, log_notice
 from comlad.rounds import ArithmeticProbe, Devices
 from comlad_server.audit._evidence import Case
-from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.audit._verifier import AuditVerdict, Verifier
 from comlad_server.records import Finding
 
 logger = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class Confirmation:
         verifier.workload.gradients += probe.local.device_count + 1
         self._stops_at = miscomputations + _MAX_MISCOMPUTATIONS
 
-    def verify(self, case: Case, scale: float) -> Verdict:
+    def verify(self, case: Case, scale: float) -> AuditVerdict:
         """Audit a reply as in `Verifier.verify`; raises RoundError if the server is faulty."""
         verdict = self._verifier.verify(case, scale)
         if not verdict.reason:
@@ -83,7 +83,7 @@ class Confirmation:
 
         if self.history is not None and self.history.reproduces(case):
             self.note_miscomputation()
-            return Verdict(scale)
+            return AuditVerdict(scale)
         return verdict
 
     def check_server(self, subsets: Iterable[int]) -> None:

@@ -18,7 +18,7 @@ from comlad.algorithms.estimators import StateVectors
 from comlad.rounds import StateRequest
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._evidence import Case
-from comlad_server.audit._verifier import Verdict
+from comlad_server.audit._verifier import AuditVerdict
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.records import Finding
 from comlad_server.rounds import Announce, Compute, FetchStates, Work
@@ -42,7 +42,7 @@ class Debt:
     case: Case
     round: int
     scale: float
-    verdict: Verdict | None = None
+    verdict: AuditVerdict | None = None
 
 
 class Debts:
@@ -118,7 +118,7 @@ class Debts:
         device = debt.case.device
         self.state_bytes += sum(vector.nbytes for vector in state.values())
         case = debt.case.with_next_state(state)
-        verdict = Verdict(debt.scale)
+        verdict = AuditVerdict(debt.scale)
 
         def verify() -> None:
             nonlocal verdict

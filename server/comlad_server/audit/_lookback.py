@@ -22,7 +22,7 @@ from comlad.rounds import Arithmetic, ServerState, describe_build
 from comlad.version import __version__
 from comlad_server.audit._auditor import Auditor
 from comlad_server.audit._comparison import has_same_arithmetic
-from comlad_server.audit._rollback import HonestStates, Rollback, Search
+from comlad_server.audit._rollback import HistorySearch, HonestStates, Rollback
 from comlad_server.rounds import HookState, RoundHook
 
 logger = logging.getLogger(__name__)
@@ -141,7 +141,7 @@ class Lookback(RoundHook):
             while True:
                 next(steps)
         except StopIteration as end:
-            search: Search = end.value
+            search: HistorySearch = end.value
 
         if search.wrong is None:
             self._auditor.confirmation.note_miscomputation()

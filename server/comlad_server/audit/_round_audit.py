@@ -14,7 +14,7 @@ from comlad_server.audit._confirmation import (
 )
 from comlad_server.audit._draw import likely_accomplices
 from comlad_server.audit._evidence import Case, SentReply
-from comlad_server.audit._verifier import Verdict, Verifier
+from comlad_server.audit._verifier import AuditVerdict, Verifier
 from comlad_server.records import (
     AuditRecord,
 )
@@ -53,7 +53,7 @@ class RoundAudit:
 
     def __post_init__(self) -> None:
         self.failed_witnesses: set[int] = set()
-        self.verdicts: dict[int, tuple[Case, Verdict]] = {}
+        self.verdicts: dict[int, tuple[Case, AuditVerdict]] = {}
         self.undelivered: list[tuple[Case, str]] = []
         self.lookbacks: dict[int, Callable[[], int | None]] = {}
         self.first_wrong_round: dict[int, int] = {}

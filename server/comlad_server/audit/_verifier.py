@@ -63,7 +63,7 @@ _STABILITY_SHIFT_FLOAT64 = 2**10
 _WRONG_STATE = "it committed to an estimator state that does not follow from its reply"
 
 
-class Verdict(NamedTuple):
+class AuditVerdict(NamedTuple):
     """The result of auditing one reply."""
 
     scale: float  # S, the largest coordinate of all gradients that the server has computed
@@ -110,31 +110,33 @@ class Verifier:
             self._groups.append(DeviceGroup.simulated(method, device, key))
 
     @np.errstate(all="ignore")
-    def verify(self, case: Case, scale: float) -> Verdict:
-        """Audit a reply; `scale` is `Verdict.scale` after the earlier audits."""
+    def verify(self, case: Case, scale: float) -> AuditVerdict:
+        """Audit a reply; `scale` is `AuditVerdict.scale` after the earlier audits."""
         if not case.has_committed_states():
-            return Verdict(scale, "the estimator state that it sent differs from its commitment")
+            return AuditVerdict(
+                scale, "the estimator state that it sent differs from its commitment"
+            )
         try:
             honest = self._compute(case)
         except KeyError as error:
             if case.before is None:
                 raise
-            return Verdict(scale, f"its estimator state lacks the vector {error}")
+            return AuditVerdict(scale, f"its estimator state lacks the vector {error}")
         if not honest.has_diverged:
             scale = max(scale, honest.largest_gradient)
 
         if _has_bytes(honest.payload, case.sent):
             committed = case.sent.after  # empty if the method has no private state
             if not committed or state_digest(honest.state_after(honest.payload)) == committed:
-                return Verdict(scale, is_exact=True)
+                return AuditVerdict(scale, is_exact=True)
 
         expected = to_dense(honest.payload, like=honest.residual)
         # An exact comparison applies even to huge vectors, which a forged state can cause.
         if self._is_exact or case.device not in self._heterogeneous:
             reason = self._describe_mismatch(case, honest.payload, expected)
-            return Verdict(scale, reason, expected=expected)
+            return AuditVerdict(scale, reason, expected=expected)
         if honest.has_diverged:
-            return Verdict(scale)
+            return AuditVerdict(scale)
         return self._compare_with_tolerance(case, honest, expected=expected, scale=scale)
 
     @np.errstate(all="ignore")
@@ -144,7 +146,7 @@ class Verifier:
 
     @np.errstate(all="ignore")
     def first_scale(self, initial: ServerState) -> float:
-        """Measure `Verdict.scale` near the initial model.
+        """Measure `AuditVerdict.scale` near the initial model.
 
         Raises:
             ConfigError: Replies are not deterministic, or are too sensitive to rounding errors.
@@ -229,7 +231,7 @@ class Verifier:
 
     def _compare_with_tolerance(
         self, case: Case, honest: _Recomputation, expected: Vector, scale: float
-    ) -> Verdict:
+    ) -> AuditVerdict:
         """Apply the second test, and then the third with one perturbed model after another."""
         rounding_tolerance = 2 * self._rounding * scale
         try:
@@ -237,9 +239,9 @@ class Verifier:
         except MessageError as error:
             may_have_overflowed = not np.abs(honest.residual).max() < _DIVERGED
             if may_have_overflowed:
-                return Verdict(scale)
+                return AuditVerdict(scale)
             reason = f"its reply is invalid: {error}"
-            return Verdict(scale, reason, tolerance=rounding_tolerance, expected=expected)
+            return AuditVerdict(scale, reason, tolerance=rounding_tolerance, expected=expected)
 
         expected_state = honest.state_after(payload)
         compressor = self._compressor(case)
@@ -261,17 +263,17 @@ class Verifier:
             elif case.after is None:
                 committed = case.sent.after
                 needs_after = bool(committed) and state_digest(expected_state) != committed
-                return Verdict(scale, tolerance=tolerance, needs_after=needs_after)
+                return AuditVerdict(scale, tolerance=tolerance, needs_after=needs_after)
             elif _is_near(case.after, expected_state, allowed):
-                return Verdict(scale, tolerance=tolerance)
+                return AuditVerdict(scale, tolerance=tolerance)
             else:
                 reason = _WRONG_STATE
 
             perturbed = next(perturbations, None)
             if perturbed is None:
-                return Verdict(scale, reason, tolerance=tolerance, expected=expected)
+                return AuditVerdict(scale, reason, tolerance=tolerance, expected=expected)
             if perturbed.has_diverged:
-                return Verdict(scale)
+                return AuditVerdict(scale)
             change = _excess(_gradient_dependent_vectors(perturbed), honest_vectors, state_rounding)
             tolerance = max(tolerance, rounding_tolerance + _MARGIN * min(change, scale))
 

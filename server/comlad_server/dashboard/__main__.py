@@ -9,7 +9,7 @@ from comlad_server.dashboard._access import Access, TlsKeys
 from comlad_server.dashboard._contents import render, write_dashboard
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import RunLink
-from comlad_server.dashboard._views import Views
+from comlad_server.dashboard._views import RunViews
 from comlad_server.side_process import run_side_process
 
 # The process lives at least this long, so that a browser that is still starting can show a short
@@ -32,7 +32,9 @@ def main(link: socket.socket, listener: str) -> None:
     directory = Path(settings["run"]) if settings["run"] else None
     server = DashboardServer(
         document=render(None),
-        views=Views(Path(settings["root"]), run=directory, status=run.status, is_over=run.is_over),
+        views=RunViews(
+            Path(settings["root"]), run=directory, status=run.status, is_over=run.is_over
+        ),
         access=Access(**settings["access"]),
         keys=TlsKeys(Path(settings["keys"])) if settings["keys"] else None,
         is_healthy=run.is_healthy,

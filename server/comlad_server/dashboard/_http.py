@@ -23,7 +23,7 @@ from aiohttp import web
 
 from comlad.errors import ComladError, describe_exception
 from comlad_server.dashboard._access import Access, TlsKeys
-from comlad_server.dashboard._views import RunView, Views
+from comlad_server.dashboard._views import RunView, RunViews
 
 _MAX_CONNECTIONS = 64
 _MAX_STREAMS = 16
@@ -57,7 +57,7 @@ class DashboardServer:
     def __init__(
         self,
         document: str,
-        views: Views,
+        views: RunViews,
         access: Access,
         keys: TlsKeys | None = None,
         is_healthy: Callable[[], bool] = lambda: True,

@@ -54,7 +54,7 @@ class _ListedRun(NamedTuple):
     entry: _Entry
 
 
-class Views:
+class RunViews:
     """Lists the runs below a directory, and provides their views; safe to use from any thread.
 
     Args:

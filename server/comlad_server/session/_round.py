@@ -20,7 +20,7 @@ from comlad.algorithms.estimators import Vector
 from comlad.rounds import RoundPlan, ServerState
 from comlad_server.coordinator import Coordinator
 from comlad_server.messages import Broadcast
-from comlad_server.rounds import Outcome, Replies, RoundHook, close_round, plan_round
+from comlad_server.rounds import Replies, RoundHook, RoundOutcome, close_round, plan_round
 from comlad_server.session._round_phases import (
     ClosedRound,
     DeviceIds,
@@ -96,7 +96,7 @@ class RoundRunner:
         )
 
     def finish_closing(
-        self, opened: OpenRound, stepped: ServerState, outcome: Outcome
+        self, opened: OpenRound, stepped: ServerState, outcome: RoundOutcome
     ) -> ClosedRound:
         """Continue from the result of the step, which hooks may revise, and tell the observers."""
         before = self.state

@@ -28,7 +28,7 @@ from comlad.rounds import describe_build
 from comlad.system.files import replacing
 from comlad.system.portability import sync_directory
 from comlad.version import __version__
-from comlad_server.audit import Auditor, Case, Debt, SentReply, Verdict
+from comlad_server.audit import Auditor, AuditVerdict, Case, Debt, SentReply
 from comlad_server.records import (
     Finding,
     RoundRecord,
@@ -253,7 +253,7 @@ def last_link(directory: Path) -> bytes:
     return link
 
 
-def _write_case(folder: Path, method: Method, case: Case, verdict: Verdict) -> dict[str, Any]:
+def _write_case(folder: Path, method: Method, case: Case, verdict: AuditVerdict) -> dict[str, Any]:
     """Write case.npz, and return the related keys of finding.json."""
     values, arrays = case.split(method.coding)
     if verdict.expected is not None:

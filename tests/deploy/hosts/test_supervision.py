@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from comlad.rounds import Devices
-from comlad_deploy.hosts._supervision import FinalWait, HostStatus, Supervision
+from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
 
 
 def statuses(*failed: int) -> list[HostStatus]:
@@ -101,7 +101,7 @@ def test_a_finished_round_ends_the_wait_for_its_devices() -> None:
 def test_the_wait_after_the_run_has_a_limit(
     saving: set[int], settings: dict[str, Any], seconds: float
 ) -> None:
-    wait = FinalWait(Devices(count=6, tolerate=2, **settings), now=0)
+    wait = DeviceExitWait(Devices(count=6, tolerate=2, **settings), now=0)
     running = {0, 1, 2}
 
     assert not wait.is_over(running, saving, now=0)

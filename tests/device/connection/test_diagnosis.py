@@ -26,7 +26,12 @@ from comlad_deploy.keys._x509 import (
     to_pem,
 )
 from comlad_device.connection import diagnosis
-from comlad_device.connection.diagnosis import Cause, Failure, explain_failure, warn_before_expiry
+from comlad_device.connection.diagnosis import (
+    Cause,
+    ConnectionFailure,
+    explain_failure,
+    warn_before_expiry,
+)
 
 DAY = timedelta(days=1)
 
@@ -115,7 +120,9 @@ def test_refuses_keys_that_do_not_belong_together(keys: Path, tmp_path: Path) ->
 def test_waits_if_no_server_is_there(keys: Path, with_keys: bool) -> None:
     own = read_keys(keys / "device-0") if with_keys else None
 
-    assert explain_failure("127.0.0.1:1", own) == Failure(Cause.ABSENT, "connection refused")
+    assert explain_failure("127.0.0.1:1", own) == ConnectionFailure(
+        Cause.ABSENT, "connection refused"
+    )
 
 
 @pytest.mark.parametrize("reads_first", [False, True])  # otherwise the kernel may send a reset
@@ -135,7 +142,7 @@ def test_waits_if_the_connection_is_closed_at_once(
         found = explain_failure(f"127.0.0.1:{listener.getsockname()[1]}", own)
         hanging_up.result()
 
-    assert found == Failure(Cause.ROUTE, "connection closed immediately")
+    assert found == ConnectionFailure(Cause.ROUTE, "connection closed immediately")
 
 
 def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,7 +151,7 @@ def test_tells_of_a_host_that_does_not_answer(monkeypatch: pytest.MonkeyPatch) -
     with socket.create_server(("127.0.0.1", 0)) as silent:
         found = explain_failure(f"127.0.0.1:{silent.getsockname()[1]}", None)
 
-    assert found == Failure(Cause.ABSENT, "no answer")
+    assert found == ConnectionFailure(Cause.ABSENT, "no answer")
 
 
 @pytest.mark.parametrize(
@@ -172,7 +179,7 @@ def test_suspects_loopback_if_a_connection_is_refused(
 
 
 def test_calls_a_malformed_name_unknown() -> None:
-    assert explain_failure("a..b:1", None) == Failure(Cause.ROUTE, "unknown host a..b")
+    assert explain_failure("a..b:1", None) == ConnectionFailure(Cause.ROUTE, "unknown host a..b")
 
 
 @pytest.mark.parametrize(("days", "lines"), [(15, 0), (13, 2)])

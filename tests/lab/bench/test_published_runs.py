@@ -11,8 +11,8 @@ from bench.published_runs.check import check_report
 from bench.published_runs.comparison import Row, deviations, is_within_noise
 from bench.published_runs.reports import (
     ROOT,
-    Report,
-    StudyReport,
+    PublishedReport,
+    StudyFileReport,
     UncheckedReport,
     find_reports,
 )
@@ -263,11 +263,11 @@ def test_rounding_excuses_only_a_comparable_deviation(change: Row, is_excused: b
     assert is_within_noise(deviation, noise) is is_excused
 
 
-def listing_marks(report: Report) -> list[pytest.MarkDecorator]:
+def listing_marks(report: PublishedReport) -> list[pytest.MarkDecorator]:
     """Only a study file lists its runs without a new process or a calculation."""
     if report.name == "time-to-quality":  # its scripts import PyTorch
         return [pytest.mark.long, pytest.mark.torch]
-    return [] if isinstance(report, StudyReport) else [pytest.mark.long]
+    return [] if isinstance(report, StudyFileReport) else [pytest.mark.long]
 
 
 @pytest.mark.parametrize(
@@ -275,7 +275,7 @@ def listing_marks(report: Report) -> list[pytest.MarkDecorator]:
     [pytest.param(report, marks=listing_marks(report)) for report in PUBLISHED],
     ids=lambda report: report.name,
 )
-def test_a_published_report_has_a_row_for_each_run(report: Report) -> None:
+def test_a_published_report_has_a_row_for_each_run(report: PublishedReport) -> None:
     assert list(check_report(report, count=0, seed=0)) == []
 
 

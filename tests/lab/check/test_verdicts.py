@@ -9,10 +9,10 @@ from comlad.rounds.stages import ScriptResult
 from comlad_device.script import FROZEN_LOGGER, LoggedWarning
 from comlad_lab.check._rehearsal import Observations, RestartResult
 from comlad_lab.check._tracer import Survival
-from comlad_lab.check._verdicts import Verdict, judge
+from comlad_lab.check._verdicts import CheckVerdict, judge
 
 
-def verdicts(check: str, **facts: Any) -> list[Verdict]:
+def verdicts(check: str, **facts: Any) -> list[CheckVerdict]:
     facts.setdefault("update", ScriptResult({}, change=np.ones(2)))
     return [verdict for verdict in judge(Observations(**facts)) if verdict.check == check]
 
@@ -75,4 +75,4 @@ def test_shows_each_logged_warning_once() -> None:
     texts = [verdict.text for verdict in verdicts("log", warnings=warnings)]
 
     assert texts == ["NaN", "'layer0' is odd"]
-    assert verdicts("frozen", warnings=warnings) == [Verdict("frozen", "failed", "changed")]
+    assert verdicts("frozen", warnings=warnings) == [CheckVerdict("frozen", "failed", "changed")]

@@ -12,7 +12,7 @@ from comlad_lab.cli import main
 from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
 from comlad_lab.commands.reproduce import REPORTS, select_reports, study_changes
 from comlad_lab.study import read_study, study_file
-from comlad_lab.study.shipped.verdicts import Finding, Outcome, Statement, calculated
+from comlad_lab.study.shipped.verdicts import PaperFinding, ReadingOutcome, Statement, calculated
 
 PNG = b"\x89PNG"
 PUBLISHED = Path(__file__).parents[3] / "lab/studies/reproduction"
@@ -86,7 +86,7 @@ def test_prints_which_claims_hold(tmp_path: Path, capsys: pytest.CaptureFixture[
 
 
 class TestOverview:
-    def page_with(self, out: Path, *findings: Finding) -> str:
+    def page_with(self, out: Path, *findings: PaperFinding) -> str:
         save_entry(ReportEntry("fig4", "Title", "3 seeds", findings), out)
         return overview_page(out, ["fig2", "fig4"])
 
@@ -101,8 +101,11 @@ class TestOverview:
         assert rows_of(page, "Our observations") == [["Mine", "holds", f"Yes. {link}"]]
 
     def test_states_both_readings_if_they_differ(self, tmp_path: Path) -> None:
-        outcomes = (Outcome("not reproduced", reading="x"), Outcome("reproduced", False, "y"))
-        finding = Finding(Statement("Theirs", paper="LAD", place="Fig. 6"), outcomes, "")
+        outcomes = (
+            ReadingOutcome("not reproduced", reading="x"),
+            ReadingOutcome("reproduced", False, "y"),
+        )
+        finding = PaperFinding(Statement("Theirs", paper="LAD", place="Fig. 6"), outcomes, "")
 
         verdict = rows_of(self.page_with(tmp_path, finding), "LAD")[0][2]
 

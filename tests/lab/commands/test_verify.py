@@ -16,7 +16,7 @@ from comlad.experiment import read_experiment
 from comlad.rounds import DeviceState, device_messages
 from comlad_lab.cli import main
 from comlad_lab.commands.verify import VerificationError, verify
-from comlad_server.audit import Rollback, Verdict, Verifier
+from comlad_server.audit import AuditVerdict, Rollback, Verifier
 from comlad_server.audit._stateless_search import SettledReplies
 from comlad_server.setup import prepare
 
@@ -61,8 +61,8 @@ def test_confirms_catches_and_rounds(tmp_path: Path, kind: str, keeps: str) -> N
     ],
 )
 def test_clears_a_device_that_was_falsely_accused(tmp_path: Path, kind: str) -> None:
-    def accuse(_: object, case: Any, scale: float) -> Verdict:
-        return Verdict(scale, "wrong" * (case.device == case.assignment.round == 2))
+    def accuse(_: object, case: Any, scale: float) -> AuditVerdict:
+        return AuditVerdict(scale, "wrong" * (case.device == case.assignment.round == 2))
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Verifier, "verify", accuse)
@@ -243,7 +243,7 @@ def test_recomputes_rounds_with_the_tolerance_of_the_run(
     tolerant = []
     compare = Verifier._compare_with_tolerance
 
-    def record(*arguments: Any, **keywords: Any) -> Verdict:
+    def record(*arguments: Any, **keywords: Any) -> AuditVerdict:
         tolerant.append(arguments)
         return compare(*arguments, **keywords)
 

@@ -7,7 +7,7 @@ import pytest
 from support.study_samples import AXES, thread, written
 
 from comlad_lab.cli import main
-from comlad_lab.study import Report, _runner
+from comlad_lab.study import StudyReport, _runner
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def test_changes_experiment_and_seeds(tmp_path: Path, capsys: pytest.CaptureFixt
 def test_reports_the_versions_that_computed_the_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Report, "figures", {})
+    monkeypatch.setattr(StudyReport, "figures", {})
     out = tmp_path / "out"
     command = ["study", str(written(tmp_path, "")), "--out", str(out), "--jobs", "1"]
 
@@ -106,7 +106,7 @@ def test_refuses_no_seeds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) ->
 def test_warns_of_a_replaced_report_and_restores_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Report, "figures", {})
+    monkeypatch.setattr(StudyReport, "figures", {})
     out = tmp_path / "out"
     command = ["study", str(written(tmp_path)), "--out", str(out), "--jobs", "1"]
     main([*command, "--seeds", "1"])

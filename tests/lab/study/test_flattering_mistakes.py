@@ -11,7 +11,7 @@ from support.study_samples import made_up, result, study_of, thread
 
 import comlad
 from comlad.errors import Notice
-from comlad_lab.study import Cells, Changes, Report, RunOptions, complete_study, read_study
+from comlad_lab.study import Cells, Changes, RunOptions, StudyReport, complete_study, read_study
 from comlad_lab.study._command import compare_runs
 from comlad_lab.study._result_tables import caption
 from comlad_lab.study._runner import Runner
@@ -88,7 +88,7 @@ def test_an_attack_that_sends_honest_updates_gets_a_warning(attack: object, is_i
 def test_an_attack_that_sends_honest_updates_marks_its_cell(tmp_path: Path) -> None:
     idle = replace(result(accuracy=[0.1, 0.9]), notices=[Notice("attack-changed-nothing", "")])
 
-    latex = Report(made_up(study_of(tmp_path), lambda seed: idle)).latex()
+    latex = StudyReport(made_up(study_of(tmp_path), lambda seed: idle)).latex()
 
     assert latex.count(r"$\|$") == 2  # in the cell and in the note
 

@@ -11,7 +11,7 @@ from matplotlib.text import Text
 from support.study_samples import made_up, result, study_of
 
 from comlad.errors import Notice
-from comlad_lab.study import Cells, Report, RunResult, StudyResults
+from comlad_lab.study import Cells, RunResult, StudyReport, StudyResults
 from comlad_lab.study._curves import draw_curves
 from comlad_lab.study._grid import Trial
 from comlad_lab.study._result_tables import (
@@ -110,7 +110,7 @@ def test_every_form_of_a_table_has_the_marks(
     run: RunResult, mark: str, meaning: str, table: str, tmp_path: Path
 ) -> None:
     results = results_with(tmp_path, run, f"[table]\n{table}")
-    report = Report(results)
+    report = StudyReport(results)
 
     mean, median = table_of(results)
     assert mark in mean[-1]
@@ -121,7 +121,7 @@ def test_every_form_of_a_table_has_the_marks(
 
 
 def test_table_csv_counts_the_failed_runs(tmp_path: Path) -> None:
-    rows = list(Report(results_with(tmp_path, DIVERGED)).cell_rows())
+    rows = list(StudyReport(results_with(tmp_path, DIVERGED)).cell_rows())
 
     assert [row["failed_runs"] for row in rows] == [0, 1, 0, 0]
     assert math.isnan(rows[1]["mean"])
@@ -162,7 +162,7 @@ def test_every_figure_names_the_failures(
 ) -> None:
     results = results_with(tmp_path, run, f"[table]\n{table}", seeds, engine="processes")
 
-    figure = Report(results).figure(name, for_paper=for_paper)
+    figure = StudyReport(results).figure(name, for_paper=for_paper)
 
     figure.canvas.draw()
     in_panels = " ".join(texts_in(axes) for axes in figure.axes)
@@ -177,7 +177,7 @@ def test_every_figure_names_the_failures(
 def test_every_figure_marks_a_lost_attack(
     name: str, table: str, for_paper: bool, tmp_path: Path
 ) -> None:
-    report = Report(results_with(tmp_path, UNHARMED, f"[table]\n{table}"))
+    report = StudyReport(results_with(tmp_path, UNHARMED, f"[table]\n{table}"))
 
     texts = texts_in(report.figure(name, for_paper=for_paper))
 
@@ -229,7 +229,7 @@ def claims(results):
 def test_a_claim_says_if_it_uses_flawed_runs(run: RunResult, holds: bool, tmp_path: Path) -> None:
     (tmp_path / "claims.py").write_text(CLAIMS)
 
-    claims = Report(results_with(tmp_path, run, claims="claims.py")).claims
+    claims = StudyReport(results_with(tmp_path, run, claims="claims.py")).claims
 
     # A diverged run has an infinite loss, but must not have an infinite accuracy.
     assert [claim.holds for claim in claims] == [True, True, holds, True]

@@ -14,7 +14,7 @@ from support.study_samples import made_up, result, study_of
 
 from comlad.errors import Notice
 from comlad_lab.output.labels import _KNOWN_COMMANDS, _TEXT_COMMANDS, figure_text, latex_text
-from comlad_lab.study import Report, RunResult
+from comlad_lab.study import RunResult, StudyReport
 
 RULES = '[axis.rule]\n"mean" = {}\n"median" = {}\n'
 ATTACKS = '[axis.threat]\n"ALIE".attack.kind = "alie"\n"IPM".attack.kind = "ipm"\n'
@@ -39,8 +39,8 @@ def distinct_run(*labels: object) -> RunResult:
     return result(accuracy=[0.1, 0.5 + sum(map(ord, str(labels))) % 97 / 200])
 
 
-def report_of(directory: Path, tables: str, **keys: object) -> Report:
-    return Report(made_up(study_of(directory, tables, **keys), distinct_run))
+def report_of(directory: Path, tables: str, **keys: object) -> StudyReport:
+    return StudyReport(made_up(study_of(directory, tables, **keys), distinct_run))
 
 
 def axis_of(labels: list[str]) -> str:
@@ -48,7 +48,7 @@ def axis_of(labels: list[str]) -> str:
     return "[axis.rule]\n" + "".join(lines)
 
 
-def titles_of(report: Report) -> list[str]:
+def titles_of(report: StudyReport) -> list[str]:
     return [axes.get_title("left") for axes in report.figure("curves").axes]
 
 
@@ -77,7 +77,9 @@ def test_the_table_compiles(tmp_path: Path) -> None:
     labels = [*LABELS, "".join(_TEXT_COMMANDS), " ".join(formulas)]
     marked = replace(distinct_run(), notices=[Notice("attack-did-not-arrive", "")])
     study = study_of(tmp_path, axis_of(labels) + '[table]\nvalue = ["accuracy", "two_way_saving"]')
-    report = Report(made_up(study, lambda *labels: distinct_run(*labels) if labels[1] else marked))
+    report = StudyReport(
+        made_up(study, lambda *labels: distinct_run(*labels) if labels[1] else marked)
+    )
     (tmp_path / "table.tex").write_text(report.latex(), "ascii")
     (tmp_path / "paper.tex").write_text(DOCUMENT)
 
@@ -124,7 +126,7 @@ def test_omits_the_bytes_if_they_repeat_the_rounds(
     def outcome(rule: str, seed: int) -> RunResult:
         return replace(distinct_run(rule), uplink=[0, size if rule == "mean" else 100])
 
-    figure = Report(made_up(study_of(tmp_path, RULES), outcome)).figure("curves")
+    figure = StudyReport(made_up(study_of(tmp_path, RULES), outcome)).figure("curves")
 
     assert len(figure.axes) == panel_count
 
@@ -132,4 +134,4 @@ def test_omits_the_bytes_if_they_repeat_the_rounds(
 def test_merges_identical_panels(tmp_path: Path) -> None:
     results = made_up(study_of(tmp_path, RULES + LOADS), lambda rule, *_: distinct_run(rule))
 
-    assert titles_of(Report(results)) == ["d = 1; d = 2"]
+    assert titles_of(StudyReport(results)) == ["d = 1; d = 2"]

@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.text import Text
 from support.study_samples import AXES, made_up, result, study_of
 
-from comlad_lab.study import Report, _plots
+from comlad_lab.study import StudyReport, _plots
 from comlad_lab.study._cells import Cells
 from comlad_lab.study._curves import draw_curves
 from comlad_lab.study._result_tables import conditions
@@ -130,7 +130,7 @@ def test_names_its_metric_and_conditions_above_the_panels(
 ) -> None:
     study = study_of(tmp_path, f"{AXES}[table]\n{table}", title="Two rules", engine="processes")
 
-    figure = Report(made_up(study, lambda *_: result(loss=[9, 1]))).figure(name)
+    figure = StudyReport(made_up(study, lambda *_: result(loss=[9, 1]))).figure(name)
 
     caption, title = figure.texts
     text = " ".join(caption.get_text().split())

@@ -17,9 +17,9 @@ from support.study_samples import AXES, made_up, result, study_of
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment
 from comlad_lab.study import (
-    Report,
     RunResult,
     Study,
+    StudyReport,
     StudyResults,
     _runner,
 )
@@ -50,7 +50,7 @@ def outcome(rule: str, load: str, seed: int) -> RunResult:
 
 def written(directory: Path, tables: str = "", **keys: Any) -> tuple[Path, StudyResults]:
     results = made_up(study_of(directory, AXES + tables, **keys), outcome)
-    Report(results, "comlad study rules.toml").write(directory / "out")
+    StudyReport(results, "comlad study rules.toml").write(directory / "out")
     return directory / "out", results
 
 
@@ -117,7 +117,7 @@ def test_writes_everything_as_json(complete: tuple[Path, StudyResults]) -> None:
     ]
     assert found["runs"][2]["labels"] == {"rule": "mean", "load": "d = 2"}
     assert found["runs"][2]["metrics"]["loss"] == [9, None]
-    short = Report(results).to_json(curves=False)
+    short = StudyReport(results).to_json(curves=False)
     assert short["runs"][0]["metrics"] == {"accuracy": [0.5], "loss": [0.5]}
 
 
@@ -145,7 +145,7 @@ def test_does_not_guess_the_versions_of_a_run(
 ) -> None:
     runs = replace(run := result(loss=[9, 8]), versions=first), run
 
-    page = Report(made_up(study_of(tmp_path), lambda seed: runs[seed])).page()
+    page = StudyReport(made_up(study_of(tmp_path), lambda seed: runs[seed])).page()
 
     assert page.endswith(f"2 runs; {footer}.\n")
 
@@ -188,7 +188,9 @@ def test_shows_bytes_by_layer_of_device_processes(tmp_path: Path) -> None:
     stopped = replace(result(loss=[9]), failure="no replies in the first round")
     runs = {0: stopped, 1: result(loss=[9, 8, 7])}
 
-    report = Report(made_up(study, lambda rule, seed: stopped if rule == "median" else runs[seed]))
+    report = StudyReport(
+        made_up(study, lambda rule, seed: stopped if rule == "median" else runs[seed])
+    )
     report.write(tmp_path / "out")
 
     # Each round has 50 payload, 100 message and 200 TCP bytes, divided among 10 devices.
@@ -202,7 +204,7 @@ def test_prints_tables_and_claims(
 ) -> None:
     out, results = complete
 
-    Report(results).print(out)
+    StudyReport(results).print(out)
 
     lines = [line.strip() for line in capsys.readouterr().out.splitlines()]
     assert any("* 0.755 ± 0.005" in line for line in lines)
@@ -314,7 +316,7 @@ def test_adds_the_attack_success_rate_to_a_default_table(tmp_path: Path) -> None
         success: Any = {"attack_success_rate": [0, 0.9 if rule == "mean" else 0.1]}
         return result(accuracy=[0, 0.8], **(success if load == "d = 1" else {}))
 
-    rows = Report(made_up(study_of(tmp_path, AXES), attacked)).cell_rows()
+    rows = StudyReport(made_up(study_of(tmp_path, AXES), attacked)).cell_rows()
 
     best = [row for row in rows if row["value"] == "attack success rate" and row["is_best"]]
     assert [(row["rule"], row["load"], row["mean"]) for row in best] == [("median", "d = 1", 0.1)]
@@ -339,7 +341,7 @@ def test_marks_only_the_tcp_bytes_of_tunneled_runs(tmp_path: Path) -> None:
         run = replace(result(loss=[2, 1]), traffic=[0, 400])
         return replace(run, hosts={"a": [0], "b": [1]}, tunneled_hosts=tunneled)
 
-    report = Report(made_up(study_of(tmp_path, tables, engine="processes"), routed))
+    report = StudyReport(made_up(study_of(tmp_path, tables, engine="processes"), routed))
 
     lines = report.page().splitlines()
     marked = [line.replace(" ", "") for line in lines if line.startswith("|") and "‡" in line]

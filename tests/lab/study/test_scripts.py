@@ -40,8 +40,8 @@ LINK = "--link=lte"
 @pytest.fixture(autouse=True)
 def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("comlad_lab.study._report.Report.figures", {})  # drawing is slow
-    monkeypatch.setattr("comlad_lab.study._report.Report.page", lambda _: "")
+    monkeypatch.setattr("comlad_lab.study._report.StudyReport.figures", {})  # drawing is slow
+    monkeypatch.setattr("comlad_lab.study._report.StudyReport.page", lambda _: "")
     monkeypatch.setattr("comlad_lab.study._runner.worker_processes", thread)
     comlad.save_initial(training_script.new_model(), "initial.safetensors")
 

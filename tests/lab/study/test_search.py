@@ -12,7 +12,14 @@ from support.study_samples import result, study_of, thread
 
 from comlad.algorithms.attacks import ATTACKS
 from comlad.errors import ErrorCode
-from comlad_lab.study import Report, RunOptions, RunResult, StudyResults, _runner, complete_study
+from comlad_lab.study import (
+    RunOptions,
+    RunResult,
+    StudyReport,
+    StudyResults,
+    _runner,
+    complete_study,
+)
 from comlad_lab.study._result_tables import search_rows
 from comlad_lab.study._workers import RunJob
 
@@ -53,7 +60,7 @@ def test_tries_all_attacks_and_its_budget_and_repeats_no_run(search: Searching) 
     assert defaults == {*ATTACKS.kinds()} - {"shift", "filter", "foe"}
     assert len(results.trials) == len(defaults) + 10 + 2  # the sleeper and the early burst
     assert harm["searched"] > harm["best default"]
-    assert chosen(results)["searched"] in Report(results).page()
+    assert chosen(results)["searched"] in StudyReport(results).page()
     # Backdoors do not apply to this problem, and a run that is refused is not cached.
     ran = [[row for row in search_rows(each) if not row["failure"]] for each in (results, again)]
     assert ran[0] == ran[1]
@@ -93,7 +100,7 @@ def test_judges_on_other_seeds_and_says_if_it_found_nothing(search: Searching) -
     results = search("budget = 1", outcome)
 
     assert chosen(results) == {"best default": "zero", "searched": "zero"}
-    assert "| zero | nothing stronger found |" in Report(results).page()
+    assert "| zero | nothing stronger found |" in StudyReport(results).page()
     assert [seed for seed in first if seed in results.study.seeds] == [0, 1]
 
 

@@ -7,7 +7,7 @@ import pytest
 from support.expected_errors import raises
 from support.study_samples import made_up, result, study_of
 
-from comlad_lab.study import Report, RunResult, StudyResults
+from comlad_lab.study import RunResult, StudyReport, StudyResults
 from comlad_lab.study._tuning import Choices
 
 GRID = """
@@ -82,7 +82,7 @@ def test_reports_the_grid(
 ) -> None:
     tuning = grid(tmp_path, "worst = []")
     final = made_up(tuning.study.with_choice(Choices(tuning).labels()), lambda *_: result(loss=[9]))
-    report = Report(StudyResults(final.study, final.runs, tuning))
+    report = StudyReport(StudyResults(final.study, final.runs, tuning))
     monkeypatch.setattr(report, "figures", {})
 
     report.write(tmp_path)

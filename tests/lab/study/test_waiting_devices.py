@@ -13,7 +13,7 @@ from comlad.errors import ConfigError
 from comlad_lab.study import Changes, RunOptions
 from comlad_lab.study._federation import WaitingDevices
 from comlad_lab.study._grid import StudyResults
-from comlad_lab.study._report import Report
+from comlad_lab.study._report import StudyReport
 from comlad_lab.study._runner import Runner
 
 FEDERATION = WaitingDevices("127.0.0.1:5757")
@@ -78,7 +78,7 @@ def test_lists_runs_that_are_not_comparable(
     usual = replace(result(loss=[2.0, 1.0]), script_versions=["1.0"])
     runs: Any = {("a",): [usual], ("b",): [replace(usual, **difference)]}
 
-    page = Report(StudyResults(study, runs), "comlad study").page()
+    page = StudyReport(StudyResults(study, runs), "comlad study").page()
 
     assert caveat in page if caveat else "(seed 0)" not in page
 

@@ -9,7 +9,7 @@ from support.study_samples import AXES, made_up, result, study_of
 
 from comlad.errors import Notice
 from comlad_lab.cli import main
-from comlad_lab.study import Report
+from comlad_lab.study import StudyReport
 
 
 def test_prints_doubts_and_unknown_warnings_and_saves_all(
@@ -22,7 +22,7 @@ def test_prints_doubts_and_unknown_warnings_and_saves_all(
 
     results.log_warnings(tmp_path)
 
-    page = Report(results).page()
+    page = StudyReport(results).page()
     assert codes(caplog) == [*doubts, "warnings-in-report"]
     assert f"{tmp_path / 'rules.md'} for 2 warnings" in caplog.messages[-1]
     assert all(notice.text in page for notice in notices)

@@ -18,7 +18,7 @@ from comlad.rounds import ArithmeticProbe, Devices
 from comlad_lab.commands.verify import VerificationError, verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.audit import Auditor, Verdict, Verifier
+from comlad_server.audit import Auditor, AuditVerdict, Verifier
 from comlad_server.audit._confirmation import Confirmation, blames_server, excess_warnings
 from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Workload
@@ -218,7 +218,7 @@ def test_the_history_does_not_acquit_a_rejected_reply(tmp_path: Path) -> None:
 def test_repeats_an_audit_without_a_history(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    faults = [Verdict(0.0, "wrong")]
+    faults = [AuditVerdict(0.0, "wrong")]
     original = Verifier.verify
     monkeypatch.setattr(
         Verifier, "verify", lambda *given: faults.pop() if faults else original(*given)

@@ -15,7 +15,7 @@ from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import events
 from comlad_server.messages import Broadcast
-from comlad_server.rounds import Outcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.session import OpenRound, Session
 
 KEY = bytes(range(16))
@@ -68,7 +68,7 @@ class Server:
         session = self._session
         session.begin_closing(self.opened)
         state = replace(session.state, round=session.state.round + 1)
-        session.finish_closing(self.opened, state, Outcome(skipped="no vectors"))
+        session.finish_closing(self.opened, state, RoundOutcome(skipped="no vectors"))
         self.dispatcher.close()
         self.opened = self._open()
 

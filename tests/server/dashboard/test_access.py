@@ -15,7 +15,7 @@ from comlad_server.dashboard import Dashboard
 from comlad_server.dashboard._access import Access, TlsKeys
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._process import listening
-from comlad_server.dashboard._views import Views
+from comlad_server.dashboard._views import RunViews
 
 
 @pytest.fixture
@@ -29,7 +29,9 @@ def port(keys: Path) -> Iterator[int]:
     """The port of a dashboard with the server's keys."""
     listener = listening("127.0.0.1:0")
     tls = TlsKeys(keys / "server")
-    with DashboardServer("text", cast(Views, None), Access("secret", "c"), tls).serving(listener):
+    with DashboardServer("text", cast(RunViews, None), Access("secret", "c"), tls).serving(
+        listener
+    ):
         yield listener.getsockname()[1]
 
 

@@ -22,7 +22,7 @@ from comlad_server.dashboard import Baseline, Baselines, write_dashboard
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
 from comlad_server.dashboard._http import DashboardServer
-from comlad_server.dashboard._views import Views
+from comlad_server.dashboard._views import RunViews
 from comlad_server.ledger import ByteCount, Layer, Purpose
 from comlad_server.records import to_json_values
 
@@ -57,7 +57,7 @@ def run(tmp_path: Path) -> RunFiles:
 def served(root: Path, port: int = 0) -> Iterator[str]:
     """The URL of a page with all runs below a directory; port 0: a free one."""
     is_over = threading.Event()
-    views = Views(root, None, lambda: None, is_over)
+    views = RunViews(root, None, lambda: None, is_over)
     listener = create_server(("127.0.0.1", port))
     with DashboardServer(render(None), views, Access("", "comlad")).serving(listener):
         try:

@@ -16,13 +16,13 @@ from comlad.errors import ConfigError
 from comlad_server.dashboard import _http
 from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._http import DashboardServer
-from comlad_server.dashboard._views import Update, Views
+from comlad_server.dashboard._views import RunViews, Update
 
 DOCUMENT = "<!doctype html><script>start()</script>"
 
 
 class OneRun:
-    """In place of `Views`: a run "a b" whose view changes when the test says so."""
+    """In place of `RunViews`: a run "a b" whose view changes when the test says so."""
 
     def __init__(self) -> None:
         self.number = 1
@@ -55,7 +55,7 @@ class Server(DashboardServer):
 def served(
     run: OneRun, token: str = "", is_healthy: Callable[[], bool] = lambda: True
 ) -> Iterator[Server]:
-    server = Server(DOCUMENT, cast(Views, run), Access(token, "comlad"), None, is_healthy)
+    server = Server(DOCUMENT, cast(RunViews, run), Access(token, "comlad"), None, is_healthy)
     listener = socket.create_server(("127.0.0.1", 0), backlog=128)
     server.address = listener.getsockname()
     with server.serving(listener):

@@ -15,7 +15,7 @@ from support.samples import small
 from comlad.system.locks import lock
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.dashboard import _views, write_dashboard
-from comlad_server.dashboard._views import Views
+from comlad_server.dashboard._views import RunViews
 from comlad_server.setup import prepare
 
 
@@ -25,9 +25,9 @@ def no_status() -> None:
 
 def views_of(
     root: Path, run: Path | None = None, status: Callable[[], Any] = no_status
-) -> tuple[Views, threading.Event]:
+) -> tuple[RunViews, threading.Event]:
     is_over = threading.Event()
-    return Views(root, run, status, is_over), is_over
+    return RunViews(root, run, status, is_over), is_over
 
 
 @pytest.fixture(scope="module")

@@ -27,7 +27,7 @@ from comlad_server.records import (
     RoundRecord,
     measure_replies,
 )
-from comlad_server.rounds import Outcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.session import ClosedRound, Session
 from comlad_server.setup import PreparedRun
 
@@ -36,7 +36,7 @@ def record(model: float = 0.5) -> RoundRecord:
     """The record of a round that leads to a model with this value in each coordinate."""
     session = Session(small())
     state = ServerState(1, np.full(6, model))
-    outcome = Outcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
+    outcome = RoundOutcome(update_norm=math.hypot(*state.model))  # from x_0 = 0
     return session.record(ClosedRound(session.open_round(), state, outcome, samples={}, absent=[]))
 
 
@@ -149,11 +149,11 @@ def test_measures_accepted_replies_only() -> None:
     distances = {0: 0.5, 1: math.inf, 2: math.nan}
     seconds = {(1, 2): 0.25, (3,): 0.5, (0,): 0.125}
 
-    assert measure_replies(5, {0, 1, 2}, Outcome(distances=distances), seconds) == {
+    assert measure_replies(5, {0, 1, 2}, RoundOutcome(distances=distances), seconds) == {
         "distance": [0.5, None, None, None, None],
         "seconds": [0.125, 0.25, 0.25, None, None],
     }
-    assert measure_replies(5, {0, 1, 2}, Outcome(), {}) == {}
+    assert measure_replies(5, {0, 1, 2}, RoundOutcome(), {}) == {}
 
 
 def summary_of(prepared: PreparedRun, *records: RoundRecord) -> dict[str, Any]:

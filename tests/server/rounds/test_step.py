@@ -25,7 +25,7 @@ from comlad.algorithms.compression import Payload
 from comlad.errors import ConfigError, RoundError
 from comlad.rounds import ServerState
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.rounds import Outcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.setup import PreparedRun
 
 QUORUM = "devices.quorum=4", "devices.byzantine=0"
@@ -65,7 +65,7 @@ def test_steps_along_the_aggregate() -> None:
     assert state.round == 1
     # The mean of 1, ..., 5 is 3, and 10 - 0.5 * 3 = 8.5.
     assert state.model.tolist() == [8.5] * 6
-    assert outcome == Outcome()
+    assert outcome == RoundOutcome()
 
 
 @pytest.mark.parametrize("seed", range(5))

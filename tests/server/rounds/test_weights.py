@@ -23,7 +23,7 @@ from comlad.errors import ErrorCode
 from comlad.experiment import as_control, read_experiment
 from comlad.rounds import ServerState
 from comlad_server.coordinator import events
-from comlad_server.rounds import Outcome, plan_round
+from comlad_server.rounds import RoundOutcome, plan_round
 from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, experiment_warnings, prepare
 
@@ -52,7 +52,7 @@ def close(
     values: list[Any],
     samples: tuple[int, ...] = SAMPLES,
     rejected: int = 0,
-) -> tuple[ServerState, Outcome]:
+) -> tuple[ServerState, RoundOutcome]:
     """Close a round in which each device sends minus its value, unless that is None."""
     sent = {
         i: dense_payload(np.full(SIZE, -1.0 * v)) for i, v in enumerate(values) if v is not None

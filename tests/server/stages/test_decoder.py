@@ -20,7 +20,7 @@ from support.simulated_rounds import simulate
 from comlad.algorithms.aggregation import Context
 from comlad.algorithms.compression import Payload
 from comlad.rounds import Assignment, ServerState, byzantine_devices
-from comlad_server.rounds import Outcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.setup import PreparedRun
 
 
@@ -41,7 +41,7 @@ class TestDecodableCodes:
 
     def close(
         self, prepared: PreparedRun, payloads: dict[int, Payload]
-    ) -> tuple[ServerState, Outcome]:
+    ) -> tuple[ServerState, RoundOutcome]:
         return close_with(prepared, first_plan(prepared), initial_state(prepared), payloads)
 
     def mean(self, prepared: PreparedRun) -> NDArray[np.float64]:

@@ -19,12 +19,12 @@ from support.samples import (
 from comlad.algorithms.aggregation import squared_distances_to
 from comlad.algorithms.compression import Payload
 from comlad.rounds import ServerState
-from comlad_server.rounds import Outcome
+from comlad_server.rounds import RoundOutcome
 from comlad_server.setup import PreparedRun
 from comlad_server.stages import _sparse
 
 
-def close(prepared: PreparedRun, payloads: dict[int, Payload]) -> Outcome:
+def close(prepared: PreparedRun, payloads: dict[int, Payload]) -> RoundOutcome:
     state = initial_state(prepared)
     return close_with(prepared, first_plan(prepared), state, payloads, measure=True)[1]
 

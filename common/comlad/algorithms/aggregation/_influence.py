@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation._blocks import Floats
 from comlad.algorithms.aggregation._distances import norms
-from comlad.algorithms.aggregation._interface import Report
+from comlad.algorithms.aggregation._interface import ReportedCoefficients
 
 # A coordinate is reproduced if its error is below this fraction of the magnitudes of its terms.
 _TOLERANCE = 1e-3
@@ -28,7 +28,7 @@ _MAX_UNEXPLAINED = 0.1
 
 
 def influences(
-    reports: list[Report],
+    reports: list[ReportedCoefficients],
     block: Floats,
     *,
     aggregate: Floats,
@@ -68,7 +68,7 @@ def influences(
     return term_norms / total if 0 < total < math.inf else None
 
 
-def _chain_coefficients(reports: list[Report], block: Floats) -> Floats | None:
+def _chain_coefficients(reports: list[ReportedCoefficients], block: Floats) -> Floats | None:
     """The coefficients of a chain's inputs, shape (n, w) or (n, 1); None if the reports misfit."""
     *stages, rule = (report.coefficients for report in reports)
     matrices = []

@@ -38,7 +38,7 @@ def _no_validation_loss(aggregate: Floats) -> float:
 ColumnCoefficients = Callable[[Floats], Floats]
 
 
-class Report(NamedTuple):
+class ReportedCoefficients(NamedTuple):
     """The arguments of one call of `Context.report_coefficients`."""
 
     coefficients: Floats | ColumnCoefficients
@@ -72,7 +72,7 @@ class Context:
     devices: tuple[int, ...] | None = None
     previous: Floats | None = None
     weights: NDArray[np.int64] | None = None
-    reports: list[Report] | None = None
+    reports: list[ReportedCoefficients] | None = None
     states: States = field(default_factory=dict)
     validation_loss: Callable[[Floats], float] = _no_validation_loss
     load_tensors: TensorSource = NO_MODEL
@@ -124,7 +124,7 @@ class Context:
         if self.reports is None:
             return
         reported = coefficients if callable(coefficients) else np.array(coefficients, np.float64)
-        self.reports.append(Report(reported, previous))
+        self.reports.append(ReportedCoefficients(reported, previous))
 
     def combine(
         self, coefficients: Floats, vectors: Vectors, rows: NDArray[np.intp] | None = None

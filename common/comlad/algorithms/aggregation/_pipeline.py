@@ -39,7 +39,7 @@ from comlad.algorithms.aggregation._interface import (
     PreAggregatorCapabilities,
     RefusesWeights,
     RemovesOutliers,
-    Report,
+    ReportedCoefficients,
     SharedCapabilities,
     States,
     UsesTrustedDevice,
@@ -449,7 +449,7 @@ class Aggregation:
         outputs, f = self._output_counts(n, context.f)
         return replace(context, f=f, devices=context.devices if outputs == n else None)
 
-    def reported_coefficients(self, n: int, context: Context) -> list[Report] | None:
+    def reported_coefficients(self, n: int, context: Context) -> list[ReportedCoefficients] | None:
         """The report of each component after n vectors were aggregated with this context.
 
         Returns None unless every component has reported its coefficients exactly once.
@@ -465,7 +465,7 @@ class Aggregation:
                 rule = deepcopy(self.rule) if is_plugin(self.rule) else self.rule
             except TypeError:  # it holds a lock or a file, so the influence stays unknown
                 return None
-            reports.append(Report(partial(rule.column_coefficients, context=context)))
+            reports.append(ReportedCoefficients(partial(rule.column_coefficients, context=context)))
         return reports if len(reports) == len(self.before) + 1 else None
 
     def _column_reducer(self, n: int, context: Context) -> tuple[ColumnReducer | None, int]:

@@ -32,7 +32,7 @@ from comlad.config import (
 )
 from comlad.errors import ConfigError
 from comlad.problems import FiniteSumObjective, Objective
-from comlad.rng import Purpose, device_generator
+from comlad.rng import DeviceRandomStream, device_generator
 
 Vector = NDArray[np.float64]
 # The type of an attack parameter that amplifies a vector.
@@ -301,7 +301,7 @@ class Schedule(Validated):
             return False
         if self.probability == 1:
             return True
-        rng = device_generator(key, Purpose.SCHEDULE, round)
+        rng = device_generator(key, DeviceRandomStream.SCHEDULE, round)
         return rng.random() < self.probability
 
     def is_empty(self, rounds: int) -> bool:

@@ -23,7 +23,7 @@ from comlad.problems.datasets._device_data import (
     with_test_scales,
 )
 from comlad.problems.datasets._encoding import Encoding, Scales, normalized_label
-from comlad.problems.datasets._features import Feature
+from comlad.problems.datasets._features import InputFeature
 from comlad.problems.datasets._in_memory import encode_samples
 from comlad.problems.datasets._local_copy import CopyFormat, read_local_copy
 from comlad.problems.datasets._plausibility import far_columns, regression_hint
@@ -69,7 +69,7 @@ __all__ = [
     "CopyFormat",
     "Data",
     "Encoding",
-    "Feature",
+    "InputFeature",
     "SampleData",
     "Samples",
     "Scales",

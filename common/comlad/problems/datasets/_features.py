@@ -20,7 +20,7 @@ _BOOLEANS = {"true": 1.0, "false": 0.0}
 
 
 @dataclass(frozen=True, slots=True)
-class Feature:
+class InputFeature:
     """One input of a model.
 
     Attributes:
@@ -34,7 +34,7 @@ class Feature:
     fill: float | None = None
 
     @classmethod
-    def parse(cls, name: str, header: Collection[str]) -> "Feature | None":
+    def parse(cls, name: str, header: Collection[str]) -> "InputFeature | None":
         """Interpret an entry for a table with this header; None if the table lacks its column."""
         if name in header:
             return cls(name)
@@ -74,7 +74,7 @@ class Feature:
         return _BOOLEANS.get(cell.lower())
 
 
-def describe_unlisted(features: Sequence[Feature], column: str, cells: Iterable[str]) -> str:
+def describe_unlisted(features: Sequence[InputFeature], column: str, cells: Iterable[str]) -> str:
     """Describe the values of a categorical column that no feature indicates; "" if none exist."""
     listed = {feature.category for feature in features if feature.column == column}
     if None in listed:  # the column is also read as a number

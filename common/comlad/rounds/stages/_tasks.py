@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.estimators import Estimator, Vector
 from comlad.config import PositiveInt32, Validated, invalid_value_error
 from comlad.problems import NO_BUFFERS, FiniteSumObjective, Objective
-from comlad.rng import Purpose, device_generator
+from comlad.rng import DeviceRandomStream, device_generator
 
 # Each array holds the positions of a minibatch's samples within one subset. Its shape is (b,) for
 # the batch size b, or (K, b) for K local steps.
@@ -149,7 +149,7 @@ class Minibatches(NamedTuple):
         samples: list[NDArray[np.intp]] = []
         all_sizes = cast("FiniteSumObjective", objective).sizes[subsets].tolist()
         for key, sizes in zip(keys, all_sizes, strict=True):
-            rng = device_generator(key, Purpose.SAMPLING, batch.round)
+            rng = device_generator(key, DeviceRandomStream.SAMPLING, batch.round)
             by_step = []  # by_step[step][j] is the minibatch from the j-th subset
             for _ in range(self.steps or 1):
                 by_step.append([_draw_minibatch(rng, count, self.size) for count in sizes])

@@ -8,7 +8,7 @@ from typing import Any
 from comlad.system.files import to_csv, write_file
 from comlad_lab.output.figures import StyledFigure
 from comlad_lab.output.tables import Table
-from comlad_lab.study.shipped.verdicts import Finding
+from comlad_lab.study.shipped.verdicts import PaperFinding
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Calculation:
     name: str
     title: str
     setting: str
-    findings: Sequence[Finding]
+    findings: Sequence[PaperFinding]
     rows: Sequence[Mapping[str, Any]]
     draw: Callable[[], StyledFigure]
     remarks: Sequence[str]

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from comlad_lab.output.figures import COLORS, StyledFigure, drawing
 from comlad_lab.output.tables import Table
 from comlad_lab.study.shipped.calculation import Calculation
-from comlad_lab.study.shipped.verdicts import Finding, Statement, calculated
+from comlad_lab.study.shipped.verdicts import PaperFinding, Statement, calculated
 
 Floats = NDArray[np.float64]
 
@@ -237,7 +237,7 @@ def _smallest_errors(
     return errors
 
 
-def _check_rates(best: Mapping[tuple[str, str], Mapping[int, float]]) -> Iterator[Finding]:
+def _check_rates(best: Mapping[tuple[str, str], Mapping[int, float]]) -> Iterator[PaperFinding]:
     exponents = {key: _exponent(errors) for key, errors in best.items()}
 
     plain = exponents[_DM21, _ONE_SAMPLE]

@@ -23,7 +23,7 @@ from scipy.optimize import brentq
 
 from comlad_lab.output.figures import COLORS, StyledFigure, drawing
 from comlad_lab.study.shipped.calculation import Calculation
-from comlad_lab.study.shipped.verdicts import Finding, Statement, calculated, untestable
+from comlad_lab.study.shipped.verdicts import PaperFinding, Statement, calculated, untestable
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,14 +241,14 @@ def _draw(errors: Mapping[float, float], label: str, marked: Sequence[float]) ->
 
 def _check_decrease(
     statement: Statement, symbol: str, errors: Mapping[float, float], quoted: Sequence[float]
-) -> Finding:
+) -> PaperFinding:
     """Check that the errors decrease in their given order, and quote them at some points."""
     points = [f"{errors[point]:.0f} at {symbol} = {point:g}" for point in quoted]
     evidence = f"Formula (33) gives {_join(points)}."
     return calculated(statement, _decreases(errors.values()), evidence)
 
 
-def _check_communication() -> Finding:
+def _check_communication() -> PaperFinding:
     """Check that the bits per vector grow as δ falls.
 
     Rand-k keeps Q̂ of the Q coordinates of a vector, and has δ = Q/Q̂ − 1.
@@ -265,7 +265,7 @@ def _check_communication() -> Finding:
     return calculated(statement, _decreases(bits.values()), evidence)
 
 
-def _check_errors_without_compression() -> Iterator[Finding]:
+def _check_errors_without_compression() -> Iterator[PaperFinding]:
     errors = {load: replace(_PAPER_SETTING, load=load).simplified_error() for load in _LOADS}
     baseline = _PAPER_SETTING.baseline_error()
     useful_loads = [load for load, error in errors.items() if error < baseline]
@@ -289,7 +289,7 @@ def _check_errors_without_compression() -> Iterator[Finding]:
     )
 
 
-def _check_condition(figure_3: Sequence[Bounds]) -> Finding:
+def _check_condition(figure_3: Sequence[Bounds]) -> PaperFinding:
     """Check where the paper's examples satisfy the condition of its theorems."""
     feasible_count = sum(bound.applies for bound in figure_3)
     smallest_load = min(load for load in _LOADS if replace(_PAPER_SETTING, load=load).applies)
@@ -307,7 +307,7 @@ def _largest_delta() -> float:
     return float(brentq(lambda delta: replace(_PAPER_SETTING, delta=delta).margin, 0, 1))
 
 
-def _check_cyclic_matrix(setting: Bounds) -> Finding:
+def _check_cyclic_matrix(setting: Bounds) -> PaperFinding:
     """Compare the cyclic task matrix with every matrix that has d ones per row."""
     n = setting.devices
     possible_rows = [np.isin(range(n), ones) for ones in combinations(range(n), setting.load)]
@@ -339,7 +339,7 @@ def _imbalances(matrices: NDArray[np.float64], setting: Bounds) -> NDArray[np.fl
     return np.asarray(np.mean(squared_deviations, axis=0))
 
 
-def _check_coded_variance(setting: Bounds) -> Finding:
+def _check_coded_variance(setting: Bounds) -> PaperFinding:
     """Compute the variance of a coded gradient over all tasks and permutations."""
     n = setting.devices
     d = setting.load

@@ -1,7 +1,7 @@
 """The claims of a paper, and the verdicts that the overview of `comlad reproduce` lists.
 
 A `Statement` is a claim in words. A study checks it with a `CheckedStatement`, and a calculation
-checks it directly. Both end as a `Finding`, which is one row of the overview.
+checks it directly. Both end as a `PaperFinding`, which is one row of the overview.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,7 +14,7 @@ from comlad_lab.study._cells import with_error
 from comlad_lab.study._claims import Claim, Comparison
 
 Paper = Literal["LAD", "Byz-DM21"]
-Verdict = Literal["reproduced", "not reproduced", "untestable"]
+PaperVerdict = Literal["reproduced", "not reproduced", "untestable"]
 
 # The evidence omits a standard error below this fraction of its mean.
 _NEGLIGIBLE_ERROR = 0.003
@@ -45,7 +45,7 @@ class Statement:
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class ReadingOutcome:
     """The verdict on a statement under one reading of the paper's settings.
 
     Args:
@@ -54,17 +54,17 @@ class Outcome:
         reading: The name of the reading; empty if the settings have only one.
     """
 
-    verdict: Verdict
+    verdict: PaperVerdict
     is_clear: bool = True
     reading: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Finding:
+class PaperFinding:
     """A statement with one outcome per reading, and one sentence of evidence."""
 
     statement: Statement
-    outcomes: tuple[Outcome, ...]
+    outcomes: tuple[ReadingOutcome, ...]
     evidence: str
 
     @property
@@ -73,14 +73,14 @@ class Finding:
         return all(outcome.verdict == "reproduced" for outcome in self.outcomes)
 
 
-def calculated(statement: Statement, holds: bool, evidence: str) -> Finding:
+def calculated(statement: Statement, holds: bool, evidence: str) -> PaperFinding:
     """Return the finding of an exact calculation."""
-    return Finding(statement, (Outcome(_verdict(holds)),), evidence)
+    return PaperFinding(statement, (ReadingOutcome(_verdict(holds)),), evidence)
 
 
-def untestable(statement: Statement, reason: str) -> Finding:
+def untestable(statement: Statement, reason: str) -> PaperFinding:
     """Return the finding for a claim that no experiment of ours can decide."""
-    return Finding(statement, (Outcome("untestable"),), reason)
+    return PaperFinding(statement, (ReadingOutcome("untestable"),), reason)
 
 
 class CheckedStatement(Claim):
@@ -110,8 +110,8 @@ class CheckedStatement(Claim):
         )
 
     @property
-    def outcome(self) -> Outcome:
-        return Outcome(_verdict(self.holds), is_clear=self.is_clear, reading=self.reading)
+    def outcome(self) -> ReadingOutcome:
+        return ReadingOutcome(_verdict(self.holds), is_clear=self.is_clear, reading=self.reading)
 
     @property
     def largest(self) -> Comparison:
@@ -123,7 +123,7 @@ class CheckedStatement(Claim):
 Checks = Iterator[CheckedStatement]
 
 
-def findings_of(claims: Iterable[Claim]) -> list[Finding]:
+def findings_of(claims: Iterable[Claim]) -> list[PaperFinding]:
     """Merge the readings of each statement into one finding, in the order of the claims."""
     by_statement: dict[Statement, list[CheckedStatement]] = {}
     for claim in claims:
@@ -132,13 +132,13 @@ def findings_of(claims: Iterable[Claim]) -> list[Finding]:
     return [_merge_readings(readings) for readings in by_statement.values()]
 
 
-def _merge_readings(readings: Sequence[CheckedStatement]) -> Finding:
+def _merge_readings(readings: Sequence[CheckedStatement]) -> PaperFinding:
     comparisons_by_position = zip(*(claim.comparisons for claim in readings), strict=True)
     numbers = [_format(comparisons) for comparisons in comparisons_by_position]
     largest = _format([claim.largest for claim in readings])
 
     first = readings[0]
-    return Finding(
+    return PaperFinding(
         statement=first.statement,
         outcomes=tuple(claim.outcome for claim in readings),
         evidence=first.evidence.format(*numbers, largest=largest),
@@ -160,5 +160,5 @@ def _format_mean(comparison: Comparison) -> str:
     return with_error(comparison.mean, comparison.standard_error)
 
 
-def _verdict(holds: bool) -> Verdict:
+def _verdict(holds: bool) -> PaperVerdict:
     return "reproduced" if holds else "not reproduced"

@@ -28,7 +28,7 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.compression._chain import Chain
 from comlad.errors import MessageError
-from comlad.rng import Purpose, device_generator, reset_generator
+from comlad.rng import DeviceRandomStream, device_generator, reset_generator
 
 DATA_INDEPENDENT: list[Any] = [
     RandomSparsification(0.3),
@@ -43,10 +43,11 @@ OTHERS: list[Any] = [TopK(0.3), TopK(0.3, "bfloat16", 16), Chain(TopK(0.1), Qsgd
 
 def shared_draws(count: int) -> list[Draws]:
     """Draws that share one generator, as the devices of a process do."""
-    generator = device_generator(bytes(16), Purpose.COMPRESSION, 0)
+    generator = device_generator(bytes(16), DeviceRandomStream.COMPRESSION, 0)
     keys = [bytes([device]) * 16 for device in range(count)]
     return [
-        Draws(partial(reset_generator, generator, key, Purpose.COMPRESSION, 1), key) for key in keys
+        Draws(partial(reset_generator, generator, key, DeviceRandomStream.COMPRESSION, 1), key)
+        for key in keys
     ]
 
 

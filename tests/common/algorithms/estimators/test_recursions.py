@@ -16,7 +16,13 @@ from comlad.algorithms.estimators import ESTIMATORS, LocalGradient
 from comlad.algorithms.estimators._unbiased import WorkerMomentum
 from comlad.experiment import read_experiment
 from comlad.problems import FiniteSumObjective
-from comlad.rng import Purpose, RandomStream, device_generator, device_key, server_generator
+from comlad.rng import (
+    DeviceRandomStream,
+    RandomStream,
+    device_generator,
+    device_key,
+    server_generator,
+)
 from comlad_server.setup import PreparedRun, prepare
 
 ROUNDS = 6
@@ -132,7 +138,7 @@ def draws_of_the_plan(t: int) -> Generator:
 
 def minibatch(prepared: PreparedRun, device: int, t: int, batch: int) -> NDArray[np.intp]:
     size = int(cast("FiniteSumObjective", prepared.objective).sizes[device])
-    rng = device_generator(device_key(SEED, device), Purpose.SAMPLING, t)
+    rng = device_generator(device_key(SEED, device), DeviceRandomStream.SAMPLING, t)
     if batch == 1:
         return rng.integers(size, size=1)
     return rng.choice(size, batch, replace=False, shuffle=False)
@@ -157,7 +163,9 @@ def compressed(
         for q in sorted(range(DIMENSION), key=lambda q: (-abs(vector[q]), q))[:KEEP]:
             result[q] = np.float32(vector[q])
         return result
-    generator = partial(device_generator, device_key(SEED, device), Purpose.COMPRESSION, t)
+    generator = partial(
+        device_generator, device_key(SEED, device), DeviceRandomStream.COMPRESSION, t
+    )
     draws = Draws(generator, mask_key=draws_of_the_plan(t).bytes(16))
     prepared.experiment.compressor.compress(vector, draws).write_to(result)
     return result

@@ -90,7 +90,7 @@ class TestParquet:
 
     def test_does_not_parse_numeric_columns_as_text(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.write(x=[0.5, 1.5], y=[1, 2], z=[True, False], label=["a", "b"])
-        monkeypatch.delattr("comlad.problems.datasets.Feature.value")
+        monkeypatch.delattr("comlad.problems.datasets.InputFeature.value")
 
         assert read_samples(self.parquet).features.tolist() == [[0.5, 1, 1], [1.5, 2, 0]]
 

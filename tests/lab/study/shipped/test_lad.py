@@ -12,7 +12,7 @@ from support.study_samples import made_up, result, study_of
 from comlad_lab.study import Claim, RunResult, read_study, study_file
 from comlad_lab.study._claims import judge
 from comlad_lab.study.shipped.lad import Reductions
-from comlad_lab.study.shipped.verdicts import Finding, findings_of
+from comlad_lab.study.shipped.verdicts import PaperFinding, findings_of
 
 # Loss reductions that agree with all claims.
 FIGURE_4 = {
@@ -49,7 +49,7 @@ TRIMMING = {
 }
 
 
-def findings(name: str, outcome: Callable[..., RunResult]) -> list[Finding]:
+def findings(name: str, outcome: Callable[..., RunResult]) -> list[PaperFinding]:
     return findings_of(judge(made_up(read_study(study_file(name)), outcome)))
 
 

@@ -3,7 +3,12 @@
 import numpy as np
 
 from comlad_lab.study import Comparison
-from comlad_lab.study.shipped.verdicts import CheckedStatement, Outcome, Statement, findings_of
+from comlad_lab.study.shipped.verdicts import (
+    CheckedStatement,
+    ReadingOutcome,
+    Statement,
+    findings_of,
+)
 
 STATEMENT = Statement("A beats B", criterion="by any margin", paper="LAD", place="Fig. 9")
 
@@ -23,7 +28,7 @@ def test_fills_in_the_evidence() -> None:
     (finding,) = findings_of([checked(0.3, 0.5)])
 
     assert finding.evidence == "First 0.30 ± 0.10, at most 0.50 ± 0.10."
-    assert finding.outcomes == (Outcome("reproduced"),)
+    assert finding.outcomes == (ReadingOutcome("reproduced"),)
 
 
 def test_does_not_hide_a_failed_run_behind_a_finite_maximum() -> None:
@@ -47,7 +52,7 @@ def test_keeps_the_verdict_and_the_numbers_of_each_reading() -> None:
 
     assert finding.evidence == "First 0.30 ± 0.10, at most 1.50 ± 0.10 [0.90 ± 0.10]."
     assert finding.outcomes == (
-        Outcome("not reproduced", reading="x"),
-        Outcome("reproduced", is_clear=False, reading="y"),
+        ReadingOutcome("not reproduced", reading="x"),
+        ReadingOutcome("reproduced", is_clear=False, reading="y"),
     )
     assert not finding.holds
