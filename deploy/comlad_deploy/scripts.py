@@ -192,12 +192,8 @@ class _Script(ScriptProcess):
         self._check_signals()
         if self._channel is None and time.monotonic() > self._warn_at:
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
-            notice = Notice(
-                "script-not-joined",
-                f"still waiting for device {self._device} to call comlad.join",
-                devices=(self._device,),
-            )
-            log_notice(logger, notice)
+            text = f"still waiting for device {self._device} to call comlad.join"
+            log_notice(logger, not_joined_notice(text, devices=(self._device,)))
 
     def finish(self, model: Vector, buffers: Vector) -> Mapping[str, float]:
         try:
@@ -214,3 +210,13 @@ class _Script(ScriptProcess):
             if not self._failures.tolerates(self._device, reason):
                 raise RoundError(reason, code="too-few-replies")
         return result
+
+
+def not_joined_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
+    """The warning about a script that is slow to start, in a run or in `comlad check`."""
+    return Notice("script-not-joined", text, devices)
+
+
+def unfinished_script_notice(text: str, devices: tuple[int, ...]) -> Notice:
+    """The warning about a script that is stopped after its run, locally or on a host."""
+    return Notice("unfinished-script-stopped", text, devices)

@@ -244,11 +244,9 @@ class Model:
 
         `features` has the raw values, and `inputs` has the same samples after encoding.
         """
+        texts = []
         if far := far_columns(self.encoding, features):
-            yield Notice(
-                "inputs-outside-training-range",
-                f"{far}: the values are far outside the training range; check the units",
-            )
+            texts.append(f"{far}: the values are far outside the training range; check the units")
         if self.largest:
             largest = largest_magnitude(inputs)
             factor = largest / self.largest
@@ -256,11 +254,13 @@ class Model:
             is_too_large = factor > _MAX_RANGE_RATIO
             is_too_small = are_images and factor < 1 / _MAX_RANGE_RATIO
             if is_too_large or is_too_small:
-                yield Notice(
-                    "input-range-differs",
+                texts.append(
                     f"inputs reach {largest:.3g}, compared with {self.largest:.3g} in "
-                    "training; use the same range (only uint8 images are divided by 255)",
+                    "training; use the same range (only uint8 images are divided by 255)"
                 )
+
+        for text in texts:
+            yield Notice("input-range-differs", text)
 
 
 def load_model(directory: str | Path, **functions: Callable[..., Any]) -> Model:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from comlad.config import require_packages
-from comlad.errors import ConfigError, Notice, describe_exception, log_notice
+from comlad.errors import ConfigError, describe_exception, log_notice
 from comlad.experiment import Experiment
 from comlad.system.portability import require_posix
 from comlad.system.watchdog import watchdog
@@ -30,6 +30,7 @@ from comlad_deploy.hosts._route import ServerPort
 from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
 from comlad_deploy.launch import describe_devices
+from comlad_deploy.scripts import unfinished_script_notice
 from comlad_deploy.server_process import ProcessError, ServerProcess, Watch
 from comlad_server.records import Summary, read_hosts, read_summary
 from comlad_server.setup import PreparedRun
@@ -313,7 +314,7 @@ async def _wait_for_devices(
         ids = tuple(sorted(running))
         fix = "if scripts need more time after the last round, set devices.final_wait_s"
         text = f"stopping the unfinished script of {describe_devices(ids)}; {fix}"
-        log_notice(logger, Notice("unfinished-script-stopped", text, devices=ids))
+        log_notice(logger, unfinished_script_notice(text, devices=ids))
 
 
 def _show_placement(experiment: Experiment, hosts: Sequence[Host]) -> None:

@@ -30,17 +30,6 @@ from comlad_device.script.model import ModelTensors
 logger = logging.getLogger("comlad")
 frozen_logger = logging.getLogger(FROZEN_LOGGER)
 
-_NO_BEST_MODEL = Notice(
-    "no-best-model-sent",
-    "the server has sent no best model, so the model is unchanged; a run selects one only with "
-    "evaluation.minimize or evaluation.maximize, and sends it only with devices.final_model",
-)
-_NO_FINAL_MODEL = Notice(
-    "no-final-model-sent",
-    "the server sends no final model, because its devices.final_model is false; the model keeps "
-    "the weights from this device's last round",
-)
-
 
 def join(
     model: Any,
@@ -286,7 +275,7 @@ class Run:
             message = self._communicator.receive()
         self._facts.update(ScriptFacts(**message.fields["facts"]))
         if message.event == "no-final":
-            self._warn(_NO_FINAL_MODEL)
+            self._warn(_no_final_model_warning())
             self._scores.loaded(is_global=False)
             self._end_loop()
 
@@ -384,7 +373,7 @@ class Run:
 
         message = self._communicator.receive()
         if message.event != "best":
-            self._warn(_NO_BEST_MODEL)
+            self._warn(_no_best_model_warning())
             return None
         self._load(*message.vectors)
         return int(message.fields["rounds"])
@@ -596,3 +585,21 @@ def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | No
         if not all(np.isfinite(flat[block]).all() for block in blocks(len(flat))):
             return name
     return None
+
+
+def _no_final_model_warning() -> Notice:
+    """Explain why the loop ends without the final model."""
+    return Notice(
+        "no-final-model-sent",
+        "the server sends no final model, because its devices.final_model is false; the model "
+        "keeps the weights from this device's last round",
+    )
+
+
+def _no_best_model_warning() -> Notice:
+    """Explain why `Run.load_best` has loaded nothing."""
+    return Notice(
+        "no-best-model-sent",
+        "the server has sent no best model, so the model is unchanged; a run selects one only with "
+        "evaluation.minimize or evaluation.maximize, and sends it only with devices.final_model",
+    )

@@ -3,7 +3,7 @@
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
@@ -50,10 +50,7 @@ class UnusedLog:
     def flush(self) -> None:
         """Log the number of notices that were left out since the last line."""
         if self._unlogged:
-            notice = Notice(
-                "more-updates-unused", f"the server did not use {self._unlogged} more updates"
-            )
-            log_notice(logger, notice)
+            _warn(f"the server did not use {self._unlogged} more updates")
             self._unlogged = 0
 
     def _log(self, round: int, reason: str) -> None:
@@ -68,7 +65,10 @@ class UnusedLog:
 
         self._lines_in_period += 1
         reason = printable(reason, _MAX_REASON_LENGTH)
-        notice = Notice(
-            "update-unused", f"round {round}: the server did not use the update, because {reason}"
-        )
-        log_notice(logger, notice, extra={"round": round, "reason": reason})
+        text = f"round {round}: the server did not use the update, because {reason}"
+        _warn(text, extra={"round": round, "reason": reason})
+
+
+def _warn(text: str, extra: Mapping[str, object] | None = None) -> None:
+    """Log a line about unused updates."""
+    log_notice(logger, Notice("update-unused", text), extra=extra)

@@ -13,12 +13,12 @@ from typing import IO, Any, NamedTuple, cast
 from comlad.algorithms.estimators import StateVectors
 from comlad.arrays.lazy import LazyVector
 from comlad.arrays.tensors import Array
-from comlad.errors import Notice, log_notice
+from comlad.errors import log_notice
 from comlad.rng import device_key
 from comlad.rounds.stages import ScriptResult, ScriptUpdate
 from comlad.system.watchdog import watchdog
 from comlad_deploy.local import script_environment
-from comlad_deploy.scripts import STDERR
+from comlad_deploy.scripts import STDERR, not_joined_notice
 from comlad_device.launcher.process import ScriptError, ScriptProcess
 from comlad_device.script import LoggedWarning, Message, ScriptFacts, TensorEntry
 from comlad_lab.check._setup import Setup
@@ -126,8 +126,7 @@ class InspectedScript(ScriptProcess):
     def _still_waiting(self) -> None:
         if self._channel is None and time.monotonic() > self._warn_at:
             self._warn_at = time.monotonic() + _JOIN_WARNING_S
-            notice = Notice(
-                "checked-script-not-joined",
+            notice = not_joined_notice(
                 "still waiting for the script to call comlad.join; comlad check --verbose shows "
                 "its output",
             )

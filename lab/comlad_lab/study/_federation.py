@@ -14,12 +14,6 @@ from comlad.errors import ConfigError, Notice
 from comlad.experiment import Experiment
 from comlad.system.addresses import loopback_problem
 
-_UNEQUAL_DEVICES_WARNING = Notice(
-    "variants-may-lack-devices",
-    "a run continues without absent devices, so variants may be trained on different data; "
-    'to prevent that, set devices.quorum to the number of devices, and devices.too_few = "wait"',
-)
-
 
 @dataclass(frozen=True, slots=True)
 class WaitingDevices:
@@ -88,4 +82,12 @@ def federation_warnings(experiment: Experiment) -> list[Notice]:
     """Warn if the runs of a study may be trained by different sets of devices."""
     devices = experiment.devices
     awaits_every_device = devices.quorum == devices.participants
-    return [] if awaits_every_device else [_UNEQUAL_DEVICES_WARNING]
+    if awaits_every_device:
+        return []
+
+    notice = Notice(
+        "variants-may-lack-devices",
+        "a run continues without absent devices, so variants may be trained on different data; "
+        'to prevent that, set devices.quorum to the number of devices, and devices.too_few = "wait"',
+    )
+    return [notice]

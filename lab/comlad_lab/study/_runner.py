@@ -47,11 +47,6 @@ from comlad_server.setup import experiment_warnings
 
 logger = logging.getLogger(__name__)
 
-_DEFAULT_TASKS_WARNING = Notice(
-    "default-tasks-differ",
-    '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may come from '
-    "reshuffled data rather than redundancy; set tasks explicitly",
-)
 _UNUSED_ATTACK_WARNING = Notice(
     "attack-without-attackers",
     "[attack] has no effect because [devices] byzantine = 0; set devices.byzantine in [experiment]",
@@ -480,7 +475,12 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant
                 first_without_redundancy = variant
 
     if first_with_redundancy is not None and first_without_redundancy is not None:
-        warnings[_DEFAULT_TASKS_WARNING] = first_with_redundancy
+        notice = Notice(
+            "default-tasks-differ",
+            '[coding] tasks defaults to "redrawn" here but to "fixed" for load 1, so a gain may '
+            "come from reshuffled data rather than redundancy; set tasks explicitly",
+        )
+        warnings[notice] = first_with_redundancy
     return warnings
 
 
