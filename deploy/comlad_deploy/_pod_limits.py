@@ -166,6 +166,13 @@ def _prepare_here(experiment: Experiment, local_copies: Path | None) -> Prepared
 def _unknown_model_warnings(
     error: ConfigError, names: Sequence[str], chosen: Mapping[str, int]
 ) -> Iterator[Notice]:
+    """Warn about the limits that are neither estimated nor chosen.
+
+    Warns:
+        model-size-unknown: The Kubernetes memory limits assume a small model, because the
+            experiment cannot be loaded on this machine.
+            Fix: For a large model, pass `--limit NAME=SIZE` for each name in the message.
+    """
     covered = {*chosen, "byzantine"} if "device" in chosen else set(chosen)
     options = [f"--limit {name}=SIZE" for name in names if name not in covered]
     if not options:
@@ -183,6 +190,13 @@ def _unknown_model_warnings(
 def _unknown_memory_warnings(
     experiment: Experiment, roles: Sequence[str], chosen: Mapping[str, int]
 ) -> Iterator[Notice]:
+    """Warn if the estimate for the devices is incomplete.
+
+    Warns:
+        device-memory-unknown: The estimated memory limit of the device pods omits a part whose size
+            is unknown.
+            Fix: If a pod ends as OOMKilled, pass `--limit device=SIZE`.
+    """
     role = roles[1]  # "device" if there are honest pods; its limit also covers the attackers
     parts = unknown_memory(experiment)
     if parts and role not in chosen:
@@ -196,6 +210,12 @@ def _unknown_memory_warnings(
 def _small_limit_warnings(
     chosen: Mapping[str, int], estimates: Mapping[str, int]
 ) -> Iterator[Notice]:
+    """Warn about chosen limits that are probably too small.
+
+    Warns:
+        limit-below-estimate: A Kubernetes limit is lower than the estimated need.
+            Fix: Raise or remove that --limit.
+    """
     for name, size in chosen.items():
         if size < estimates[name]:
             yield Notice(

@@ -81,6 +81,10 @@ def local_devices(
 
     Raises:
         ConfigError: The devices lack their data, or an attacker's key is valid for other devices.
+
+    Warns:
+        attack-command-not-slowed: `network.compute_s` does not slow down an external attacker.
+            Fix: If its timing matters, add a delay to the program in `attack.command`.
     """
     prepared.check_device_data()
     experiment = prepared.experiment

@@ -48,7 +48,13 @@ class ScriptFailures:
         return device in self._experiment.devices.indispensable
 
     def tolerates(self, device: int, reason: str) -> bool:
-        """Record a failure. If enough devices remain, log a warning and return True."""
+        """Record a failure. If enough devices remain, log a warning and return True.
+
+        Warns:
+            local-script-failed: A training script on this machine has failed, and the run continues
+                without its device.
+                Fix: Correct the error in the message, and test the script with `comlad check`.
+        """
         devices = self._experiment.devices
         is_new = device not in self.devices
         self.devices.add(device)
@@ -213,10 +219,23 @@ class _Script(ScriptProcess):
 
 
 def not_joined_notice(text: str, devices: tuple[int, ...] = ()) -> Notice:
-    """The warning about a script that is slow to start, in a run or in `comlad check`."""
+    """The warning about a script that is slow to start, in a run or in `comlad check`.
+
+    Warns:
+        script-not-joined: A script has been running for a minute or more without calling
+            `comlad.join`.
+            Fix: Wait if it is still loading. Otherwise, read its output with
+            `comlad check --verbose`.
+    """
     return Notice("script-not-joined", text, devices)
 
 
 def unfinished_script_notice(text: str, devices: tuple[int, ...]) -> Notice:
-    """The warning about a script that is stopped after its run, locally or on a host."""
+    """The warning about a script that is stopped after its run, locally or on a host.
+
+    Warns:
+        unfinished-script-stopped: A training script was stopped, because it was still running when
+            the wait after the last round ended.
+            Fix: Raise `devices.final_wait_s`, and list slow devices in `devices.always_await`.
+    """
     return Notice("unfinished-script-stopped", text, devices)

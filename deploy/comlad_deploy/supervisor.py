@@ -49,7 +49,12 @@ async def run_server(experiment: Experiment, directory: Path, options: Sequence[
 
 
 async def _restart_if_killed(command: list[str]) -> None:
-    """Run a server until it exits, and start it again if a signal kills it."""
+    """Run a server until it exits, and start it again if a signal kills it.
+
+    Warns:
+        server-restarted: A signal killed the server, which was restarted and resumes its run.
+            Fix: If this recurs, check whether the machine runs out of memory.
+    """
     restarts = 0
     with watchdog() as variables:
         while True:

@@ -7,10 +7,10 @@ from typing import Any
 
 # A heading such as "Args:", and the indented or empty lines below it.
 _SECTION = re.compile(
-    r"^(Args|Attributes|Returns|Raises|Examples):\n((?:    .*\n|\n)*)", re.MULTILINE
+    r"^(Args|Attributes|Returns|Raises|Warns|Examples):\n((?:    .*\n|\n)*)", re.MULTILINE
 )
 # An entry is "name: text", indented by four spaces; continuation lines have eight.
-_ENTRY = re.compile(r"^    \**(\w+): (.*(?:\n        .*)*)", re.MULTILINE)
+_ENTRY = re.compile(r"^    \**([\w-]+): (.*(?:\n        .*)*)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,12 @@ class Docstring:
 
 
 def docstring_of(documented: object) -> Docstring:
-    text = (inspect.getdoc(documented) or "") + "\n"
+    return parse_docstring(inspect.getdoc(documented) or "")
+
+
+def parse_docstring(text: str) -> Docstring:
+    """Split a docstring whose common indentation has been removed."""
+    text += "\n"
     description = _SECTION.sub("", text).strip()
     return Docstring(description, sections=dict(_SECTION.findall(text)))
 

@@ -243,6 +243,11 @@ class Model:
         """Yield warnings if the samples seem to have different units than the training data.
 
         `features` has the raw values, and `inputs` has the same samples after encoding.
+
+        Warns:
+            input-range-differs: The samples to predict have a very different range than the
+                training data.
+                Fix: Use the units of the training data. Only uint8 images are divided by 255.
         """
         texts = []
         if far := far_columns(self.encoding, features):

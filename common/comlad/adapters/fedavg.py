@@ -270,7 +270,13 @@ class RobustAveraging(Validated):
             self._trained[client] = trained
 
     def reject(self, client: Any, reason: MessageError) -> None:
-        """Warn about a malformed reply, and count its client as Byzantine."""
+        """Warn about a malformed reply, and count its client as Byzantine.
+
+        Warns:
+            adapter-reply-rejected: A Flower or NVFlare client sent a malformed reply, which is left
+                out of the round.
+                Fix: Check that client's code, using the reason in the message.
+        """
         self.warn(
             Notice(
                 "adapter-reply-rejected", f"the reply of {self.noun} {client} is rejected: {reason}"
@@ -285,6 +291,11 @@ class RobustAveraging(Validated):
         """Aggregate the accepted replies into the next global model.
 
         If the round must be skipped, this logs the reason as a warning and returns None.
+
+        Warns:
+            adapter-round-skipped: The replies of a Flower or NVFlare round could not be aggregated,
+                so the model is unchanged.
+                Fix: If too few replies were valid, sample more clients or lower `tolerate`.
         """
         try:
             return self._next_model(model)

@@ -172,7 +172,13 @@ class RobustStrategy(FedAvg):  # type: ignore[misc]  # flwr is not installed whe
     def _check_replies(
         self, averaging: RobustAveraging, server_round: int, replies: Iterable[Message]
     ) -> None:
-        """Accept or reject each reply. A node that reports an error counts as missing."""
+        """Accept or reject each reply. A node that reports an error counts as missing.
+
+        Warns:
+            flower-node-failed: A Flower node reported an error or disconnected, and counts as
+                missing.
+                Fix: Read that node's log.
+        """
         self._round = server_round
         for reply in replies:
             node = reply.metadata.src_node_id

@@ -114,7 +114,13 @@ class RobustAggregator(ModelAggregator):  # type: ignore[misc]  # nvflare has no
         self._sent: dict[str, Any] = {}  # the global model that the clients got in this round
 
     def handle_event(self, event_type: str, fl_ctx: FLContext) -> None:
-        """Record the model that is sent to a client, and warn if NVFlare selects a best model."""
+        """Record the model that is sent to a client, and warn if NVFlare selects a best model.
+
+        Warns:
+            nvflare-best-model-unprotected: NVFlare selects its best model by the plain mean of the
+                clients' metrics, which one client can control.
+                Fix: Use the last model, and pass `key_metric=""` to the recipe.
+        """
         super().handle_event(event_type, fl_ctx)
         if event_type == AppEventType.BEFORE_TRAIN_TASK:
             client = fl_ctx.get_peer_context().get_identity_name()

@@ -55,6 +55,10 @@ def reserve(size: int) -> memoryview:
     """Allocate an uninitialized buffer of `size` bytes for a message.
 
     A large buffer is spooled if spooling is on. New memory is occupied only as it is written.
+
+    Warns:
+        spool-failed: The server could not write a large message to disk, and keeps it in memory.
+            Fix: Free some disk space, or pass a different directory as --spool.
     """
     if _spool_directory is not None and size >= _MIN_SPOOLED_BYTES:
         try:

@@ -198,6 +198,14 @@ class ComponentCopies:
 
 
 def _history_warning(table: str, plugin: object, variable: Variable) -> Notice:
+    """Describe a variable in which a plugin keeps a history.
+
+    Warns:
+        hidden-state: A plugin keeps a history in its own variables, which checkpoints, rollbacks
+            and simulated attacks do not handle.
+            Fix: Keep the history in the state that comlad passes to the plugin, as the message
+            describes.
+    """
     is_in_own_file = reference_of(plugin) is not None and variable.module == type(plugin).__module__
     if variable.module is None or is_in_own_file:
         problem = "which a resume loses, a rollback keeps, and an attacker's simulation lacks"

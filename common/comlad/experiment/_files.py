@@ -71,6 +71,11 @@ def override_warnings(tables: Mapping[str, Any], assignments: Iterable[str]) -> 
     """Warn if an aggregator that the assignments select inherits the old one's pre-aggregators.
 
     A strong pre-aggregator such as NNM makes almost any aggregator look robust.
+
+    Warns:
+        preaggregator-kept: An override of `aggregator.kind` keeps the file's pre-aggregators, which
+            can make a weak aggregator look robust.
+            Fix: Also override `aggregator.before`, with `[]` or the intended list.
     """
     values = dict(parse_assignment(assignment) for assignment in assignments)
     old = tables.get("aggregator")
@@ -116,6 +121,11 @@ def rerun_warnings(experiment: Experiment) -> Iterator[Notice]:
     """Warn if the unchanged experiment.toml of a run no longer gives the settings of that run.
 
     Call it on a prepared experiment, because some defaults depend on the data.
+
+    Warns:
+        saved-run-differs: A saved `experiment.toml` no longer gives the settings of its run,
+            because a default or an input file has changed.
+            Fix: To use the saved values, run `resolved.toml` instead.
     """
     if experiment.recorded is None:
         return

@@ -73,7 +73,13 @@ def write_file(path: Path, contents: str | bytes) -> None:
 
 
 def write_generated_file(path: Path, contents: str | bytes) -> None:
-    """Write a file that the user may have edited, with a warning if its contents change."""
+    """Write a file that the user may have edited, with a warning if its contents change.
+
+    Warns:
+        file-replaced: A command has overwritten an existing file with different contents.
+            Fix: Repeat any edits that you had made. To keep a file next time, pass a different
+            --out.
+    """
     data = contents.encode() if isinstance(contents, str) else contents
     with writing(path):
         if path.is_file() and path.read_bytes() != data:

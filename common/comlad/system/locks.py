@@ -56,7 +56,13 @@ def lock(path: Path) -> ExitStack:
 
 
 def lock_if_supported(path: Path) -> ExitStack:
-    """Like `lock`, but only warns if the file system has no locks."""
+    """Like `lock`, but only warns if the file system has no locks.
+
+    Warns:
+        lock-unavailable: The file system has no locks, so comlad cannot keep a second process out
+            of a directory.
+            Fix: Make sure that only one process writes to it, or use a local disk.
+    """
     try:
         return lock(path)
     except LocksUnavailableError as error:

@@ -42,6 +42,10 @@ def memory_warnings(
     """Warn if a process, such as "the server", needs more bytes of memory than it can get.
 
     The process writes up to `disk` bytes to `directory`. They count as memory if that is a tmpfs.
+
+    Warns:
+        low-memory: A process may need more memory than is available.
+            Fix: Provide more memory, or reduce the need as the message describes.
     """
     available = available_memory()
     if available is None or needed + disk <= available:
@@ -65,7 +69,12 @@ def memory_warnings(
 
 
 def disk_warnings(process: str, needed: int, directory: Path, fix: str) -> list[Notice]:
-    """Warn if a directory cannot grow to `needed` bytes. It need not exist yet."""
+    """Warn if a directory cannot grow to `needed` bytes. It need not exist yet.
+
+    Warns:
+        low-disk-space: A process may need more disk space than is available.
+            Fix: Free some space, or choose a directory on a larger disk.
+    """
     try:
         directory = directory.absolute()
         existing = next(path for path in (directory, *directory.parents) if path.exists())

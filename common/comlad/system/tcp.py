@@ -430,6 +430,12 @@ class CongestionControl:
 
         Returns:
             A warning the first time that the algorithm cannot be set, and otherwise None.
+
+        Warns:
+            congestion-control-unavailable: The TCP congestion control algorithm (BBR by default) is
+                unavailable, so packet loss slows transfers.
+                Fix: Enable it in the kernel as the message describes, or pass
+                `--congestion system`.
         """
         is_far = not is_loopback(address)
         if tcp is not None:

@@ -31,6 +31,11 @@ def summarize(
         processes: The device IDs of each process, in the order of the links.
         summary: The summary that the server wrote.
         records: The rounds that ran on these links. Rounds before a resume must be left out.
+
+    Warns:
+        emulator-overloaded: The link emulator could not keep up, so the measured times may be too
+            long.
+            Fix: Use an idle machine, lower rates or fewer devices.
     """
     round_seconds = []
     close_seconds = []

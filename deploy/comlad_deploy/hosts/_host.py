@@ -157,7 +157,12 @@ class Host:
         self._connection = None
 
     def report_loss(self, reason: str) -> None:
-        """Warn that the host is not connected, unless all its processes have finished."""
+        """Warn that the host is not connected, unless all its processes have finished.
+
+        Warns:
+            host-lost: The SSH connection to a host was lost.
+                Fix: Check the host and its network. It rejoins when SSH works again.
+        """
         self._log.write(f"{_now()} lost the host: {reason}")
         if ids := tuple(sorted(chain(*self._unfinished()))):
             text = f"lost {self.name} with {describe_devices(ids)} ({reason})"
@@ -165,7 +170,12 @@ class Host:
             self._warn(Notice("host-lost", text + self._caveat(ids), devices=ids))
 
     def report_failures(self) -> None:
-        """Warn once about each process that has failed."""
+        """Warn once about each process that has failed.
+
+        Warns:
+            host-process-failed: A device process on one of the --hosts has failed.
+                Fix: Read the host's log, whose path is in the message.
+        """
         for ids, failure in self._failures.items():
             if ("host-process-failed", ids) not in self.warnings:
                 assert self._directory is not None  # processes start only after it is set

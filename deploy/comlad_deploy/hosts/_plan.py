@@ -148,7 +148,13 @@ def place_devices(experiment: Experiment, hosts: Sequence[str]) -> dict[str, lis
 
 
 def tolerance_warning(experiment: Experiment, plans: Sequence[HostPlan]) -> Notice | None:
-    """Warn if a single malicious host would control more devices than the run tolerates."""
+    """Warn if a single malicious host would control more devices than the run tolerates.
+
+    Warns:
+        host-exceeds-tolerance: One host runs more than f devices, so it could control the model if
+            it were malicious.
+            Fix: Use more --hosts, or raise `devices.tolerate`.
+    """
     f = experiment.devices.tolerated
     names = [plan.destination.name for plan in plans if len(plan.devices) > f]
     if not names:

@@ -114,6 +114,13 @@ def renew_operator_keys(directory: Path, days: int = 365) -> list[IssuedKey]:
 
 
 def _warn_about_signed_key(identity: PeerIdentity) -> None:
+    """Warn that no key is created for this identity.
+
+    Warns:
+        key-already-signed: `comlad keys` skipped a participant that already has an invitation or a
+            signed key of its own.
+            Fix: None is needed. To renew such a key, use --invite or --sign.
+    """
     text = f"skipping {identity}, which has an invitation or a signed key of its own"
     log_notice(logger, Notice("key-already-signed", text))
 

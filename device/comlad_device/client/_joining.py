@@ -26,7 +26,13 @@ logger = logging.getLogger(__name__)
 async def join_run(
     attempt: Attempt, stream: TrainStream, connector: Connector, sent: pb.Welcome
 ) -> Admission:
-    """Read the Welcome, fetch the dataset, send Ready, and load the devices' saved states."""
+    """Read the Welcome, fetch the dataset, send Ready, and load the devices' saved states.
+
+    Warns:
+        devices-will-not-attack: `comlad-byzantine` runs devices that its experiment does not list
+            as Byzantine, so they stay honest.
+            Fix: Add them to `devices.byzantine` in the file passed as --experiment.
+    """
     process = attempt.process
     await process.pending.discard()
     await process.ahead.take()

@@ -247,6 +247,13 @@ class Stream:
 
 
 def _lost_script_state(device: int, round: int) -> Notice:
+    """Describe the loss of a script's state.
+
+    Warns:
+        script-state-lost: This device cannot restore its script's state, so the script continues
+            from a fresh state.
+            Fix: Always restart with the same --state directory, `state=` and `keep_local`.
+    """
     return Notice(
         "script-state-lost",
         f"device {device} has lost its state after round {round}, so its script continues from a "

@@ -84,7 +84,12 @@ def is_error_page(details: str) -> bool:
 
 
 async def warn_before_expiry(directory: Path) -> None:
-    """Check the certificate once a day until cancelled, rereading it in case it was renewed."""
+    """Check the certificate once a day until cancelled, rereading it in case it was renewed.
+
+    Warns:
+        own-certificate-expiring: This device's certificate expires within 14 days.
+            Fix: Renew it with `comlad keys`, or ask the server's operator for a new invitation.
+    """
     while True:
         with suppress(ConfigError, ValueError):  # reported when the process connects
             keys = read_keys(directory)

@@ -260,6 +260,13 @@ class Datasets:
             self._disable_cache(error)
 
     def _disable_cache(self, error: Exception) -> None:
+        """Continue without the cache.
+
+        Warns:
+            cache-unwritable: The device cannot cache the dataset, so a restart would download it
+                again.
+                Fix: Pass a writable directory as --cache, or pass `--cache none`.
+        """
         self._cache = None
         self._file = None
         message = f"cannot cache the dataset ({error}), so a restart would download it again"
@@ -275,6 +282,12 @@ def _file_name(digest: DatasetDigest) -> str:
 
 
 def _warn_of_corrupt_file() -> None:
+    """Warn that the saved dataset is discarded.
+
+    Warns:
+        cached-dataset-corrupt: The cached dataset is corrupt, so the device downloads it again.
+            Fix: If this recurs, check the disk of the --cache directory.
+    """
     notice = Notice("cached-dataset-corrupt", "the saved dataset is corrupt; downloading it again")
     log_notice(logger, notice)
 

@@ -168,7 +168,12 @@ class Connector:
         self.connect_timeout_s = min(self.connect_timeout_s or seconds, seconds)
 
     def failed(self, reason: str, kind: object = None) -> None:
-        """Record a failed call. Its log line is rate-limited per `kind` (default: the reason)."""
+        """Record a failed call. Its log line is rate-limited per `kind` (default: the reason).
+
+        Warns:
+            connection-lost: The device has lost its connection to the server, and is reconnecting.
+                Fix: If this recurs, check the network, any proxy and the server's log.
+        """
         if is_error_page(reason):
             reason = f"a load balancer returned an HTTP error; check its log ({reason})"
         if self._is_admitted:
@@ -244,6 +249,14 @@ class Connector:
         self._lengthen_pause(_ABSENT_PAUSE_S if failure.cause is Cause.ABSENT else _LONGEST_PAUSE_S)
 
     def _log(self, state: str, reason: str, kind: object = None) -> None:
+        """Log a failed attempt, unless one of its kind was logged recently.
+
+        Warns:
+            connection-failed: The device cannot reach the server or is not admitted yet, and keeps
+                trying.
+                Fix: Check that the server is running, and check --server, the keys and the
+                firewall.
+        """
         self._reason = reason
         now = monotonic()
         kind = kind or reason

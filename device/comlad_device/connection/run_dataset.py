@@ -99,4 +99,11 @@ class RunDataset:
 
 
 def _warn_of_unused_copy(explanation: str) -> None:
+    """Explain why --local-copy is ignored.
+
+    Warns:
+        local-copy-unused: The device ignores --local-copy, because the copy does not match the
+            server's data, or the run does not need it.
+            Fix: Pass an unchanged copy of the server's `problem.data`, or remove the option.
+    """
     log_notice(logger, Notice("local-copy-unused", f"ignoring --local-copy: {explanation}"))

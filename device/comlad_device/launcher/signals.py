@@ -86,6 +86,14 @@ class SignalForwarder:
                 os._exit(INTERRUPTED)
 
     def _warn(self, number: signal.Signals, canary: "_Canary") -> None:
+        """Forward a warning signal to the scripts that handle it.
+
+        Warns:
+            signal-ignored: The device did not forward a signal, because its script has no handler
+                for it.
+                Fix: To react to a scheduler's advance warning, install a signal handler in the
+                script.
+        """
         self._scripts.allow_time_to_save()
         if canary.has_received(number):
             return
@@ -102,6 +110,13 @@ class SignalForwarder:
             log_notice(logger, notice)
 
     def _terminate(self, number: signal.Signals, canary: "_Canary") -> None:
+        """Forward a termination signal, and exit after the scripts.
+
+        Warns:
+            waiting-for-script-exit: The device was told to stop, and is waiting for its script to
+                exit.
+                Fix: Wait, or press Ctrl-C again to kill the script.
+        """
         self._scripts.close()
         targets = termination_targets(marked_processes(self._marker), number)
         if self._scripts.current is None and not targets:

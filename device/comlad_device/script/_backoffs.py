@@ -79,6 +79,13 @@ class UndoneBackoffs:
 
 
 def _describe(backoff: _Backoff) -> Notice:
+    """Describe a backoff that is undone in every round.
+
+    Warns:
+        undo-resets-backoff: Undoing each failed round resets a value that the script has lowered to
+            recover, such as a loss scale.
+            Fix: Move that entry from `state=` to `never_undo=`.
+    """
     return Notice(
         "undo-resets-backoff",
         f"{_MIN_FAILURES} rounds in a row have ended without an update. Each has lowered "

@@ -46,7 +46,13 @@ class Guards:
         self._changed_frozen: list[str] = []
 
     def unused_warning(self, tensors: ModelTensors) -> Notice | None:
-        """Warn if the server's model has tensors that this script never updates."""
+        """Warn if the server's model has tensors that this script never updates.
+
+        Warns:
+            tensors-never-updated: The server's model has tensors that are local or frozen in this
+                script, which wastes bytes.
+                Fix: Create the initial file with `comlad.save_initial`.
+        """
         shapes = {**self._layout.parameters, **self._layout.buffers}
         never_updated = tensors.local | tensors.frozen
         unused = {name: shape for name, shape in shapes.items() if name in never_updated}
@@ -60,7 +66,13 @@ class Guards:
         )
 
     def initial_frozen_warning(self, tensors: ModelTensors) -> Notice | None:
-        """Warn if the frozen tensors of any rank differ from those of the initial model."""
+        """Warn if the frozen tensors of any rank differ from those of the initial model.
+
+        Warns:
+            frozen-tensors-differ: The script's frozen tensors differ from those of the initial
+                model, and are never synchronized.
+                Fix: Load the same pretrained weights, or use the same seed, on every device.
+        """
         checksums = self._communicator.exchange(tensors.frozen_checksum())
         if self._layout.frozen is None or set(checksums) == {self._layout.frozen}:
             return None
@@ -114,6 +126,14 @@ class Guards:
         Args:
             tensors: The trained model.
             change: The flat weights at the start of the round minus the trained weights.
+
+        Warns:
+            weights-unchanged: No parameter has changed during a round.
+                Fix: Train the model that you passed to `comlad.join`, and keep its trainable
+                parameters in float32.
+            steps-too-small: Most trained values did not move, because the optimizer's steps are too
+                small for 16-bit weights.
+                Fix: Keep the trainable parameters in float32, and compute under `torch.autocast`.
         """
         if not self._communicator.is_leader:
             return None
@@ -146,6 +166,13 @@ class Guards:
 
 
 def _describe_changed_frozen(names: list[str]) -> Notice:
+    """Name the frozen tensors that have changed.
+
+    Warns:
+        frozen-tensors-changed: The script has changed a frozen tensor, which is never sent.
+            Fix: To share it, keep `requires_grad=True` or make it a buffer. Otherwise, add it to
+            `keep_local`.
+    """
     subject = f"the frozen tensor {names[0]!r} has changed, but is"
     if len(names) > 1:
         listed = ", ".join(repr(name) for name in names[:3])

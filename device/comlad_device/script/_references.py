@@ -186,6 +186,14 @@ def _describe_old_iterator(path: str) -> str:
 
 
 def _alias_warning(path: str) -> Notice:
+    """Describe a reference to a replaced value.
+
+    Warns:
+        stale-reference-into-state: The script still refers to a value that was replaced when its
+            state was restored.
+            Fix: Fetch the value from the state in every round, or whenever `round.restored` is
+            true.
+    """
     return Notice(
         "stale-reference-into-state",
         f"restoring {path} replaced its values, but the script still holds a reference to an old "
@@ -194,6 +202,14 @@ def _alias_warning(path: str) -> Notice:
 
 
 def _iterator_warning(path: str) -> Notice:
+    """Describe an iterator whose position was not restored.
+
+    Warns:
+        iterator-over-restored-state: An object in `state=` was restored, but the script's iterator
+            over it was not, so batches may be repeated or skipped.
+            Fix: Create the iterator in every round, or keep its position in `state=` and recreate
+            it when `round.restored` is true.
+    """
     return Notice(
         "iterator-over-restored-state",
         f"{path} was restored, but the position of the script's iterator over it is not part of "

@@ -537,6 +537,13 @@ class Round:
         return False
 
     def _skip(self, failure: Failure) -> None:
+        """Reply with a failure instead of an update.
+
+        Warns:
+            update-skipped: The script sends no update in a round, for example because its weights
+                are not finite.
+                Fix: If this recurs, check the device's data and the learning rate.
+        """
         if failure.text:
             self._warn(
                 Notice("update-skipped", f"{failure.text}; the run continues without this update")
@@ -588,7 +595,13 @@ def _first_non_finite(layout: Layout, change: Array, buffers: Array) -> str | No
 
 
 def _no_final_model_warning() -> Notice:
-    """Explain why the loop ends without the final model."""
+    """Explain why the loop ends without the final model.
+
+    Warns:
+        no-final-model-sent: The server sends no final model, so the script keeps the weights from
+            its last round.
+            Fix: If the script needs the final model, set `devices.final_model = true`.
+    """
     return Notice(
         "no-final-model-sent",
         "the server sends no final model, because its devices.final_model is false; the model "
@@ -597,7 +610,14 @@ def _no_final_model_warning() -> Notice:
 
 
 def _no_best_model_warning() -> Notice:
-    """Explain why `Run.load_best` has loaded nothing."""
+    """Explain why `Run.load_best` has loaded nothing.
+
+    Warns:
+        no-best-model-sent: `run.load_best()` left the model unchanged, because the server sent no
+            best model.
+            Fix: Set `evaluation.minimize` or `evaluation.maximize`, and keep `devices.final_model`
+            on.
+    """
     return Notice(
         "no-best-model-sent",
         "the server has sent no best model, so the model is unchanged; a run selects one only with "

@@ -103,7 +103,13 @@ class Scores:
         self._metrics = dict(metrics)
 
     def _add(self, numbers: dict[str, float]) -> None:
-        """Add metrics; raises ValueError if the server would reject them."""
+        """Add metrics; raises ValueError if the server would reject them.
+
+        Warns:
+            metric-not-finite: The script reported a metric that is NaN or infinite, which is left
+                out of the mean.
+                Fix: Check how the metric is computed, and that the evaluation data is not empty.
+        """
         merged = self._metrics | numbers
         check_metrics(merged)
         for name, value in numbers.items():
@@ -127,6 +133,13 @@ class Scores:
         return _checksums(tensors) == self._global_checksums
 
     def _warn_of_local(self, name: str) -> None:
+        """Explain why a metric is recorded as local.
+
+        Warns:
+            metric-is-local: A metric describes the device's own model, so it cannot select the best
+                model or stop the run.
+                Fix: To score the global model, pass `evaluate=` to `comlad.join`.
+        """
         self._has_warned = True
         if self._global_checksums is None:
             reason = "with error feedback or overlap, the model includes this device's own changes"

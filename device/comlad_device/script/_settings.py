@@ -86,7 +86,13 @@ class AcceptedChanges:
 
 
 def replaced_setting_warnings(saved: Origin, own: Origin) -> list[Notice]:
-    """Name the settings of this process that a restored state has replaced."""
+    """Name the settings of this process that a restored state has replaced.
+
+    Warns:
+        setting-replaced-by-state: You have changed a setting in the script, such as a learning
+            rate, but the restored state overwrites it.
+            Fix: Set the value inside the training loop.
+    """
     return [
         Notice(
             "setting-replaced-by-state",

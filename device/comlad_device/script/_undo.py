@@ -193,7 +193,14 @@ class StateKeeper:
         self._failures.add(self._round, has_raised=has_raised)
 
     def script_raised(self) -> None:
-        """Treat an exception in the loop body as a failed round, and explain a repeated one."""
+        """Treat an exception in the loop body as a failed round, and explain a repeated one.
+
+        Warns:
+            failure-repeats-from-state: The script has failed repeatedly from the same saved state,
+                perhaps on the same batch.
+                Fix: Move any value that selects the batch to `never_undo=`, or select the batch
+                with `round.seed`.
+        """
         # The other ranks may not have raised, so they cannot be asked for their parts of a note.
         if not self._is_in_body or self._has_failed or self._communicator.size > 1:
             return

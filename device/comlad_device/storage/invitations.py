@@ -37,6 +37,11 @@ def unpack_invitation(invitation: Invitation, roots: Sequence[Path]) -> Path:
 
     Raises:
         ConfigError: The certificate has expired, or the keys cannot be read, or saved in any root.
+
+    Warns:
+        invitation-keys-not-copied: The device cannot save its invitation's keys in the --state
+            directory, and uses a different copy.
+            Fix: Make that directory writable, or keep the copy that the message names.
     """
     _check_not_expired(invitation)
     # The name depends on the CA too, so a forged invitation cannot send the secret to its server.

@@ -140,6 +140,11 @@ class KeptStates:
         """Save the states after a round, and return its payloads with any digests for audits.
 
         Call this before sending: the server may accept a reply even if its transfer fails here.
+
+        Warns:
+            attack-state-lost: A restarted attacker has lost its attack's state, so the model may
+                differ from that of an uninterrupted run.
+                Fix: Always start the process with the same --state directory.
         """
         if not self.history.latest and _has_lost_attack_state(assignment, after):
             notice = Notice(
@@ -194,7 +199,13 @@ class KeptStates:
             self._save_deferred_rounds()
 
     def find(self, request: StateRequest) -> StateVectors | None:
-        """The state that an audit asks for; None if it is lost. Requires `is_audited`."""
+        """The state that an audit asks for; None if it is lost. Requires `is_audited`.
+
+        Warns:
+            audited-state-lost: The device no longer has the state that an audit asks for, so the
+                server suspends it.
+                Fix: Restart the device with the --state directory that it used before.
+        """
         assert self._committed is not None
         device, digest = request
         state = self._committed.find(device, digest)

@@ -184,7 +184,12 @@ class StateFiles:
         self._create_and_lock()
 
     def load(self) -> StateHistory:
-        """Load the saved history; return an empty one if it is missing or corrupt."""
+        """Load the saved history; return an empty one if it is missing or corrupt.
+
+        Warns:
+            saved-state-damaged: The device's saved state is damaged, so it starts without it.
+                Fix: Check the disk of the --state directory.
+        """
         path = self.directory / _INDEX_FILE
         if path.exists():
             try:
@@ -241,6 +246,11 @@ class StateFiles:
         """Write a history, and delete the vectors that it no longer refers to.
 
         Pass the server's current checkpoints if later rounds will not be saved before their reply.
+
+        Warns:
+            state-files-deleted: The device's state files were deleted during the run, so it saves
+                them again.
+                Fix: Pass a --state directory that is not cleaned automatically.
         """
         if self.has_lost_files:
             notice = Notice(
@@ -407,6 +417,12 @@ def _delete_earlier_runs(parent: Path) -> None:
 
 
 def _not_saved(error: Exception) -> Notice:
+    """Describe a failure to save the state.
+
+    Warns:
+        state-not-saved: This device cannot save its state, so a restart would lose it.
+            Fix: Free some disk space, or pass a writable directory as --state.
+    """
     return Notice(
         "state-not-saved",
         f"cannot save the devices' state ({error}), so a restart would lose it; pass a writable "

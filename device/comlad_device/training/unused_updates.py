@@ -70,5 +70,11 @@ class UnusedLog:
 
 
 def _warn(text: str, extra: Mapping[str, object] | None = None) -> None:
-    """Log a line about unused updates."""
+    """Log a line about unused updates.
+
+    Warns:
+        update-unused: The server did not use one or more of this device's updates.
+            Fix: See the reason in the message. If the updates are late, raise `devices.deadline_s`
+            or `devices.grace`.
+    """
     log_notice(logger, Notice("update-unused", text), extra=extra)

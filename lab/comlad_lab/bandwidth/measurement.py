@@ -223,6 +223,15 @@ def _target_tables(
     """Adapt the tables of the cost of a target to a metric that all finished runs have.
 
     If there is no such metric, or no target to reach, one table shows the cost of all rounds.
+
+    Warns:
+        no-target-metric: `comlad bandwidth` shows the cost of all rounds, because the runs share no
+            metric for the target.
+            Fix: Make every run report the metric. Name a custom one in `evaluation.minimize` or
+            `evaluation.maximize`.
+        target-metric-not-improved: `comlad bandwidth` shows the cost of all rounds, because no run
+            has improved its metric.
+            Fix: Increase --rounds, or check the learning rate.
     """
     ranked = _ranked_metrics(results)
     shared = [name for name in ranked if all(name in run.metrics for run in results.finished)]
@@ -261,7 +270,13 @@ def _target_tables(
 def _warn_about_missed_target(
     results: StudyResults, metric: str, target: float, *, best: Best
 ) -> None:
-    """Explain the dashes in the tables, and say how close each such run came to the target."""
+    """Explain the dashes in the tables, and say how close each such run came to the target.
+
+    Warns:
+        target-not-reached: A run of `comlad bandwidth` never reached the target, so the table shows
+            a dash.
+            Fix: Choose an easier --accuracy or --target, or increase --rounds.
+    """
     is_largest_best = best == "largest"
     misses = []
     for labels, _, run in results.all_runs():

@@ -53,6 +53,11 @@ def run_file(
         track: The experiment tracker to log to, if any.
         as_json: Whether to print only the summary, as JSON.
         options: Fields of `RunSettings`.
+
+    Warns:
+        replay-decodes-differently: The gradient code was decoded in different rounds in the replay
+            than in the original run.
+            Fix: Replay with the settings and the attack of the original run.
     """
     settings = RunSettings(**options)
     if hosts is not None:

@@ -78,6 +78,13 @@ def split_data(
 
 
 def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
+    """Return a file for each device, and one with the held-out samples.
+
+    Warns:
+        split-option-unused: `comlad split` ignores `alpha` or `similarity`, which belongs to a
+            different split.
+            Fix: Select that split with `--set split=NAME`, or remove the key.
+    """
     table = load_references(with_assignments({"data": data, "split": "dirichlet"}, assignments))
     problem = read_fields(_SplitData, {"standardize": False, **table})
     for key, split in (("alpha", "dirichlet"), ("similarity", "similarity")):

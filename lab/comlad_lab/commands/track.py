@@ -107,6 +107,12 @@ def tracked(kind: Kind | None, directory: Path, hidden: bool) -> Iterator[Callab
             process = SideProcess([__name__, kind, str(directory)], warn)
 
     def warn(reason: str) -> None:
+        """Log why the tracker has failed.
+
+        Warns:
+            tracker-failed: The experiment tracker has failed, which does not affect the run.
+                Fix: Export the run afterwards with `comlad track`.
+        """
         again = f"comlad track {directory} --to {kind}"
         notice = Notice(
             "tracker-failed",

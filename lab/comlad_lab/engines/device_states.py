@@ -90,7 +90,14 @@ def has_states_on_hosts(
 
 
 def warn_of_lost_states(prepared: PreparedRun, round: int, *, are_large: bool) -> None:
-    """Warn if a run that resumes without its devices' states may give a different model."""
+    """Warn if a run that resumes without its devices' states may give a different model.
+
+    Warns:
+        resumed-without-device-states: A run was resumed without its devices' states, so the model
+            may differ from that of an uninterrupted run.
+            Fix: Resume with the same --engine, --hosts and --per-process. Large states are kept
+            only for unfinished runs.
+    """
     experiment = prepared.experiment
     lost = _private_states(experiment)
     if not lost or not 0 < round < experiment.rounds:

@@ -126,6 +126,11 @@ def replay_run(run: RunReader, data: str | None) -> ReplayResult:
     Args:
         run: A reader that has already read all rounds, so that its totals are complete.
         data: The devices' local data, such as "hospital-{device}.csv", if the run used any.
+
+    Warns:
+        experiment-edited: A run's `experiment.toml` was edited afterwards, and the replay ignores
+            the edits.
+            Fix: None is needed. To try the edits, pass the file to `comlad run`.
     """
     totals = run.totals
     file = run.directory / "rounds.jsonl"

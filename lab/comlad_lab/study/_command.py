@@ -283,6 +283,13 @@ def complete_study(
 
 
 def _shared_seed_warnings(study: Study) -> Iterator[Notice]:
+    """Warn if tuning and the final runs share seeds.
+
+    Warns:
+        tuned-on-final-seeds: Tuning uses seeds of the final runs, which biases the results toward
+            lucky choices.
+            Fix: Set `tune.seeds` to a count, which selects separate seeds.
+    """
     if set(study.seeds).intersection(study.tuning().seeds):
         yield Notice(
             "tuned-on-final-seeds",
@@ -348,7 +355,13 @@ def _read_with_all_warnings(directory: Path) -> tuple[Tables, RunResult]:
 
 
 def _warn_of_edited_code(directories: Sequence[Path]) -> None:
-    """Warn if the runs of one row have used different versions of a Python file."""
+    """Warn if the runs of one row have used different versions of a Python file.
+
+    Warns:
+        seeds-mix-versions: Runs are averaged as seeds of one experiment, although a Python file was
+            edited between them.
+            Fix: Repeat the older runs.
+    """
     first_users: dict[str, tuple[Path, str]] = {}  # maps a file to a run and its digest there
     for directory in directories:
         for file, digest in read_start_facts(directory).python_files.items():
@@ -420,7 +433,13 @@ def _common_seeds(groups: Mapping[str, _SeedGroup]) -> tuple[int, ...]:
 
 
 def _warn_of_dropped_runs(report: "StudyReport", out: Path) -> None:
-    """Warn if the report in `out` contains runs that the new report lacks."""
+    """Warn if the report in `out` contains runs that the new report lacks.
+
+    Warns:
+        report-replaced: The new report replaces one that had different runs. Those runs stay in
+            `runs/`.
+            Fix: To keep both reports, give each study its own --out.
+    """
 
     def finished_runs(results: dict[str, Any]) -> set[str]:
         return {

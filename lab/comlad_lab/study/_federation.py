@@ -79,7 +79,13 @@ def check_variants(experiments: Sequence[Experiment]) -> None:
 
 
 def federation_warnings(experiment: Experiment) -> list[Notice]:
-    """Warn if the runs of a study may be trained by different sets of devices."""
+    """Warn if the runs of a study may be trained by different sets of devices.
+
+    Warns:
+        variants-may-lack-devices: Runs on a federation continue without absent devices, so the
+            variants may train on different data.
+            Fix: Set `devices.quorum` to the number of devices, and `devices.too_few = "wait"`.
+    """
     devices = experiment.devices
     awaits_every_device = devices.quorum == devices.participants
     if awaits_every_device:
@@ -88,6 +94,7 @@ def federation_warnings(experiment: Experiment) -> list[Notice]:
     notice = Notice(
         "variants-may-lack-devices",
         "a run continues without absent devices, so variants may be trained on different data; "
-        'to prevent that, set devices.quorum to the number of devices, and devices.too_few = "wait"',
+        "to prevent that, set devices.quorum to the number of devices, "
+        'and devices.too_few = "wait"',
     )
     return [notice]

@@ -152,6 +152,10 @@ class StudyResults:
         """One warning for each kind that the runs have, which names the affected variants.
 
         Pass `with_failures` unless a printed report lists the failed runs.
+
+        Warns:
+            run-failed: A run of the study has failed.
+                Fix: Correct the cause in the message, and run the study again.
         """
         occurrences = []
         for labels, seed, run in self.all_runs():

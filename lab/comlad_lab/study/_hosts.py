@@ -52,7 +52,13 @@ def check_experiments(jobs: Sequence[RunJob]) -> None:
 
 
 def reuse_warning(count: int, cache_directory: Path) -> Notice:
-    """The warning for a study that takes this many runs on hosts from its cache."""
+    """The warning for a study that takes this many runs on hosts from its cache.
+
+    Warns:
+        host-runs-reused: The study reuses earlier runs on --hosts, whose links, load and data may
+            have changed.
+            Fix: To measure again, delete the directory that the message names.
+    """
     runs = f"{count} earlier runs" if count > 1 else "1 earlier run"
     problem = f"reusing {runs}, although the hosts' links, load and data may have changed"
     return Notice("host-runs-reused", f"{problem}; to measure again, delete {cache_directory}")

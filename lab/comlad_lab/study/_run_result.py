@@ -635,7 +635,13 @@ def _divergence_of(summary: Summary) -> str | None:
 
 
 def _notices_of(summary: Summary) -> list[Notice]:
-    """The warnings of a run. The metrics of an untrained model are a result, but need a warning."""
+    """The warnings of a run. The metrics of an untrained model are a result, but need a warning.
+
+    Warns:
+        run-is-untrained: A run of the study has not trained its model, so its metrics do not
+            measure the method.
+            Fix: Correct the cause in the quoted verdict.
+    """
     notices = list(summary.all_notices)
     if summary.verdict is not None and summary.verdict.kind == "untrained":
         notices.insert(0, Notice("run-is-untrained", str(summary.verdict)))

@@ -157,7 +157,13 @@ class Runner:
             self._warnings[warning] = self._variants[labels]
 
     def _warn_of_unequal_defaults(self, experiments: Mapping[tuple[str, ...], Experiment]) -> None:
-        """Warn if f selects different aggregators for variants that name none."""
+        """Warn if f selects different aggregators for variants that name none.
+
+        Warns:
+            default-defenses-differ: Variants with f = 0 get no defense, whereas the others get the
+                default defense.
+                Fix: Set `devices.tolerate` or `aggregator.kind` for the whole study.
+        """
         defended = []
         undefended = []
         for labels, experiment in experiments.items():
@@ -198,7 +204,13 @@ class Runner:
     def _warn_of_overridden_presets(
         self, experiments: Mapping[tuple[str, ...], Experiment]
     ) -> None:
-        """Warn if the common experiment overrides a preset. An axis does so on purpose."""
+        """Warn if the common experiment overrides a preset. An axis does so on purpose.
+
+        Warns:
+            preset-overridden: The study's common settings override a part of a variant's preset.
+                Fix: To compare the unchanged preset, move those settings to the variants that need
+                them.
+        """
         for labels, experiment in experiments.items():
             variant = self._variants[labels]
             overrides = [self._study.axes[axis][label] for axis, label in variant.labels.items()]
@@ -209,7 +221,12 @@ class Runner:
                 self._experiment_warnings.append(Occurrence(warning, str(variant)))
 
     def _plan_job(self, variant: Variant, seed: int) -> RunJob:
-        """Check the experiment of one run, note its warnings, and return its job."""
+        """Check the experiment of one run, note its warnings, and return its job.
+
+        Warns:
+            default-defense: A variant names no aggregator, so it uses the default defense.
+                Fix: None is needed. To choose a defense, set `aggregator.kind`.
+        """
         study = self._study
         tables, data = study.run_of(variant, seed)
         experiment = read_experiment(tables, study.directory)
@@ -328,6 +345,10 @@ class Runner:
 
         Raises:
             UnfinishedShardsError: The results of other shards are still missing.
+
+        Warns:
+            invalid-variant: A variant has invalid settings, so its runs count as failed.
+                Fix: Correct the setting that the message names, or remove the variant.
         """
         if warn:
             invalid_variants = once_per_code(
@@ -454,6 +475,13 @@ def confounds(study: Study, variants: Iterable[Variant]) -> dict[Notice, Variant
 
     Returns:
         A map from each warning to the first variant that it applies to.
+
+    Warns:
+        axis-overridden: A later axis overrides a key that an earlier axis sets.
+            Fix: Move the earlier axis after the later one.
+        default-tasks-differ: Variants with and without redundancy get different default tasks, so a
+            gain may come from reshuffled data.
+            Fix: Set `coding.tasks` for the whole study.
     """
     warnings: dict[Notice, Variant] = {}
     # The first variant with and without redundancy, among those that do not set `coding.tasks`.

@@ -52,6 +52,11 @@ def split_warnings(
     Args:
         study: The study.
         experiments: The experiment of each valid variant, for any one seed.
+
+    Warns:
+        axis-changes-split: An axis also changes the data split, so its variants train on different
+            data.
+            Fix: Add the setting that the message names.
     """
     for axis in study.axes:
         warnings = (

@@ -83,7 +83,13 @@ def log_doubts(warnings: Iterable[Notice]) -> None:
 
 
 def log_report_only_count(warnings: Iterable[Notice], report: Path) -> None:
-    """Say how many of these warnings `log_doubts` leaves out, and where to read them."""
+    """Say how many of these warnings `log_doubts` leaves out, and where to read them.
+
+    Warns:
+        warnings-in-report: The study has warnings about weak methods or models, which are not
+            printed.
+            Fix: Read them in the saved report.
+    """
     count = sum(warning.code in REPORT_ONLY_CODES for warning in warnings)
     if count:
         noun = "warning" if count == 1 else "warnings"

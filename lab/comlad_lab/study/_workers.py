@@ -125,6 +125,13 @@ def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
 
 
 def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
+    """Compute one run, and collect its warnings.
+
+    Warns:
+        run-has-no-metric: A run of the study has measured only bytes and seconds.
+            Fix: Pass `evaluate=` to `comlad.join`. Without a script, set `problem.test`, or
+            `report = true` in the study.
+    """
     experiment = read_experiment(job.tables, job.directory)
     key = result_key(
         experiment,
@@ -248,6 +255,11 @@ def worker_processes(count: int) -> Iterator[Submit]:
     of a pool fail if one of the pool's processes dies. A job whose process dies is tried once more.
 
     The processes are terminated immediately if the block raises an exception.
+
+    Warns:
+        no-shared-memory: The study computes one run at a time, because worker processes need
+            `/dev/shm`.
+            Fix: Mount a writable `/dev/shm`.
     """
     if not _has_semaphores():
         notice = Notice(

@@ -131,6 +131,12 @@ class Dashboard:
             _send(link, state() | {"exit_now": self._exit_now})
 
         def warn(reason: str) -> None:
+            """Log why the dashboard has failed.
+
+            Warns:
+                dashboard-failed: The dashboard has failed, but the run continues.
+                    Fix: Start a new one with `comlad dashboard` and the run's directory.
+            """
             text = f"the dashboard failed, but the run continues: {reason}"
             log_notice(logger, Notice("dashboard-failed", text))
 

@@ -65,6 +65,13 @@ class LinkCounter:
     """
 
     def __init__(self) -> None:
+        """Read the initial counters.
+
+        Warns:
+            link-counters-unreadable: --count-link is ignored, because the counters of the network
+                interfaces cannot be read.
+                Fix: Make the file in the message readable, or remove --count-link.
+        """
         if sys.platform != "linux":
             raise ConfigError("--count-link requires Linux", key="--count-link", code="unavailable")
         self._is_available = True

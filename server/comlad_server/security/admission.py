@@ -69,6 +69,13 @@ class Peers:
     """Admits calls by their certificates; without `keys` (no TLS), all calls are admitted."""
 
     def __init__(self, keys: Path | None = None) -> None:
+        """Load the revocations from the key directory, if there is one.
+
+        Warns:
+            no-revocation-list: The server has no revocation list, so it accepts revoked
+                certificates.
+                Fix: Copy `crl.pem` from the certificate authority to the server's key directory.
+        """
         self._directory = None if keys is None else read_keys(keys, SERVER_IDENTITY).directory
         self._invitations = None if self._directory is None else Invitations(self._directory)
         self._revocation_list = RevocationList()
@@ -151,7 +158,16 @@ class Peers:
         return {call.peer for call in (*self.joined.values(), *self.watching)}
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
-        """Refuse the certificate of a device that an audit excluded, in this and all later runs."""
+        """Refuse the certificate of a device that an audit excluded, in this and all later runs.
+
+        Warns:
+            revocation-not-saved: The server could not save the revocation of a device that failed
+                an audit, so later runs would admit it.
+                Fix: Run `comlad keys DIR --revoke ID`.
+            certificate-revoked: A device failed an audit, and the server refuses its certificate in
+                this and all later runs.
+                Fix: None is needed. `comlad verify` checks the evidence.
+        """
         if self._directory is None or serial_number in self._revoked_by_audit:
             return
         self._revoked_by_audit[serial_number] = finding.sentence
@@ -245,7 +261,13 @@ class Peers:
         self._revocation_list = newer
 
     def _update_revocations(self, directory: Path) -> None:
-        """Reload the revocation list, and end the calls of newly revoked certificates."""
+        """Reload the revocation list, and end the calls of newly revoked certificates.
+
+        Warns:
+            new-revocation-list-invalid: The revocation list has changed but cannot be used, so the
+                server keeps the old one.
+                Fix: Copy `crl.pem` from the certificate authority again.
+        """
         before = self._revocation_list
         try:
             self._read_revocations(directory)

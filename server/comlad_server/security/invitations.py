@@ -71,6 +71,23 @@ class Invitations:
         Raises:
             MessageError: The guest is refused. The status is UNAVAILABLE if the server cannot read
                 or save its record, so that the guest tries again.
+
+        Warns:
+            invitation-without-secret: A device was refused, because it used an invitation's key
+                without the secret of its machine.
+                Fix: Start the device with `--invitation FILE`.
+            invitation-record-damaged: A device was refused, because the server's record of its
+                invitation is damaged.
+                Fix: Restore that file from a backup, or send a new invitation with --invite and
+                --replace.
+            invitation-not-saved: A device was refused, because the server cannot record its
+                invitation.
+                Fix: Make the directory in the message writable, or set `XDG_STATE_HOME` to a
+                persistent, writable directory.
+            invitation-copied: A device was refused, because a different machine has already
+                accepted its invitation.
+                Fix: If that machine is lost or unknown, send a new invitation with --invite and
+                --replace.
         """
         name = f"the invitation of {guest.identity}"
         if not guest.secret:
@@ -121,7 +138,13 @@ class Invitations:
         return None
 
     def _accept(self, guest: Guest) -> Acceptance:
-        """Save the guest as the invitation's machine, and return the record that now exists."""
+        """Save the guest as the invitation's machine, and return the record that now exists.
+
+        Warns:
+            invitation-expired: A device was refused, because its invitation expired before it was
+                accepted.
+                Fix: Send a new invitation with --invite and --replace.
+        """
         name = f"the invitation of {guest.identity}"
         if time.time() > guest.deadline:
             problem = f"{name} expired on {_format_time(guest.deadline)} before it was accepted"

@@ -98,6 +98,11 @@ async def wait_for_clock(directory: Path) -> None:
     """Wait until the local clock reaches the start of the certificate's validity.
 
     A host without a battery-backed clock boots with an old date, until it has synchronized.
+
+    Warns:
+        certificate-not-yet-valid: The server is waiting, because its clock shows a time before its
+            certificate becomes valid.
+            Fix: Correct the clock, or wait until it has synchronized.
     """
     poll_count = 0
     while True:

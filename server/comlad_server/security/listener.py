@@ -61,7 +61,13 @@ def listen(
 
 
 def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
-    """Return the transport name for summary.json, refusing unintended plaintext connections."""
+    """Return the transport name for summary.json, refusing unintended plaintext connections.
+
+    Warns:
+        insecure: Traffic is unencrypted, and anyone who reaches the server can impersonate a
+            device.
+            Fix: Unless you trust the whole network, pass --keys instead of --insecure.
+    """
     if keys is not None:
         if insecure:
             message = "--insecure cannot be combined with --keys"
@@ -88,7 +94,12 @@ def choose_transport(listen: str, keys: Path | None, insecure: bool) -> str:
 
 
 def server_credentials(directory: Path) -> grpc.ServerCredentials:
-    """Load the credentials from a directory; they are reloaded when the files change."""
+    """Load the credentials from a directory; they are reloaded when the files change.
+
+    Warns:
+        key-readable-by-all: Every user of the host can read the server's private key.
+            Fix: Run `chmod 600` on `key.pem`.
+    """
     keys = read_keys(directory, SERVER_IDENTITY)
     configuration = _checked_configuration(keys)
 
@@ -116,7 +127,13 @@ class CertificateReloader:
         self._loaded_file_times = file_times(self._directory, *_KEY_FILES)
 
     def fetch(self) -> grpc.ServerCertificateConfiguration | None:
-        """Return the new configuration, or None to keep the current one."""
+        """Return the new configuration, or None to keep the current one.
+
+        Warns:
+            new-certificate-invalid: The server's key files have changed but cannot be used, so it
+                keeps the old certificate.
+                Fix: Finish replacing `cert.pem`, `key.pem` and `ca.pem`, which must match.
+        """
         times = file_times(self._directory, *_KEY_FILES)
         if times == self._loaded_file_times:
             return None
@@ -184,7 +201,13 @@ def transport_options(
 
 
 def connection_limit(prepared: PreparedRun) -> int:
-    """Return the maximum number of connections, raising the open-file limit if necessary."""
+    """Return the maximum number of connections, raising the open-file limit if necessary.
+
+    Warns:
+        connections-limited: The limit on open files restricts the server's connections, so some
+            devices may not get one.
+            Fix: Raise the limit with `ulimit -n`.
+    """
     wanted_connections = prepared.experiment.devices.count + SPARE_CONNECTIONS
     try:
         import resource

@@ -130,6 +130,13 @@ class ConnectionSlots:
         return excess
 
     def _warn(self, pending: Sequence[AcceptedConnection]) -> None:
+        """Name the source with the most pending connections.
+
+        Warns:
+            many-pending-connections: Many connections have not joined the run, and the server
+                closes some to keep slots free for devices.
+                Fix: If this continues, block their source in a firewall or proxy.
+        """
         sources = Counter(_source(connection.peer[0]) for connection in pending)
         ((source, count),) = sources.most_common(1)
         notice = Notice(

@@ -126,7 +126,13 @@ class Checkpoints:
         return self._schedule.review(rounds, time.monotonic())
 
     def take_warnings(self) -> list[Notice]:
-        """Report that checkpoints are too slow for one a minute, and again if that gets worse."""
+        """Report that checkpoints are too slow for one a minute, and again if that gets worse.
+
+        Warns:
+            slow-checkpoints: Checkpoints are slow, so the server writes them less often, and a
+                crash loses more work.
+                Fix: Put --out on a faster disk, or set --checkpoint-every.
+        """
         interval_s = self.stretched_interval_s()
         if interval_s <= 2 * self._reported_interval_s:
             return []

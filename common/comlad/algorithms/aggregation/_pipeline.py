@@ -262,6 +262,12 @@ class Aggregation:
         """Return a warning if the aggregator is configured to remove fewer than f outliers.
 
         `unit` is the plural noun for the things that n and f count: "vectors" or "samples".
+
+        Warns:
+            aggregator-removes-too-few: The aggregator is configured to remove fewer than f
+                outliers, so attackers can move the aggregate arbitrarily far.
+                Fix: Remove the key that sets this number, such as `aggregator.trim`. The default
+                withstands f attackers.
         """
         n, f = self._output_counts(n, f)
         if not isinstance(self.rule, RemovesOutliers):

@@ -225,7 +225,20 @@ class Weighting:
         return [device for device, weight in self.weights.items() if weight > limit]
 
     def warnings(self, aggregation: Aggregation) -> list[Notice]:
-        """Warn about devices that overstate their samples, are capped, or remain too large."""
+        """Warn about devices that overstate their samples, are capped, or remain too large.
+
+        Warns:
+            samples-overstated: A device reports more samples than its verified count, which limits
+                its weight.
+                Fix: Check the device. If its data has grown, update `devices.samples`.
+            weights-unbounded: Nothing limits the sample weights, so a device can gain weight by
+                overstating its samples.
+                Fix: Set `devices.samples` to verified counts, or limit each weight with
+                `devices.cap`.
+            weight-too-large: One device has so much of the weight that the aggregator cannot defend
+                against it.
+                Fix: Unless you trust that device, limit its weight with `devices.cap`.
+        """
         overstated = [
             Notice(
                 "samples-overstated",
@@ -273,6 +286,11 @@ class Weighting:
 
         No cap can prevent this. If two devices report 1,000 samples and the others a few, the
         others must get a third of the weight, or one of the two would have too much.
+
+        Warns:
+            small-counts-distort-weights: Some devices report so few samples that the cap on the
+                larger devices multiplies their weight.
+                Fix: Set `devices.samples` to verified counts, and remove any `devices.cap`.
         """
         # As many devices may have inflated their counts, and lowering these is the cap's purpose.
         f = max(int(self.tolerate), 1)
@@ -309,7 +327,13 @@ class Weighting:
         return [Notice("small-counts-distort-weights", text, devices=tuple(sorted(lifted)))]
 
     def _cap_warnings(self) -> list[Notice]:
-        """Name the devices that lose weight although the user has not set a cap."""
+        """Name the devices that lose weight although the user has not set a cap.
+
+        Warns:
+            weight-capped: A large device gets less weight than its share of the samples, because
+                the counts are unverified.
+                Fix: Set `devices.samples` to verified counts.
+        """
         if not self.has_default_cap:
             return []
         cap = _default_cap(int(self.tolerate), max(len(self.weights), 1))
@@ -382,7 +406,13 @@ def _weight_limit(weights: Collection[int], cap: float) -> int:
 
 
 def _truncated(warnings: list[Notice]) -> list[Notice]:
-    """Replace all but the first `_MAX_SIMILAR_WARNINGS` warnings with a note."""
+    """Replace all but the first `_MAX_SIMILAR_WARNINGS` warnings with a note.
+
+    Warns:
+        weight-warnings-omitted: The preceding warning about sample weights applies to more devices
+            than are listed.
+            Fix: Follow the advice of that warning.
+    """
     shown = warnings[:_MAX_SIMILAR_WARNINGS]
     hidden = len(warnings) - len(shown)
     if hidden:

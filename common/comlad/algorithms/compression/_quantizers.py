@@ -375,7 +375,13 @@ class StochasticQuantization(Quantizer):
         )
 
     def check(self, dimension: int) -> None:
-        """Log a warning if the range is fixed. Vectors of any dimension can be compressed."""
+        """Log a warning if the range is fixed. Vectors of any dimension can be compressed.
+
+        Warns:
+            fixed-quantization-range: Stochastic quantization clips the values outside a fixed
+                range, which makes it biased.
+                Fix: Set `compressor.range = "data"`.
+        """
         if self.range != "data":
             notice = Notice(
                 "fixed-quantization-range",

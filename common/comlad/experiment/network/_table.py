@@ -261,7 +261,13 @@ class Network(_LinkKeys):
             owners |= dict.fromkeys(ids, name)
 
     def simulation_warnings(self) -> list[Notice]:
-        """A warning about the keys that the simulated clock ignores, if any is set."""
+        """A warning about the keys that the simulated clock ignores, if any is set.
+
+        Warns:
+            tcp-not-simulated: The simulated clock ignores packet loss, queues and congestion
+                control, so its times may be too short.
+                Fix: Pass `--engine processes`, which emulates the links.
+        """
         keys = [key for key in ("loss", "queue_ms") if self._is_set(key)]
         if self.congestion:
             keys.append("congestion")

@@ -242,7 +242,13 @@ class FlatModule:
                 layer.training = training and self._problem.trains_batch_norm
 
     def _inspect(self, check: Callable[[Any, ForwardPass], Any]) -> _Inspection:
-        """Build a module, and test it on the example batch."""
+        """Build a module, and test it on the example batch.
+
+        Warns:
+            parameters-without-gradient: Some trainable parameters got no gradient from a trial
+                batch.
+                Fix: Use them in the loss, or freeze them.
+        """
         module, initial_buffers = self._initialize()
         unreached = self._enable_gradient_flow(module)
         # `check` needs a forward pass that includes any hooks that were just added.
@@ -381,6 +387,14 @@ def _with_gradient_tracking(value: Any) -> Any:
 
 
 def _warnings(module: Any, mutable_buffers: FlatBuffers) -> Iterator[Notice]:
+    """Warn about a module that will train slowly or badly.
+
+    Warns:
+        slow-bfloat16: This CPU can be ten times slower with bfloat16 than with float32.
+            Fix: Set `problem.dtype = "float32"`.
+        untrained-batch-norm: The BatchNorm statistics are frozen at their initial values.
+            Fix: Use a pretrained model, or let the statistics train.
+    """
     is_old_cpu = torch.backends.cpu.get_cpu_capability() in ("DEFAULT", "AVX2")
     cpu_dtypes = {parameter.dtype for parameter in module.parameters() if parameter.is_cpu}
     if is_old_cpu and torch.bfloat16 in cpu_dtypes:

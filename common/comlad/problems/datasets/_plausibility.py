@@ -25,6 +25,14 @@ def column_warnings(encoding: Encoding, samples: Samples) -> list[Notice]:
     """Warn about table columns that look like row ids, or that have extreme outliers.
 
     The samples must be arranged and still in file order, because ids are detected by their order.
+
+    Warns:
+        id-column: A column of sorted, distinct integers looks like a row ID, which can leak the
+            label.
+            Fix: Delete the column, or leave it out of `problem.columns`.
+        column-outliers: A few extreme values dominate the scale of a column.
+            Fix: Replace them if they mark missing values, such as -999. Otherwise, try the column's
+            logarithm.
     """
     names = encoding.columns
     values = samples.features
@@ -85,7 +93,17 @@ def regression_hint(classes: tuple[str, ...]) -> str:
 
 
 def class_warnings(encoding: Encoding) -> tuple[Notice, ...]:
-    """Warn about labels that were probably not meant to be separate classes."""
+    """Warn about labels that were probably not meant to be separate classes.
+
+    Warns:
+        similar-labels: Labels that differ only in case or spacing are separate classes.
+            Fix: Use one spelling for each class in the data.
+        many-integer-classes: Each of many integer labels is treated as a class, although they may
+            be quantities.
+            Fix: For a regression, set `problem.kind = "ridge-regression"`, or
+            `problem.loss = "mse"` with PyTorch. Otherwise, confirm the classes with
+            `problem.classes`.
+    """
     classes = encoding.classes or ()
     spellings = defaultdict(list)
     for name in classes:

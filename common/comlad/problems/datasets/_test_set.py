@@ -53,6 +53,11 @@ def leakage_warnings(samples: Samples) -> list[Notice]:
 
     Partial overlap is not reported, because tables with few distinct values, such as a9a, repeat
     many samples by chance.
+
+    Warns:
+        test-set-in-training-data: All test samples that were checked are also training samples,
+            which inflates the test metrics.
+            Fix: Remove them from `problem.data`, or remove `problem.test`.
     """
     train = samples.features.reshape(len(samples.features), -1)
     test = samples.test_set().features

@@ -230,6 +230,11 @@ def _encode_record(place: str, record: Any, tokenizer: Any) -> tuple[Array, Arra
 
     The mask is None for a plain text, in which all tokens are predicted. `place` locates the record
     in error messages.
+
+    Warns:
+        record-keys-ignored: The JSON records of a text dataset have keys that their format does not
+            use.
+            Fix: If those keys contain training text, move it to a key that is used.
     """
     keys = list(record) if isinstance(record, dict) else []
     matching_forms = [form for form in _FORMS if set(form.required) <= set(keys)]
@@ -321,6 +326,12 @@ def _render_chat(
     """Render a chat as text, and return it with the character range of each reply to predict.
 
     These replies are the assistant's messages whose index is at least `first_target`.
+
+    Warns:
+        no-chat-template: The tokenizer has no chat template, so chats are rendered in a plain
+            format.
+            Fix: Use the same format for inference, or set `problem.tokenizer` to a tokenizer with a
+            template.
     """
     options = {"tools": tools, "tokenize": False}
     if not tokenizer.chat_template:

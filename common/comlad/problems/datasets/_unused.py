@@ -11,7 +11,12 @@ _MAX_NAMED_SOURCES = 3
 
 
 def unused_warnings(unused: Iterable[UnusedPart]) -> list[Notice]:
-    """Return one warning for each kind of unused part, which names the sources that have it."""
+    """Return one warning for each kind of unused part, which names the sources that have it.
+
+    Warns:
+        data-partly-unused: A part of a data source, such as an extra array, is ignored.
+            Fix: Check that training does not need the part that the message names.
+    """
     sources_by_description = defaultdict(list)
     for source, description in dict.fromkeys(unused):
         sources_by_description[description].append(source)

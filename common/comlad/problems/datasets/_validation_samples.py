@@ -48,7 +48,13 @@ def with_validation_samples(problem: SampleData, data: Data) -> Data:
 
 
 def _overlap_warnings(validation: Arrays, test: Arrays) -> list[Notice]:
-    """Warn if many validation samples are test samples; raise ConfigError if the sets are equal."""
+    """Warn if many validation samples are test samples; raise ConfigError if the sets are equal.
+
+    Warns:
+        validation-overlaps-test-set: Many validation samples are also test samples, which inflates
+            the test metrics.
+            Fix: Remove them from `problem.validation` or from the test set.
+    """
     if not test:
         return []
     validation_keys = _sample_keys(validation)
@@ -75,6 +81,13 @@ def _sample_keys(samples: Arrays) -> list[int]:
 
 
 def _class_warnings(labels: Array, encoding: Encoding) -> list[Notice]:
+    """Warn about classes without validation samples.
+
+    Warns:
+        validation-lacks-classes: The validation set lacks some classes, so the devices that have
+            them lose weight.
+            Fix: Add samples of every class to `problem.validation`.
+    """
     if encoding.classes is None or labels.ndim != 1:
         return []
     counts = np.bincount(labels.astype(np.intp), minlength=len(encoding.classes))

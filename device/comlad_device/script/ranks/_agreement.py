@@ -45,7 +45,14 @@ class Agreement:
             self._check_metrics([message["metrics"] for message in messages])
 
     def check_replicas(self, tensors: ModelTensors) -> None:
-        """Warn if ranks hold different copies of a shared parameter; all ranks must call this."""
+        """Warn if ranks hold different copies of a shared parameter; all ranks must call this.
+
+        Warns:
+            rank-weights-differ: The ranks of one device have trained different values of a
+                parameter, and only one copy is sent.
+                Fix: Wrap the model in `DistributedDataParallel` or `fully_shard`, and call the
+                wrapped model.
+        """
         if self._has_warned_of_replicas:
             return
 
@@ -69,6 +76,13 @@ class Agreement:
                     return
 
     def _check_metrics(self, metrics: Sequence[Mapping[str, float]]) -> None:
+        """Warn once if a rank's metric differs from that of rank 0.
+
+        Warns:
+            rank-metrics-differ: The ranks of one device report different values of a metric, and
+                only rank 0 counts.
+                Fix: Combine the values first, for example with `torch.distributed.all_reduce`.
+        """
         if self._has_warned_of_metrics:
             return
 

@@ -127,6 +127,13 @@ class _Patience:
         self._warn_after_s = _FIRST_WARNING_S
 
     def wait_for(self, missing: list[int]) -> None:
+        """Pause briefly for the missing ranks; raises ComladError after the timeout.
+
+        Warns:
+            waiting-for-ranks: Some ranks have not called a comlad function in which the others are
+                waiting.
+                Fix: Call that function on every rank.
+        """
         waited_s = time.monotonic() - self._started
         names = f"ranks {join_names(missing)} have" if missing[1:] else f"rank {missing[0]} has"
         problem = f"{names} not called {self._function} after {waited_s:.0f} s"

@@ -14,6 +14,14 @@ class IdleAttackWatch(RoundHook):
         self._group = group
 
     def warnings(self) -> Iterator[Notice]:
+        """Warn if the attack has never changed an update.
+
+        Warns:
+            attack-changed-nothing: Every update of the attack was equal to the honest one, so the
+                result says nothing about the defense.
+                Fix: Check the keys of [attack], and any condition under which the attack stays
+                honest.
+        """
         if count := honest_attack_updates(self._group):
             yield Notice(
                 "attack-changed-nothing",

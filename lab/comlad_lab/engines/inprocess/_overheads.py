@@ -50,7 +50,13 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
 
 
 def aggregation_warnings(prepared: PreparedRun, simulation: Simulation) -> list[Notice]:
-    """Warn if the simulated clock has charged nothing for a slow aggregation."""
+    """Warn if the simulated clock has charged nothing for a slow aggregation.
+
+    Warns:
+        aggregation-not-simulated: The simulated time omits the server's aggregation, although it is
+            slow.
+            Fix: Set `network.server.aggregate_s` to the measured time in the message.
+    """
     fleet = prepared.fleet
     now = simulation.arrivals.now
     if fleet is None or fleet.aggregate_s is not None or not now:
