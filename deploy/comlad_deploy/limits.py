@@ -11,7 +11,7 @@ from comlad.algorithms.attacks import AttackCapabilities, runs_program
 from comlad.experiment import Experiment, ExternalAttack
 from comlad.problems import Arrays, NeuralNetwork
 from comlad_device.storage import needs as device_needs
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, subsets_for
 from comlad_server.setup import needs as server_needs
 
 MIB = 2**20
@@ -128,7 +128,7 @@ def _device_arrays(prepared: PreparedRun) -> int:
     needs = device_needs.estimate_needs(prepared.method, devices=1, saves_states=saves_states)
 
     devices = prepared.experiment.devices
-    subset_count = len(prepared.subsets_for(devices.members[:1]))
+    subset_count = len(subsets_for(prepared, devices.members[:1]))
     own_samples = _size(prepared.data.train) * subset_count // devices.count
     return needs.memory + _DATA_COPIES * own_samples
 

@@ -19,7 +19,7 @@ from comlad_device.launcher.process import ScriptError, ScriptProcess, Unconfirm
 from comlad_device.script import ScriptFacts, ScriptNotes
 from comlad_server.events import event_notice
 from comlad_server.records import ScriptPeriod, describe_versions
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, check_device_data
 from comlad_server.storage.run_file import RunInfo
 
 logger = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ def running_scripts(
         yield
         return
 
-    prepared.check_device_data()
+    check_device_data(prepared)
     run = run or RunInfo.new().continued(experiment, from_round=0)
     facts = _facts_of(experiment, run.id, run.script_history[-1])
     failures = ScriptFailures(experiment, strict=strict)

@@ -49,7 +49,7 @@ from comlad_lab.python_objects import PythonObjects
 from comlad_lab.results import data_frame
 from comlad_lab.subcommands import STUDY_PACKAGES
 from comlad_server.records import RunReader, Verdict, metrics_from_json
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup import PreparedRun, describe_data, prepare
 from comlad_server.storage.run_file import read_start_facts
 
 if TYPE_CHECKING:  # `comlad.run` needs neither pandas nor matplotlib
@@ -160,7 +160,7 @@ def _train(
     progress: bool,
     on_round: Callable[[int, Mapping[str, float | None]], object] | None,
 ) -> "FinishedRun":
-    prepared = ready_to_run(prepared, directory, settings)
+    prepared, start_notices = ready_to_run(prepared, directory, settings)
     if progress:
         for line in describe_filled_in(prepared.experiment):
             print(line, file=sys.stderr)
@@ -178,9 +178,9 @@ def _train(
                 if metrics:
                     on_round(event["round"] + 1, metrics)
 
-        summary = run_prepared(prepared, directory, settings, watch)
+        summary = run_prepared(prepared, directory, settings, watch, start_notices=start_notices)
         classes = count_classes(prepared.experiment, prepared.all_data)
-        finished = FinishedRun(directory, prepared.describe_data(), classes)
+        finished = FinishedRun(directory, describe_data(prepared), classes)
 
     if error := summary.error():
         error.result = finished

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import signal
+from collections.abc import Sequence
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -11,7 +12,7 @@ import numpy as np
 
 from comlad.arrays.memory import load_mapped
 from comlad.config import split_address
-from comlad.errors import ConfigError
+from comlad.errors import ConfigError, Notice
 from comlad.problems import NO_BUFFERS
 from comlad.problems.model_files import BEST
 from comlad.rounds.stages import TrainedModel
@@ -19,6 +20,7 @@ from comlad.system.signals import exit_in_time, handle_signals
 from comlad.system.tcp import AcceptedConnections, CongestionControl
 from comlad.wire import encode_finished
 from comlad_server._options import ServerOptions
+from comlad_server.advice import before_run
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.ending import UnnotifiedDevices
 from comlad_server.connections.service import TrainingService
@@ -67,7 +69,12 @@ class _EarlierRun(NamedTuple):
     summary: Summary | None = None  # set if the run is finished
 
 
-async def run_program(prepared: PreparedRun, options: ServerOptions, observer: Observer) -> None:
+async def run_program(
+    prepared: PreparedRun,
+    options: ServerOptions,
+    observer: Observer,
+    start_notices: Sequence[Notice],
+) -> None:
     """Run `serve`, and stop the run on a signal."""
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[str] = asyncio.Future()
@@ -77,7 +84,7 @@ async def run_program(prepared: PreparedRun, options: ServerOptions, observer: O
 
     with exit_in_time(1, logger.error, on_signal), handle_signals():
         try:
-            summary = await serve(prepared, options, observer, stop)
+            summary = await serve(prepared, options, observer, stop, start_notices)
             if error := summary.error():
                 raise error
         finally:
@@ -85,7 +92,11 @@ async def run_program(prepared: PreparedRun, options: ServerOptions, observer: O
 
 
 async def serve(
-    prepared: PreparedRun, options: ServerOptions, observer: Observer, stop: asyncio.Future[str]
+    prepared: PreparedRun,
+    options: ServerOptions,
+    observer: Observer,
+    stop: asyncio.Future[str],
+    start_notices: Sequence[Notice],
 ) -> Summary:
     """Train with the devices that connect, and return the contents of summary.json.
 
@@ -94,6 +105,7 @@ async def serve(
         options: The server's command-line options.
         observer: Called with each event of the run.
         stop: Setting its result to a reason stops the run.
+        start_notices: The warnings of `before_run`, for run.json.
 
     Raises:
         ConfigError: The options, the certificates or the output directory cannot be used.
@@ -109,7 +121,10 @@ async def serve(
     congestion = CongestionControl(options.congestion)
     links = LinkCounter() if options.count_link else None
 
-    prepared, resumed, earlier_summary = _find_earlier_run(prepared, options)
+    scaled, resumed, earlier_summary = _find_earlier_run(prepared, options)
+    if scaled is not prepared and earlier_summary is None:
+        start_notices = before_run(scaled)  # some warnings depend on the feature scales
+    prepared = scaled
     experiment = prepared.experiment
     max_connections = connection_limit(prepared)
     server, address = listen(prepared, options, credentials, max_connections)
@@ -159,6 +174,7 @@ async def serve(
                 checkpoints,
                 operations.observe,
                 peers,
+                start_notices=start_notices,
                 congestion=congestion,
                 links=links,
             )

@@ -14,6 +14,7 @@ import comlad
 from comlad.errors import Notice
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 PAGE = read_page("docs/guides/audits.md")
@@ -30,7 +31,7 @@ def _in_a_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def warnings_of(tables: dict[str, Any]) -> list[Notice]:
-    return list(prepare(read_experiment(tables, Path.cwd())).warnings)
+    return before_run(prepare(read_experiment(tables, Path.cwd())))
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ from comlad.rounds import Arithmetic
 from comlad.wire import Welcome
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.commands.verify import verify
+from comlad_server.advice import before_run
 from comlad_server.audit import Verifier
 from comlad_server.setup import PreparedRun, prepare
 
@@ -93,7 +94,7 @@ def test_refuses_different_arithmetic_if_the_method_amplifies_rounding(
             server.connect([2]).result(PATIENCE_S)
         server.stop()
     with raises("conflict", "audit.heterogeneous"):
-        _ = experiment(**changes | LISTED).warnings
+        before_run(experiment(**changes | LISTED))
 
 
 @pytest.mark.long
@@ -122,7 +123,7 @@ def test_only_the_operator_grants_the_tolerance_in_float32(
     summary = run_on_loopback(experiment(**MLP | LISTED), tmp_path / "listed")
 
     assert not caught(summary)
-    assert "audit-tolerance-exploitable" in codes(experiment(**MLP | LISTED).warnings)
+    assert "audit-tolerance-exploitable" in codes(before_run(experiment(**MLP | LISTED)))
 
 
 @pytest.mark.long

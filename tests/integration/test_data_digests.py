@@ -18,7 +18,7 @@ from comlad.experiment import read_experiment
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.run import RunSettings, run_prepared
 from comlad_server.connections._device_claims import check_data_digests
-from comlad_server.setup import prepare
+from comlad_server.setup import data_digests_for, prepare
 
 pytestmark = pytest.mark.integration
 
@@ -88,7 +88,7 @@ def test_a_host_needs_only_the_subsets_that_it_can_be_assigned(
 ) -> None:
     tables |= {"coding": {"tasks": "fixed"}, "audit": {"reassign": reassign}}
 
-    assert list(prepare(read_experiment(tables)).data_digests_for([1])) == subsets
+    assert list(data_digests_for(prepare(read_experiment(tables)), [1])) == subsets
 
 
 def test_refuses_to_resume_after_the_data_of_the_server_has_changed(

@@ -16,6 +16,7 @@ import comlad
 from comlad.config import fresh_copy, load_references
 from comlad.errors import ConfigError, RoundError
 from comlad.experiment import read_experiment
+from comlad_server.advice import before_run
 from comlad_server.setup import PreparedRun, prepare
 
 # Each class with hidden state computes the same as a class with declared state, or a built-in one.
@@ -286,7 +287,7 @@ def test_start_up_trials_leave_no_history() -> None:
     # The warning about sparse updates tries the aggregator on test vectors.
     sparse = {"kind": "random-sparsification", "keep": 2}
     run = prepared(aggregator=plugin("InField"), compressor=sparse)
-    _ = run.warnings
+    before_run(run)
 
     hidden = run_simulated(run, Path("out"))
 

@@ -17,6 +17,7 @@ from comlad import save_initial
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad_lab.output.listing import REGISTRIES
+from comlad_server.advice import before_run
 from comlad_server.audit import why_tolerance_is_unsafe
 from comlad_server.setup import prepare
 
@@ -97,7 +98,7 @@ def behavior(experiment: dict[str, Any], out: Path) -> dict[str, Any]:
     return {
         "model": summary["model_sha256"],
         "payload": [summary["bytes"][direction]["payload"] for direction in ("up", "down")],
-        "notices": [notice.code for notice in (*prepared.warnings, *notices_in(summary))],
+        "notices": [notice.code for notice in (*before_run(prepared), *notices_in(summary))],
         "tolerance": why_tolerance_is_unsafe(prepared.method),
         "derives_mask_keys": prepared.method.derives_mask_keys,
     }

@@ -16,7 +16,7 @@ from comlad_device.client import _joining
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.run import RunSettings, run_inprocess
 from comlad_server.records import read_participation
-from comlad_server.setup import PreparedRun, prepare, with_device_data
+from comlad_server.setup import PreparedRun, describe_run, prepare, with_device_data
 from comlad_server.storage.result_files import Results
 
 pytestmark = pytest.mark.integration
@@ -175,7 +175,7 @@ def test_certified_numbers_let_a_run_continue_that_a_false_one_stopped(
 def test_the_default_cap_of_each_draw_is_announced(tmp_path: Path) -> None:
     def lines(**keys: Any) -> str:
         devices = DEVICES | {"tolerate": 1} | keys
-        return "\n".join(prepared(tmp_path, WEIGHTED, devices=devices).describe())
+        return "\n".join(describe_run(prepared(tmp_path, WEIGHTED, devices=devices)))
 
     assert "capped at 1/3 of a round's weight" in lines(per_round=3)
     assert "capped" not in lines(per_round=3, samples=SIZES)

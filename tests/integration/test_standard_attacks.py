@@ -10,6 +10,7 @@ import comlad
 from comlad.algorithms.attacks import standard_attacks
 from comlad.experiment import read_experiment
 from comlad_lab.study import read_study
+from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 DIGITS: dict[str, Any] = {
@@ -60,7 +61,7 @@ def test_warns_if_the_strike_may_be_harmless(changes: dict[str, Any]) -> None:
     tables = DIGITS | {"rounds": 20, "attack": {"kind": "strike"}}
 
     def codes(tables: dict[str, Any]) -> list[str]:
-        return [notice.code for notice in prepare(read_experiment(tables)).warnings]
+        return [notice.code for notice in before_run(prepare(read_experiment(tables)))]
 
     assert "strike-too-late" in codes(tables | changes)
     assert "strike-too-late" not in codes(tables)

@@ -22,6 +22,7 @@ from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS
 from comlad.problems.datasets import columns_without_scales
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import before_run
 from comlad_server.messages._welcome import _encode_component
 from comlad_server.setup import PreparedRun, prepare
 
@@ -225,7 +226,7 @@ def test_refuses_the_test_set(test: str) -> None:
 def test_warns_about_test_samples_and_missing_classes() -> None:
     write_samples("validation", seed=2, classes=2, count=60)
 
-    warnings = prepared_run("problem.data=devices", "problem.test=test.npz").warnings
+    warnings = before_run(prepared_run("problem.data=devices", "problem.test=test.npz"))
 
     assert "20 of its 60" in only_notice(warnings, "validation-overlaps-test-set").text
     assert "validation-lacks-classes" in codes(warnings)

@@ -20,6 +20,7 @@ from comlad.experiment import read_experiment
 from comlad.problems._regression import RidgeRegression
 from comlad.wire import decode_welcome, encode_dataset, parse_response
 from comlad_lab.cli import main
+from comlad_server.advice import before_run
 from comlad_server.messages import encode_welcome
 from comlad_server.records import RunReader
 from comlad_server.setup import prepare, with_device_data
@@ -43,7 +44,7 @@ def normalised():
 
 
 def warnings_of(directory: Path, problem: dict[str, Any], **changes: Any) -> list[Notice]:
-    return list(prepare(read_experiment(experiment_on(problem, **changes), directory)).warnings)
+    return before_run(prepare(read_experiment(experiment_on(problem, **changes), directory)))
 
 
 @pytest.mark.long
@@ -184,7 +185,7 @@ def test_warns_of_ids_and_of_codes_for_missing_values(tmp_path: Path) -> None:
     ids, outliers = warnings_of(tmp_path, {"data": "0.csv"})
     prepared = with_device_data(prepare(read_experiment(tables, tmp_path)), f"{tmp_path}/0.csv")
 
-    unit, *others = prepared.warnings
+    unit, *others = before_run(prepared)
     assert [each.text.partition(":")[0] for each in (ids, outliers, unit)] == ["id", "age", "age"]
     assert codes([ids, outliers, unit]) == [
         "id-column",
@@ -351,7 +352,7 @@ def test_warns_if_the_aggregator_removes_sparse_vectors(
 
     *_, (state, _) = simulate(prepared)
 
-    assert ("sparse-updates-discarded" in codes(prepared.warnings)) == is_stuck
+    assert ("sparse-updates-discarded" in codes(before_run(prepared))) == is_stuck
     assert (np.count_nonzero(state.model) < 4) == is_stuck
 
 

@@ -15,7 +15,7 @@ from comlad.rounds import DeviceGroup
 from comlad.wire import Welcome, _packing, encode_arrays
 from comlad_device.connection.downloads import Datasets
 from comlad_server.connections._datasets import DatasetCache
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, training_data
 
 _SEED_PERIOD = 5
 
@@ -64,7 +64,7 @@ def checking_datasets(prepared: PreparedRun) -> Iterator[None]:
     def checked_group(welcome: Welcome, arrays: Arrays, *others: Any) -> DeviceGroup:
         if prepared.data.source_rows is not None:
             subsets = np.flatnonzero(arrays["sizes"]).tolist()
-            expected = encode_arrays(prepared.training_data(subsets))
+            expected = encode_arrays(training_data(prepared, subsets))
             assert encode_arrays(arrays).digest() == expected.digest(), "a dataset is wrong"
         return create_group(welcome, arrays, *others)
 

@@ -42,6 +42,7 @@ from comlad_device.training.ahead_thread import TrainedAhead
 from comlad_device.training.pacing import Slowdown
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
+from comlad_server.advice import before_run
 from comlad_server.connections.connections import Connections
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
@@ -202,7 +203,8 @@ class Server(Program):
             stay_s=10.0,
         )
         try:
-            summary = await serve(self._prepared, options, self._observe, self._stop)
+            notices = before_run(self._prepared)
+            summary = await serve(self._prepared, options, self._observe, self._stop, notices)
             if bad_verdict := summary.error():
                 raise bad_verdict
         except ConfigError as error:

@@ -24,6 +24,7 @@ from comlad_device.client import Client, ClientOptions
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
+from comlad_server.advice import before_run
 from comlad_server.records import RoundRecord
 from comlad_server.setup import PreparedRun, prepare
 from support.cluster import PATIENCE_S, summary_in, wait_until
@@ -68,7 +69,8 @@ class LoopbackServer:
         options = ServerOptions(
             listen, out, checkpoint_every=checkpoint_every, resume=resume, keys=keys, **others
         )
-        self._run = self._start(serve(prepared, options, self._observe, self._stop))
+        notices = before_run(prepared)
+        self._run = self._start(serve(prepared, options, self._observe, self._stop, notices))
         self._run.add_done_callback(lambda _: self._addresses.put(""))  # if it cannot listen
         self.address = self._addresses.get(timeout=PATIENCE_S)
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from comlad.experiment import read_experiment
 from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.advice import before_run
 from comlad_server.records import read_participation
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.result_files import Results
@@ -33,7 +34,9 @@ def compare_engines(prepared: PreparedRun, directory: Path, per_process: int) ->
 def run_simulated(prepared: PreparedRun, out: Path, per_process: int = 1) -> dict[str, Any]:
     """Run an experiment in this process, and return its summary."""
     with Results(out, prepared.experiment, overwrite=True) as results:
-        return run_inprocess(prepared, results, RunSettings(per_process=per_process)).to_json()
+        settings = RunSettings(per_process=per_process)
+        summary = run_inprocess(prepared, results, settings, start_notices=before_run(prepared))
+    return summary.to_json()
 
 
 def assert_same_run(networked: Path, simulated: Path) -> None:

@@ -21,7 +21,6 @@ from comlad.experiment._files import (
     encode_resolved,
     override_warnings,
     read_experiment_file,
-    rerun_warnings,
 )
 from comlad.experiment._presets import PRESETS
 from comlad.experiment._toml_tables import (
@@ -67,7 +66,6 @@ __all__ = [
     "read_experiment",
     "read_experiment_file",
     "replaces_table",
-    "rerun_warnings",
     "robust_aggregator",
     "secrets_of",
     "selects_external_attack",

@@ -28,10 +28,10 @@ from comlad.config import (
     was_edited,
     with_current_names,
 )
-from comlad.errors import ConfigError, Notice, join_names
+from comlad.errors import ConfigError, Notice
 from comlad.experiment._experiment import Experiment
 from comlad.experiment._toml_tables import changed_tables, read_experiment, write_experiment
-from comlad.problems.datasets import SCALE_KEYS, is_table_file
+from comlad.problems.datasets import is_table_file
 
 _RECORD_HEADER = "# The record of all settings of a run. To change one, use experiment.toml.\n"
 
@@ -117,42 +117,6 @@ def derived_settings_warnings(experiment: Experiment) -> Iterator[Notice]:
         )
 
 
-def rerun_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if the unchanged experiment.toml of a run no longer gives the settings of that run.
-
-    Call it on a prepared experiment, because some defaults depend on the data.
-
-    Warns:
-        saved-run-differs: A saved `experiment.toml` no longer gives the settings of its run,
-            because a default or an input file has changed.
-            Fix: To use the saved values, run `resolved.toml` instead.
-    """
-    if experiment.recorded is None:
-        return
-    keys = _different_keys(experiment.recorded, write_experiment(experiment))
-    if keys:
-        yield Notice(
-            "saved-run-differs",
-            f"the saved run used a different value of {join_names(keys)}, because a default or an "
-            f"input file has changed since; to use the saved values, run its {RESOLVED_FILE} "
-            "instead of experiment.toml",
-        )
-
-
 def _lists_derived_settings(tables: Mapping[str, Any]) -> bool:
     has_all_tables = all(name in tables for name in _ALWAYS_WRITTEN)
     return has_all_tables and all(key in tables["devices"] for key in _ALWAYS_WRITTEN_DEVICE_KEYS)
-
-
-def _different_keys(recorded: Mapping[str, Any], current: Mapping[str, Any]) -> list[str]:
-    """The dotted names of the recorded settings that now have a different value."""
-    keys = []
-    for name, old in recorded.items():
-        new = current.get(name)
-        if isinstance(old, Mapping) and isinstance(new, Mapping):
-            keys += [f"{name}.{key}" for key in _different_keys(old, new)]
-        elif new is None and name in SCALE_KEYS:  # the devices have yet to report them
-            continue
-        elif old != new:
-            keys.append(name)
-    return keys

@@ -33,7 +33,7 @@ from comlad.problems import Pretrained
 from comlad.problems.datasets import is_on_devices
 from comlad_deploy.agent.messages import FILES, RUN_DIRECTORY
 from comlad_server.messages import shared_welcome
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, subsets_for
 
 _CODE_SUFFIXES = (".py", ".sh")
 
@@ -123,7 +123,7 @@ def needs_training_data(prepared: PreparedRun, attackers: Sequence[Sequence[int]
     # A plugin file may use data without declaring that.
     is_plugin = is_reference(ATTACKS.kind_of(attack))
     may_use_data = capabilities.uses_honest_vectors or capabilities.uses_gradients or is_plugin
-    subset_counts = (len(prepared.subsets_for(ids)) for ids in attackers)
+    subset_counts = (len(subsets_for(prepared, ids)) for ids in attackers)
     return may_use_data and any(count < experiment.devices.count for count in subset_counts)
 
 

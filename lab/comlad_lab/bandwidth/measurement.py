@@ -33,7 +33,7 @@ from comlad_lab.study import (
     report_results,
     study_file,
 )
-from comlad_server.setup import prepare, with_remote_data
+from comlad_server.setup import check_device_data, check_weights, prepare, with_remote_data
 
 logger = logging.getLogger(__name__)
 
@@ -181,8 +181,8 @@ def _check_method(
         prepared = with_local_data(prepared, data, report=False)
     elif data is not None:
         prepared = with_remote_data(prepared, data)
-    prepared.check_device_data()
-    prepared.check_weights()
+    check_device_data(prepared)
+    check_weights(prepared)
     if is_local:  # hosts are checked before their first run
         check_can_run(prepared)
 

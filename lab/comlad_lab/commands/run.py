@@ -25,7 +25,7 @@ from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
 from comlad_server.closing import closing_lines, saved_summary
 from comlad_server.records import Summary
-from comlad_server.setup import prepare, with_earlier_scales
+from comlad_server.setup import describe_run, prepare, with_earlier_scales
 from comlad_server.storage.output_directory import default_directory
 
 logger = logging.getLogger(__name__)
@@ -90,9 +90,9 @@ def run_file(
     if replay is not None and saved_settings is not None:
         # The devices that reported the feature scales need not be those that the replay loads.
         prepared = with_earlier_scales(prepared, saved_settings["problem"])
-    prepared = ready_to_run(prepared, out, settings)
+    prepared, start_notices = ready_to_run(prepared, out, settings)
     if not as_json:
-        for line in prepared.describe():
+        for line in describe_run(prepared):
             print(line, flush=True)
     else:
         for line in describe_surprises(experiment):
@@ -113,7 +113,7 @@ def run_file(
                     open_browser(event["url"])
                 show(event)
 
-            summary = run_prepared(prepared, out, settings, watch)
+            summary = run_prepared(prepared, out, settings, watch, start_notices=start_notices)
 
         if replay is not None:
             replayed = undecoded_in(out / "rounds.jsonl", rounds)

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from threadpoolctl import threadpool_limits
 
@@ -29,12 +29,19 @@ from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup
 from comlad_lab.engines.interrupts import defer_interrupts, run_until_signal
 from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
+from comlad_server.advice import before_run, sample_weight_warnings, simulation_warnings
 from comlad_server.dashboard import Dashboard
 from comlad_server.events import event_notice
 from comlad_server.records import EngineFacts, Participation, RoundRecord, Summary, to_json_values
 from comlad_server.records.notices import RunNotices
 from comlad_server.records.restarts import Restart
-from comlad_server.setup import PreparedRun, with_device_data, with_remote_data
+from comlad_server.setup import (
+    PreparedRun,
+    check_device_data,
+    check_weights,
+    with_device_data,
+    with_remote_data,
+)
 from comlad_server.storage.checkpoint_files import (
     drop_sent_model,
     list_checkpoints,
@@ -98,7 +105,14 @@ class RunSettings:
     fork_server: ForkServer | None = None
 
 
-def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) -> PreparedRun:
+class ReadyRun(NamedTuple):
+    """The arguments that `ready_to_run` provides for `run_prepared`."""
+
+    prepared: PreparedRun  # with the devices' data
+    start_notices: list[Notice]  # the warnings about the settings, which have been logged
+
+
+def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) -> ReadyRun:
     """Complete a prepared experiment for these settings, check it, and log its warnings.
 
     The result includes the devices' local data and, for a resumed run, the feature scales that are
@@ -118,12 +132,16 @@ def ready_to_run(prepared: PreparedRun, directory: Path, settings: RunSettings) 
     elif data is not None:
         prepared = with_local_data(prepared, data, report=settings.report)
 
-    prepared.check_device_data()
-    # A replay uses the recorded weights, which need no check.
-    weight_warnings = prepared.check_weights() if recorded is None else []
-    for warning in (*prepared.warnings, *weight_warnings):
+    check_device_data(prepared)
+    weight_warnings = []
+    if recorded is None:  # a replay uses the recorded weights, which need no check
+        check_weights(prepared)
+        weight_warnings = sample_weight_warnings(prepared)
+
+    start_notices = before_run(prepared)
+    for warning in (*start_notices, *weight_warnings):
         log_notice(logger, warning.with_prefix("warning: "))
-    return prepared
+    return ReadyRun(prepared, start_notices)
 
 
 def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> PreparedRun:
@@ -139,12 +157,19 @@ def with_local_data(prepared: PreparedRun, data: str, *, report: bool) -> Prepar
 
 
 def run_prepared(
-    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch = lambda _: None
+    prepared: PreparedRun,
+    directory: Path,
+    settings: RunSettings,
+    watch: Watch = lambda _: None,
+    *,
+    start_notices: Sequence[Notice] = (),
 ) -> Summary:
     """Run an experiment, write its results to `directory`, and return its summary.
 
     Call `ready_to_run` first. `watch` receives the run's events, such as one for each round. A
     bad verdict on the model raises no error here; see `Summary.error`.
+
+    The in-process engine saves `start_notices` in run.json. A server process finds its own.
 
     Raises:
         ConfigError: The directory contains results that would be overwritten.
@@ -168,7 +193,9 @@ def run_prepared(
         check_no_results(directory, resumed, resume=settings.resume)
 
     if settings.engine == "inprocess":
-        return _run_simulated(prepared, directory, settings, watch, resumed)
+        return _run_simulated(
+            prepared, directory, settings, watch, resumed, start_notices=start_notices
+        )
 
     has_states = True
     if resumed is not None and settings.hosts:
@@ -264,6 +291,8 @@ def _run_simulated(
     settings: RunSettings,
     watch: Watch,
     resumed: Checkpoint | None,
+    *,
+    start_notices: Sequence[Notice],
 ) -> Summary:
     experiment = prepared.experiment
     # This call raises ConfigError for an external `attack.command`, which cannot be simulated. It
@@ -274,7 +303,7 @@ def _run_simulated(
     if settings.participation is None:
         if prepared.fleet is not None:
             prepared.fleet.network.links(experiment.devices.count)  # raises for an invalid trace
-        engine_warnings = experiment.simulation_warnings()
+        engine_warnings = simulation_warnings(experiment)
     for warning in engine_warnings:
         log_notice(logger, warning)
     if resumed is not None and not resumed.snapshot.device_states():
@@ -297,7 +326,12 @@ def _run_simulated(
         if settings.dashboard:
             _serve_dashboard(dashboard_stack, out, watch)
         summary = run_inprocess(
-            prepared, results, settings, watch, before_round=check, engine_warnings=engine_warnings
+            prepared,
+            results,
+            settings,
+            watch,
+            before_round=check,
+            start_notices=[*start_notices, *engine_warnings],
         )
         _drop_large_states(prepared, out, summary)
         return summary
@@ -310,19 +344,19 @@ def run_inprocess(
     watch: Watch = lambda _: None,
     *,
     before_round: Callable[[], None] = lambda: None,
-    engine_warnings: Sequence[Notice] = (),
+    start_notices: Sequence[Notice] = (),
 ) -> Summary:
     """Simulate the remaining rounds, and return the summary.
 
     The results are written even if the run fails.
 
     Args:
-        prepared: The result of `ready_to_run`.
+        prepared: The run that `ready_to_run` has completed.
         results: The open output files, and the checkpoint to resume from, if any.
         settings: The checkpoint interval, the devices per process, and any recorded participation.
         watch: Called with each event.
         before_round: Called before each round. It may raise an exception to stop the run.
-        engine_warnings: The warnings about settings that the simulation ignores, for run.json.
+        start_notices: The warnings about the settings, for run.json.
 
     Raises:
         RoundError: A round failed. A bad verdict, such as a divergence, is only in the summary.
@@ -332,7 +366,7 @@ def run_inprocess(
     checkpoints = Checkpoints(results.directory, prepared, every, start=results.rounds)
     recorder = RunRecorder(prepared, results, checkpoints)
     earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
-    snapshot = recorder.start(engine_warnings)
+    snapshot = recorder.start(start_notices)
     if results.restart is not None:
         results.restart.log()
         watch(results.restart.event())

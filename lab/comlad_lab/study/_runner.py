@@ -5,7 +5,7 @@ import logging
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -27,7 +27,7 @@ from comlad_deploy.namespaces import check_requirements
 from comlad_deploy.processes import check_platform
 from comlad_lab.engines.interrupts import interrupt_on_signals
 from comlad_lab.output.progress import progress_bar
-from comlad_lab.study._federation import check_variants, federation_warnings
+from comlad_lab.study._federation import check_variants
 from comlad_lab.study._file import (
     Study,
     Tables,
@@ -42,8 +42,14 @@ from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warn
 from comlad_lab.study._run_result import RunResult, load_result, result_key, save_result, sha256_of
 from comlad_lab.study._splits import split_warnings
 from comlad_lab.study._warnings import Occurrence, log_doubts, log_warnings, once_per_code
-from comlad_lab.study._workers import RunJob, Submit, dask_cluster, run_jobs, worker_processes
-from comlad_server.setup import experiment_warnings
+from comlad_lab.study._workers import (
+    RunJob,
+    Submit,
+    dask_cluster,
+    planning_warnings,
+    run_jobs,
+    worker_processes,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -245,16 +251,7 @@ class Runner:
             hosts=study.hosts,
         )
 
-        # Only the whole study shows whether an unused attack is a mistake or belongs to a control.
-        if not experiment.devices.byzantine_count:
-            experiment = replace(experiment, attack=None)
-        warnings = list(experiment_warnings(experiment))
-        if defense := describe_default_defense(experiment):
-            warnings.append(Notice("default-defense", defense))
-        if study.engine == "inprocess":
-            warnings += experiment.simulation_warnings()
-        if study.federation is not None:
-            warnings += federation_warnings(experiment)
+        warnings = planning_warnings(study, experiment)
         self._experiment_warnings += [Occurrence(warning, str(variant)) for warning in warnings]
 
         has_remote_devices = study.federation is not None or bool(study.hosts)

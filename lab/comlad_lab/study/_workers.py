@@ -33,7 +33,7 @@ from comlad.errors import (
     describe_exception,
     log_notice,
 )
-from comlad.experiment import Experiment, read_experiment
+from comlad.experiment import Experiment, describe_default_defense, read_experiment
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.threads import usable_cores
 from comlad.system.watchdog import watchdog
@@ -43,11 +43,19 @@ from comlad_deploy.supervisor import run_server
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.engines.interrupts import interrupt_on_signals, run_until_signal
 from comlad_lab.engines.run import RunSettings, run_prepared, with_local_data
-from comlad_lab.study._federation import WaitingDevices
+from comlad_lab.study._federation import WaitingDevices, federation_warnings
+from comlad_lab.study._file import Study
 from comlad_lab.study._run_result import Evaluations, RunResult, read_run, result_key
 from comlad_lab.study._waits import WaitQueue, WaitSender, logging_waits
+from comlad_server.advice import before_run, experiment_warnings, simulation_warnings
 from comlad_server.records import EngineFacts, RecorderFacts
-from comlad_server.setup import PreparedRun, experiment_warnings, prepare, with_remote_data
+from comlad_server.setup import (
+    PreparedRun,
+    check_device_data,
+    check_weights,
+    prepare,
+    with_remote_data,
+)
 from comlad_server.storage.result_files import versions
 
 logger = logging.getLogger(__name__)
@@ -94,8 +102,8 @@ class RunJob:
             prepared = with_local_data(prepared, self.data, report=self.report)
 
         if self.federation is None:
-            prepared.check_device_data()
-        prepared.check_weights()
+            check_device_data(prepared)
+        check_weights(prepared)
         network = prepared.experiment.network
         if network is not None:
             network.links(prepared.experiment.devices.count)  # raises for an invalid trace
@@ -107,6 +115,28 @@ Submit = Callable[[RunJob], "Future[RunResult]"]
 
 _MAIN_MODULE_LOCK = Lock()
 _WAIT_SENDER = WaitSender()  # only a worker process installs it
+
+
+def planning_warnings(study: Study, experiment: Experiment) -> list[Notice]:
+    """The warnings about a run that need no data. `compute` returns the remaining ones.
+
+    Warns:
+        default-defense: A variant expects attackers but names no aggregator, so it uses the default
+            defense.
+            Fix: Set `aggregator` in the variant to compare a different one.
+    """
+    # Only the whole study shows whether an unused attack is a mistake or belongs to a control.
+    if not experiment.devices.byzantine_count:
+        experiment = replace(experiment, attack=None)
+
+    warnings = experiment_warnings(experiment)
+    if defense := describe_default_defense(experiment):
+        warnings.append(Notice("default-defense", defense))
+    if study.engine == "inprocess":
+        warnings += simulation_warnings(experiment)
+    if study.federation is not None:
+        warnings += federation_warnings(experiment)
+    return warnings
 
 
 def compute(job: RunJob, fork_server: ForkServer | None = None) -> RunResult:
@@ -153,8 +183,8 @@ def _compute_or_raise(job: RunJob, fork_server: ForkServer | None) -> RunResult:
     else:
         result = _run_in_process(prepared)
 
-    logged_by_runner = experiment_warnings(prepared.experiment)
-    notices = [notice for notice in prepared.warnings if notice not in logged_by_runner]
+    shown_when_planned = experiment_warnings(prepared.experiment)
+    notices = [notice for notice in before_run(prepared) if notice not in shown_when_planned]
     notices += [notice for notice in result.notices if notice not in notices]
     if not result.metrics and result.failure is None:
         if prepared.experiment.uses_scripts:

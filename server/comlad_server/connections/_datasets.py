@@ -20,7 +20,7 @@ from comlad.wire import (
     encode_index,
     encode_samples,
 )
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, subsets_for, training_data
 
 _MAX_ENTRIES = 2**12
 # The cached datasets may take this much more memory than the training data itself.
@@ -71,13 +71,13 @@ class DatasetCache:
 
     async def offer(self, devices: Sequence[int]) -> DatasetOffer:
         """The digests of the downloads for a process with these devices."""
-        subsets = self._prepared.subsets_for(devices)
+        subsets = subsets_for(self._prepared, devices)
         entry = self._entries.get(subsets) or await self._load(subsets)
         return entry.offer
 
     async def download(self, devices: Sequence[int], digest: DatasetDigest) -> EncodedDataset:
         """The dataset or the index, given its digest from `offer`."""
-        entry = await self._load(self._prepared.subsets_for(devices))
+        entry = await self._load(subsets_for(self._prepared, devices))
         return entry.downloads[digest]
 
     async def _load(self, subsets: Sequence[int]) -> _Entry:
@@ -105,7 +105,7 @@ class DatasetCache:
         return entry
 
     def _encode(self, subsets: Sequence[int]) -> _Entry:
-        arrays = self._prepared.training_data(subsets)
+        arrays = training_data(self._prepared, subsets)
         index = self._index(subsets, arrays)
         dataset = encode_dataset(arrays)
         digest = dataset.digest()

@@ -40,7 +40,7 @@ from comlad_server.connections.connections import Connections
 from comlad_server.ledger import Direction, MessagePart, OutgoingMessage, Purpose
 from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
 from comlad_server.security.admission import Call, Peers, abort
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, data_digests_for
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 # The time limit for sending Join.
@@ -405,7 +405,7 @@ class TrainingService:
         connections = self._connections
         devices = stream.devices
         # First, because different data would also look like different arithmetic.
-        check_data_digests(self._prepared.data_digests_for(devices), claims.data_digests)
+        check_data_digests(data_digests_for(self._prepared, devices), claims.data_digests)
         event = await self._fingerprints.compare(devices, claims.arithmetic)
         is_match = event is not None and event["event"] == "arithmetic_match"
         if event and connections.claims.set_build(devices, event["build"], differs=not is_match):

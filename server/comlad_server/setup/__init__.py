@@ -4,7 +4,15 @@ Read `_prepare.py` first: `prepare` returns a `PreparedRun`, which is ready to s
 feature has a module in `_features`.
 """
 
+from comlad_server.setup._checks import check_device_data, check_weights
+from comlad_server.setup._description import describe_data, describe_run
+from comlad_server.setup._distribution import data_digests_for, subsets_for, training_data
 from comlad_server.setup._features.audits import reassigns_subsets
+from comlad_server.setup._features.local_training import (
+    sends_model_changes,
+    sgd_step,
+    trains_locally,
+)
 from comlad_server.setup._membership_changes import check_membership_change
 from comlad_server.setup._on_devices import (
     with_device_data,
@@ -14,19 +22,28 @@ from comlad_server.setup._on_devices import (
 )
 from comlad_server.setup._prepare import method_for_layout, prepare
 from comlad_server.setup._prepared import PreparedRun
-from comlad_server.setup._start import model_file, read_start, read_start_buffers
-from comlad_server.setup._warnings import experiment_warnings
+from comlad_server.setup._start import model_file, read_start, read_start_buffers, start_tables
 
 __all__ = [
     "PreparedRun",
+    "check_device_data",
     "check_membership_change",
-    "experiment_warnings",
+    "check_weights",
+    "data_digests_for",
+    "describe_data",
+    "describe_run",
     "method_for_layout",
     "model_file",
     "prepare",
     "read_start",
     "read_start_buffers",
     "reassigns_subsets",
+    "sends_model_changes",
+    "sgd_step",
+    "start_tables",
+    "subsets_for",
+    "training_data",
+    "trains_locally",
     "with_device_data",
     "with_earlier_scales",
     "with_remote_data",

@@ -25,6 +25,7 @@ from comlad.problems.datasets import (
     with_common_scales,
 )
 from comlad.rng import device_key
+from comlad_server.setup._checks import check_features
 from comlad_server.setup._prepare import prepare
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.setup._start import with_scales_of
@@ -117,7 +118,7 @@ def with_device_data(
         device_source=source,
         held_out_by_device=held_out,
     )
-    prepared.check_features()
+    check_features(prepared)
     return prepared
 
 

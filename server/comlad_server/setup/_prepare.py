@@ -65,8 +65,11 @@ from comlad_server.setup._blockwise_trial import (
     check_blockwise_aggregator,
     check_blockwise_preaggregator,
 )
+from comlad_server.setup._checks import check_features
+from comlad_server.setup._features import features_of
 from comlad_server.setup._features.device_data import load_data
 from comlad_server.setup._features.validation import check_initial_loss
+from comlad_server.setup._loaded import LoadedRun
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.setup._start import read_start
 from comlad_server.stages import Method
@@ -98,7 +101,8 @@ def prepare(experiment: Experiment) -> PreparedRun:
         experiment, problem, server_data, objective
     )
     experiment = replace(experiment, problem=problem, evaluation=evaluation, **resolved)
-    for feature in PreparedRun(experiment, data, objective, evaluation_objective).features:
+    loaded = LoadedRun(experiment, data, objective, evaluation_objective)
+    for feature in features_of(loaded):
         experiment = replace(experiment, **feature.resolved())
 
     if len(objective.initial_buffers()):
@@ -109,7 +113,7 @@ def prepare(experiment: Experiment) -> PreparedRun:
         read_start(experiment.start_from, objective.dimension)
 
     prepared = PreparedRun(experiment, data, objective, evaluation_objective)
-    prepared.check_features()
+    check_features(prepared)
     _ = prepared.data_digests  # reads the files before the run, and fails early
     buffers = prepared.initial_buffers()  # fails early if `start_from` lacks them
     _check_monitored_metric(prepared, buffers)

@@ -1,4 +1,4 @@
-"""Estimate the server's memory and disk space before round 0, and warn if they do not fit.
+"""Estimate the server's memory and disk space before round 0.
 
 The estimates count the arrays that grow with the model. They leave out the training data, audits,
 a selected best model, and the memory that an evaluation needs.
@@ -13,10 +13,7 @@ from comlad.algorithms.compression import (
     is_identity,
 )
 from comlad.algorithms.optimizers import Sgd, Step, StepCapabilities
-from comlad.errors import Notice
 from comlad.rounds.stages import MAX_UPDATES
-from comlad.system.resources import disk_warnings, memory_warnings
-from comlad_server._options import ServerOptions
 from comlad_server.setup._prepared import PreparedRun
 from comlad_server.stages import Method, RoundAggregator
 
@@ -40,24 +37,6 @@ class ServerNeeds(NamedTuple):
         if not saves_checkpoints:
             return self.results
         return max(_CHECKPOINTS_ON_DISK * self.checkpoint, self.checkpoint + self.results)
-
-
-def resource_warnings(
-    prepared: PreparedRun, options: ServerOptions, *, spools: bool
-) -> list[Notice]:
-    """Warn if the run may not fit. With `spools`, replies are not kept in memory."""
-    needs = estimate_needs(prepared)
-    memory = needs.memory if spools else needs.memory + needs.replies
-    memory_fix = "use a machine with more memory, or raise the memory limit"
-    if not spools and needs.replies > needs.memory:
-        memory_fix = "compress the updates, or keep them on disk with --spool DIR"
-
-    disk = needs.disk(saves_checkpoints=options.checkpoint_every != 0)
-    disk_fix = "free some space, or choose a different --out"
-    return [
-        *memory_warnings("the server", memory, fix=memory_fix, directory=options.out, disk=disk),
-        *disk_warnings("the server", disk, options.out, fix=disk_fix),
-    ]
 
 
 def estimate_needs(prepared: PreparedRun) -> ServerNeeds:

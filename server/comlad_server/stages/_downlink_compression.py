@@ -3,7 +3,7 @@
 `comlad.rounds.stages.Downlink` holds the settings, and its module describes the method.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -27,7 +27,7 @@ from comlad.algorithms.estimators import Vector
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import recycled
 from comlad.arrays.patches import Patch, built
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds.stages import Downlink, ModelUpdate, SentModel, model_checksum
 from comlad_server.stages._server_optimizer import Stepped
@@ -156,7 +156,7 @@ class DownlinkStage:
             count = changed
             has_indices = False
         else:
-            has_indices = self._is_sparse_shorter(changed, dimension)
+            has_indices = self.is_sparse_shorter(changed, dimension)
             count = changed if has_indices else dimension
 
         index_bytes = mean_index_bytes(dimension, count) if has_indices else 0
@@ -189,42 +189,23 @@ class DownlinkStage:
         if isinstance(new_model, Patch):
             columns, values = new_model.changes
             is_changed = values != model[columns]
-            if self._is_sparse_shorter(int(np.count_nonzero(is_changed)), len(model)):
+            if self.is_sparse_shorter(int(np.count_nonzero(is_changed)), len(model)):
                 return columns[is_changed], values[is_changed]
             return None, new_model.build()
 
         counts = (np.count_nonzero(new_model[part] != model[part]) for part in blocks(len(model)))
-        if not self._is_sparse_shorter(int(sum(counts)), len(model)):
+        if not self.is_sparse_shorter(int(sum(counts)), len(model)):
             return None, new_model
         changed = np.flatnonzero(new_model != model)
         return changed, new_model[changed]
 
-    def _is_sparse_shorter(self, count: int, dimension: int) -> bool:
+    def is_sparse_shorter(self, count: int, dimension: int) -> bool:
         """Return True if `count` values and their indices take fewer bytes than all values."""
         if count == 0:
             return False
         quantizer = self.settings.quantizer
         sparse_bytes = quantizer.max_bytes(count) + max_index_bytes(dimension, count)
         return sparse_bytes < quantizer.max_bytes(dimension)
-
-    def warnings(self, coding: Coding, dimension: int) -> Iterator[Notice]:
-        """Warn about settings that defeat their own purpose in a model of this length."""
-        settings = self.settings
-        if settings.keep is not None:
-            count = TopK(settings.keep).kept_count(dimension)
-            if count < dimension and not self._is_sparse_shorter(count, dimension):
-                yield Notice(
-                    "downlink-keep-saves-nothing",
-                    f"[downlink] keep = {settings.keep} saves no bytes, because the indices "
-                    "cost as much as the omitted values; lower or remove downlink.keep",
-                )
-        if settings.permutation == "own" and task_mode(coding) == "rotating":
-            yield Notice(
-                "permutation-reveals-tasks",
-                '[downlink] permutation = "own" does not hide rotating tasks, because a device '
-                'gets all subsets in turn; set coding.tasks = "redrawn", or remove '
-                "downlink.permutation",
-            )
 
     def disclose_tasks(
         self, coding: Coding, tasks: _Indices, permutation: _Indices

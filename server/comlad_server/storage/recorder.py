@@ -56,9 +56,9 @@ class RunRecorder:
         """The number of rounds in rounds.jsonl."""
         return self._results.rounds
 
-    def start(self, engine_warnings: Sequence[Notice] = ()) -> Snapshot | None:
-        """Write the start facts, and hand over the snapshot to resume from, if there is one."""
-        self._results.write_start_facts(self._prepared, engine_warnings)
+    def start(self, notices: Sequence[Notice]) -> Snapshot | None:
+        """Write the start facts with these warnings, and hand over any snapshot to resume from."""
+        self._results.write_start_facts(self._prepared, notices)
         return self._results.take_snapshot()
 
     def set_scales(self, prepared: PreparedRun) -> None:

@@ -17,7 +17,8 @@ from comlad.config import with_assignments
 from comlad.errors import Notice
 from comlad.experiment import read_experiment, read_experiment_file, secrets_of
 from comlad_lab.study import read_study
-from comlad_server.setup import PreparedRun, experiment_warnings, prepare
+from comlad_server.advice import experiment_warnings
+from comlad_server.setup import PreparedRun, describe_data, prepare
 
 KRUM: dict[str, Any] = {
     "rounds": 60,
@@ -109,7 +110,7 @@ def test_sends_the_mean_gradient_unless_it_is_scaled(weights: str) -> None:
     ],
 )
 def test_says_what_each_device_has(change: str, subsets: int, holders: str) -> None:
-    line = krum(change).describe_data() or ""
+    line = describe_data(krum(change)) or ""
 
     assert line.startswith(f"1,438 samples of 10 classes in {subsets} subsets")
     assert holders in line

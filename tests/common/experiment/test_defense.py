@@ -22,7 +22,8 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad_lab.engines.inprocess import Simulation
-from comlad_server.setup import prepare
+from comlad_server.advice import before_run, sample_weight_warnings
+from comlad_server.setup import check_weights, prepare
 
 NNM = (NearestNeighborMixing(),)
 DEFAULT = Aggregation(TrimmedMean(), NNM)
@@ -45,7 +46,8 @@ def read(settings: str = "", tables: dict[str, Any] = BASE) -> Experiment:
 
 def all_warnings(experiment: Experiment) -> list[Notice]:
     prepared = prepare(experiment)
-    return [*prepared.warnings, *prepared.check_weights()]
+    check_weights(prepared)
+    return [*before_run(prepared), *sample_weight_warnings(prepared)]
 
 
 @pytest.mark.parametrize(

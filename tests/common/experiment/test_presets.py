@@ -16,6 +16,7 @@ from comlad.errors import ErrorCode
 from comlad.experiment import Experiment, describe_filled_in, read_experiment, write_experiment
 from comlad_lab.cli import main
 from comlad_lab.study import Changes
+from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 ROBUST = "preset=robust-fine-tuning"
@@ -87,7 +88,7 @@ def test_fedavg_averages_the_local_models_by_sample_count(local: str) -> None:
     ((state, _),) = simulate(run)
 
     assert state.model == pytest.approx([0.1, 0.2, 0.7] @ models)
-    assert not run.warnings
+    assert not before_run(run)
 
 
 @pytest.mark.parametrize("setting", ["coding.load=2", 'problem={kind="least-squares"}'])
@@ -113,7 +114,7 @@ def test_chooses_components_without_a_warning(settings: str, aggregator: str) ->
     tables = written(settings, rounds=ENOUGH_ROUNDS)
 
     assert tables["aggregator"]["kind"] == aggregator
-    assert not prepare(prepared(settings, rounds=ENOUGH_ROUNDS)).warnings
+    assert not before_run(prepare(prepared(settings, rounds=ENOUGH_ROUNDS)))
 
 
 @pytest.mark.parametrize(
@@ -275,9 +276,9 @@ def test_refuses(settings: str, code: ErrorCode, key: str, fact: str) -> None:
     ],
 )
 def test_warns(settings: str, code: str, fact: str) -> None:
-    (warning,) = prepare(
-        read_experiment(exchanging(*settings.split(), rounds=ENOUGH_ROUNDS))
-    ).warnings
+    (warning,) = before_run(
+        prepare(read_experiment(exchanging(*settings.split(), rounds=ENOUGH_ROUNDS)))
+    )
 
     assert warning.code == code
     assert fact in warning.text
@@ -286,13 +287,15 @@ def test_warns(settings: str, code: str, fact: str) -> None:
 def test_does_not_warn_of_top_k_if_the_aggregator_gets_dense_estimates() -> None:
     settings = "estimator.kind=byz-dm21", "aggregator.kind=median", "devices.tolerate=1"
 
-    assert not prepare(read_experiment(exchanging(*settings, rounds=ENOUGH_ROUNDS))).warnings
+    assert not before_run(prepare(read_experiment(exchanging(*settings, rounds=ENOUGH_ROUNDS))))
 
 
 def test_warns_without_an_optimizer_too() -> None:
     settings = "local.steps=2 local.learning_rate=0.1 step.learning_rate=1 compressor.index=common"
 
-    rate, mask = small(*settings.split(), estimator={"kind": "ef14"}, rounds=ENOUGH_ROUNDS).warnings
+    rate, mask = before_run(
+        small(*settings.split(), estimator={"kind": "ef14"}, rounds=ENOUGH_ROUNDS)
+    )
 
     assert "10 times" in rate.text
     assert mask.code == "error-feedback-with-common-mask"

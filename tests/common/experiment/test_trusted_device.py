@@ -13,6 +13,7 @@ from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment, write_experiment
 from comlad.rounds import byzantine_devices
+from comlad_server.advice import before_run
 from comlad_server.records import saved_devices
 from comlad_server.setup import prepare
 
@@ -97,19 +98,19 @@ def test_warns_if_the_trusted_device_lacks_classes(changes: dict[str, Any], warn
     assignments = [f"{key}={value}" for key, value in changes.items()]
     experiment = read_experiment(with_assignments(tables(FLTRUST), assignments))
 
-    assert ("trusted-device-lacks-classes" in codes(prepare(experiment).warnings)) is warns
+    assert ("trusted-device-lacks-classes" in codes(before_run(prepare(experiment)))) is warns
 
 
 def test_following_the_warning_about_classes_raises_the_accuracy() -> None:
     experiment = tables(FLTRUST, count=10, byzantine=3)
     experiment["rounds"] = 40
     experiment["problem"]["split"] = "label"
-    (warning,) = prepare(read_experiment(experiment)).warnings
+    (warning,) = before_run(prepare(read_experiment(experiment)))
     fixed = with_assignments(experiment, re.findall(r"devices\.\w+ = \[.*?\]", warning.text))
 
     before, after = (comlad.run(each, progress=False) for each in (experiment, fixed))
 
-    assert not prepare(read_experiment(fixed)).warnings
+    assert not before_run(prepare(read_experiment(fixed)))
     assert after.metrics["accuracy"] > before.metrics["accuracy"] + 0.1
 
 

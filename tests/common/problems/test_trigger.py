@@ -14,6 +14,7 @@ from comlad.config import read_fields
 from comlad.errors import ErrorCode
 from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS, Trigger
+from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 TORCH = pytest.param({"kind": "torch", "model": "mlp", "device": "cpu"}, marks=pytest.mark.torch)
@@ -140,6 +141,6 @@ def test_warns_if_pixels_are_much_brighter_than_the_trigger(
     np.savez(file := tmp_path / "data.npz", features=features, labels=np.arange(60) % 2)
     problem = {"kind": "softmax-regression", "data": str(file), "standardize": standardize}
 
-    warnings = small(problem=problem, attack={"kind": "backdoor"}).warnings
+    warnings = before_run(small(problem=problem, attack={"kind": "backdoor"}))
 
     assert ("trigger-invisible" in codes(warnings)) == warns

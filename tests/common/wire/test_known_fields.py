@@ -16,6 +16,7 @@ from comlad.rounds import Assignment
 from comlad.wire import decode_welcome, encode_dataset, parse_response
 from comlad_device.connection.round_decoder import ModelCopy, ModelMismatchError, RoundDecoder
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import before_run
 from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast, encode_welcome
 from comlad_server.records import Participation
@@ -250,7 +251,7 @@ def test_sends_no_indices_if_it_keeps_all_coordinates() -> None:
 
 @pytest.mark.parametrize(("keep", "count"), [(0.05, 0), (0.5, 1), (1.0, 0)])
 def test_warns_if_a_sparse_downlink_is_longer_than_a_dense_one(keep: float, count: int) -> None:
-    warnings = run(downlink={"bits": 1, "keep": keep}).warnings
+    warnings = before_run(run(downlink={"bits": 1, "keep": keep}))
 
     assert codes(warnings).count("downlink-keep-saves-nothing") == count
 

@@ -21,7 +21,7 @@ from comlad.rounds.stages import Local
 from comlad.v1 import training_pb2 as pb
 from comlad.wire import Welcome, decode_dataset, decode_welcome, encode_dataset
 from comlad_server.messages import encode_welcome
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, subsets_for, training_data
 
 
 def message(prepared: PreparedRun, devices: tuple[int, ...]) -> pb.Welcome:
@@ -93,7 +93,7 @@ def test_tells_devices_what_their_own_data_must_be_like() -> None:
     welcome = message(prepared, (4, 1))
     decoded = decode_welcome(welcome).problem
 
-    assert not prepared.training_data((1,))
+    assert not training_data(prepared, (1,))
     assert decoded == replace(prepared.experiment.problem, test=None)  # type: ignore[type-var]
     assert isinstance(decoded, LogisticRegression)
     assert decoded.columns is not None
@@ -380,7 +380,7 @@ class TestDataOfSomeSubsets:
         prepared = small(*assignments)
         secrets = secrets_of(small(*assignments, *experiment).experiment)
         return decode_welcome(message(prepared, (4,))).group(
-            prepared.training_data(prepared.subsets_for([4])),
+            training_data(prepared, subsets_for(prepared, [4])),
             ATTACKS.read({"kind": attack}),
             secrets if with_secrets else None,
         )

@@ -16,7 +16,7 @@ from comlad_device.connection.downloads import Datasets
 from comlad_device.connection.run_dataset import RunDataset
 from comlad_server.connections._datasets import DatasetCache
 from comlad_server.messages import encode_welcome
-from comlad_server.setup import prepare
+from comlad_server.setup import prepare, subsets_for, training_data
 
 CACHE = Path("cache")
 IMAGES = np.random.default_rng(0).integers(16, size=(240, 16, 16), dtype=np.uint8)
@@ -42,7 +42,7 @@ class Server:
             "step": {"learning_rate": 0.1},
         }
         prepared = prepare(read_experiment(tables | changes))
-        self.arrays = prepared.training_data(prepared.subsets_for([0]))
+        self.arrays = training_data(prepared, subsets_for(prepared, [0]))
         self.datasets = DatasetCache(prepared)
         self.offer = asyncio.run(self.datasets.offer([0]))
         message = encode_welcome(prepared, [0], self.offer.dataset, index=self.offer.dataset_index)

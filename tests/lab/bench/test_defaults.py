@@ -18,6 +18,7 @@ from bench.defaults import (
 )
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment
+from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.long
@@ -51,7 +52,7 @@ class TestEveryPreset:
         is_vote = preset == "low-bandwidth"
         if is_vote and problem == "regression-momentum" and steps == LITTLE_TRAINING:
             run = prepare(read_experiment(case.tables(seed=0)))
-            assert "vote-with-double-momentum" in codes(run.warnings)
+            assert "vote-with-double-momentum" in codes(before_run(run))
             return
 
         losses = train(case, settings=("rounds=40",)).losses

@@ -13,7 +13,8 @@ from comlad_lab.cli import main
 from comlad_lab.study import RunResult
 from comlad_lab.study._run_result import load_result, read_run, result_key, save_result
 from comlad_lab.study._workers import RunJob, compute
-from comlad_server.setup import experiment_warnings, prepare
+from comlad_server.advice import experiment_warnings
+from comlad_server.setup import prepare
 
 DEVICES = {"count": 10, "byzantine": 3}
 FLOAT32 = {

@@ -16,6 +16,7 @@ from comlad.algorithms.estimators import ESTIMATORS
 from comlad.errors import ErrorCode, MessageError
 from comlad.experiment import read_experiment, write_experiment
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import before_run
 from comlad_server.audit import Auditor
 from comlad_server.coordinator import Coordinator, Tally, TallyPolicy, events
 from comlad_server.records import Finding, Participation, RoundRecord
@@ -220,12 +221,12 @@ class TestTheTable:
         assert written["aggregator"] == {"kind": "mean", "before": [{"kind": "arc"}]}
         assert (written["coding"]["tasks"], written["audit"]["per_round"]) == ("redrawn", "idle")
         assert read_experiment(written) == prepared.experiment
-        assert not prepared.warnings
+        assert not before_run(prepared)
 
     def test_warns_of_the_plain_mean_and_of_lost_data(self) -> None:
-        clip, data = audited(
-            "audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED
-        ).warnings
+        clip, data = before_run(
+            audited("audit.reassign=false", aggregator={"kind": "mean"}, coding=FIXED)
+        )
 
         assert codes([clip, data]) == ["audit-without-clipping", "audit-loses-data"]
         assert "arc" in clip.text

@@ -10,6 +10,7 @@ from support.run_events import tracker_after
 from support.run_files import RunFiles
 from support.samples import small
 
+from comlad_server.advice import before_run
 from comlad_server.dashboard._contents import Curve, RunContents, find_runs
 
 
@@ -142,9 +143,9 @@ def test_has_each_warning_of_the_settings_and_of_the_result_once(tmp_path: Path)
     finished = RunContents(tmp_path).view()["warnings"]
     (tmp_path / "summary.json").unlink()
 
-    assert codes(prepared.warnings)[0] == "undefended"
+    assert codes(before_run(prepared))[0] == "undefended"
     assert "worse-than-at-start" in codes(summary)
-    assert finished == [*map(str, prepared.warnings), *summary["warnings"]]
+    assert finished == [*map(str, before_run(prepared)), *summary["warnings"]]
     assert RunContents(tmp_path).view()["warnings"][0] == finished[0]  # also during the run
 
 

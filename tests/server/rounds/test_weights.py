@@ -22,10 +22,11 @@ from support.simulated_rounds import simulate
 from comlad.errors import ErrorCode
 from comlad.experiment import as_control, read_experiment
 from comlad.rounds import ServerState
+from comlad_server.advice import experiment_warnings
 from comlad_server.coordinator import events
 from comlad_server.rounds import RoundOutcome, plan_round
 from comlad_server.session import Session
-from comlad_server.setup import PreparedRun, experiment_warnings, prepare
+from comlad_server.setup import PreparedRun, prepare
 
 SIZE = 40
 SAMPLES = (50, 20, 15, 10, 5)

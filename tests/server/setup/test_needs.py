@@ -11,8 +11,9 @@ from comlad.experiment import read_experiment
 from comlad_device.storage import needs as device_needs
 from comlad_lab.engines import needs as engine_needs
 from comlad_server._options import ServerOptions
+from comlad_server.advice import resource_warnings
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.setup.needs import estimate_needs, resource_warnings
+from comlad_server.setup.needs import estimate_needs
 
 DIMENSION = 2000
 MODEL_BYTES = 8 * DIMENSION

@@ -12,6 +12,7 @@ from support.simulated_rounds import simulate
 import comlad
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment
+from comlad_server.advice import before_run
 from comlad_server.setup import PreparedRun, prepare
 
 CODE = "parameters-never-updated"
@@ -38,7 +39,7 @@ def prepared(settings: str, rounds: int) -> PreparedRun:
 
 def share_and_rounds(run: PreparedRun, code: str = CODE) -> tuple[float, int]:
     """The two numbers that the warning states."""
-    text = only_notice(run.warnings, code).text
+    text = only_notice(before_run(run), code).text
     (percent,) = re.findall(r"([\d.]+)% of the parameters", text)
     (rounds,) = re.findall(r"(\d+) rounds, so", text)
     return float(percent) / 100, int(rounds)
@@ -64,8 +65,8 @@ def test_states_the_exact_share_and_cycle_of_round_robin(settings: str, rounds: 
     long_enough = prepared(settings, needed_rounds)
 
     assert share == pytest.approx(unchanged_share(run), abs=0.006)
-    assert CODE in codes(prepared(settings, needed_rounds - 1).warnings)
-    assert not long_enough.warnings
+    assert CODE in codes(before_run(prepared(settings, needed_rounds - 1)))
+    assert not before_run(long_enough)
     assert unchanged_share(long_enough) == 0
 
 
@@ -77,7 +78,7 @@ def test_estimates_the_share_that_random_masks_miss(index: str) -> None:
     long_enough = prepared(settings, needed_rounds)
 
     assert share == pytest.approx(unchanged_share(run), abs=0.03)
-    assert not long_enough.warnings
+    assert not before_run(long_enough)
     assert unchanged_share(long_enough) < 0.02
 
 
@@ -86,7 +87,7 @@ def test_bounds_the_share_that_top_k_misses() -> None:
     share, needed_rounds = share_and_rounds(run)
 
     assert 0.5 < share <= unchanged_share(run)
-    assert not prepared("preset=sparseloco", needed_rounds).warnings
+    assert not before_run(prepared("preset=sparseloco", needed_rounds))
 
 
 def test_bounds_the_share_that_a_sparse_downlink_misses() -> None:
@@ -94,7 +95,7 @@ def test_bounds_the_share_that_a_sparse_downlink_misses() -> None:
     run = prepared(settings, rounds=5)
 
     assert share_and_rounds(run, "parameters-never-downloaded") == (0.75, 20)
-    assert not prepared(settings, rounds=20).warnings
+    assert not before_run(prepared(settings, rounds=20))
 
 
 @pytest.mark.parametrize(
@@ -103,12 +104,12 @@ def test_bounds_the_share_that_a_sparse_downlink_misses() -> None:
 def test_does_not_warn_if_the_first_update_is_dense(estimator: str) -> None:
     run = prepared(f"{RANDOM} local={{}} compressor.keep=0.6 {estimator}", rounds=1)
 
-    assert CODE not in codes(run.warnings)
+    assert CODE not in codes(before_run(run))
     assert unchanged_share(run) == 0
 
 
 def test_does_not_warn_if_the_run_only_evaluates() -> None:
-    assert CODE not in codes(prepared(ROUND_ROBIN, rounds=0).warnings)
+    assert CODE not in codes(before_run(prepared(ROUND_ROBIN, rounds=0)))
 
 
 def test_the_summary_warns_until_a_resumed_run_completes_the_cycle(tmp_path: Path) -> None:

@@ -12,8 +12,9 @@ from support.summaries import session_summary
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment
 from comlad.rounds import Devices, MetricReport
+from comlad_server.advice import experiment_warnings
 from comlad_server.session import Session
-from comlad_server.setup import experiment_warnings, prepare
+from comlad_server.setup import prepare
 
 OWN_DATA = {
     "kind": "softmax-regression",

@@ -21,7 +21,7 @@ from comlad.config import (
     require,
     write_fields,
 )
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError
 from comlad.experiment.network._link import PACKET_BYTES, Channel, Link, Outage, Rate, Trace
 from comlad.rng import RandomStream, server_generator
 
@@ -260,31 +260,9 @@ class Network(_LinkKeys):
                     raise ConfigError(f"{message}; {fix}", key="devices", code="conflict")
             owners |= dict.fromkeys(ids, name)
 
-    def simulation_warnings(self) -> list[Notice]:
-        """A warning about the keys that the simulated clock ignores, if any is set.
-
-        Warns:
-            tcp-not-simulated: The simulated clock ignores packet loss, queues and congestion
-                control, so its times may be too short.
-                Fix: Pass `--engine processes`, which emulates the links.
-        """
-        keys = [key for key in ("loss", "queue_ms") if self._is_set(key)]
-        if self.congestion:
-            keys.append("congestion")
-        if not keys:
-            return []
-
-        problem = f"[network] {', '.join(keys)}: packet loss, queues and TCP are not simulated"
-        return [
-            Notice(
-                "tcp-not-simulated",
-                f'{problem}, so the simulated time may be too short; use the engine "processes"',
-            )
-        ]
-
     def check_emulated(self) -> None:
         """Raise ConfigError if a key is set that only the in-process engine supports."""
-        if self._is_set("absences"):
+        if self.is_set("absences"):
             key = "absences"
             fix = "use outages instead"
         elif self.attackers in ("first", "last"):
@@ -298,7 +276,8 @@ class Network(_LinkKeys):
     def _tables(self) -> list[_LinkKeys]:
         return [self, *self.groups.values()]
 
-    def _is_set(self, key: str) -> bool:
+    def is_set(self, key: str) -> bool:
+        """Return True if this table or any table inside it sets the key."""
         return any(getattr(table, key) for table in self._tables())
 
     def computers(self, count: int) -> list[Computer]:

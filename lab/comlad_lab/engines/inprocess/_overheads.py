@@ -9,7 +9,7 @@ from comlad.errors import Notice
 from comlad.experiment.network import packet_bytes
 from comlad.wire import encode_dataset
 from comlad_lab.engines.inprocess._simulation import Simulation
-from comlad_server.setup import PreparedRun
+from comlad_server.setup import PreparedRun, subsets_for, training_data
 
 # One each for TCP, TLS, Join, the request for the dataset, and Ready.
 _SETUP_ROUND_TRIPS = 5
@@ -33,7 +33,7 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
     def dataset_bytes(subsets: Sequence[int]) -> float:
         if prepared.experiment.has_device_data:  # their samples never cross the network
             return 0
-        return packet_bytes(encode_dataset(prepared.training_data(subsets)).digest().size)
+        return packet_bytes(encode_dataset(training_data(prepared, subsets)).digest().size)
 
     links = fleet.network.links(len(fleet.computers), fleet.seed)
     processes = simulation.all_processes
@@ -44,7 +44,7 @@ def setup_seconds(prepared: PreparedRun, simulation: Simulation) -> float | None
         seconds = _SETUP_ROUND_TRIPS * (link.up.delay_s + link.down.delay_s)
         bytes_per_s = min(link.down.capacity.bytes_per_s, server_share)
         if bytes_per_s < math.inf:  # otherwise compressing the samples would be in vain
-            seconds += dataset_bytes(prepared.subsets_for(process)) / bytes_per_s
+            seconds += dataset_bytes(subsets_for(prepared, process)) / bytes_per_s
         join_seconds.append(seconds + fleet.computers[process[0]].seconds)
     return simulation.setup_gradients * (fleet.server_gradient_s or 0.0) + max(join_seconds)
 

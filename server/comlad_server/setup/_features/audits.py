@@ -1,18 +1,13 @@
-"""Set up [audit]: resolve its defaults, warn about risks, and install its round hooks."""
+"""Set up [audit]: resolve its defaults, and install its round hooks."""
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, cast
 
 from msgspec import structs
 
-from comlad.algorithms.aggregation import (
-    AggregatorCapabilities,
-    PreAggregatorCapabilities,
-)
-from comlad.algorithms.coding import DecodableCoding, cyclic_load
+from comlad.algorithms.coding import cyclic_load
 from comlad.config import error_context, require
-from comlad.errors import ConfigError, Notice
+from comlad.errors import ConfigError
 from comlad.experiment import Experiment
 from comlad.problems import PROBLEMS, rounding_bound
 from comlad.problems.datasets import weights_by_samples
@@ -22,7 +17,6 @@ from comlad_server.audit import (
     Lookback,
     Reassignment,
     Rollback,
-    has_negligible_tolerance,
     why_tolerance_is_unsafe,
 )
 from comlad_server.coordinator import Coordinator
@@ -51,58 +45,6 @@ class Audits(Feature):
         rounding = rounding_bound(self.run.objective, experiment.sampling.batch_size)
         audit = self.settings.resolved(experiment.device_state, rounding)
         return {"audit": audit}
-
-    def method_warnings(self, method: Method) -> Iterator[Notice]:
-        experiment = self.experiment
-        aggregator = self.experiment.aggregator
-        is_mean = AggregatorCapabilities.of(aggregator.rule).averages
-        has_clipping = any(PreAggregatorCapabilities.of(step).clips for step in aggregator.before)
-        has_decoder = isinstance(experiment.coding, DecodableCoding)
-        if is_mean and not has_clipping and not has_decoder:
-            yield Notice(
-                "audit-without-clipping",
-                "[audit] with an unclipped mean: one update with a large norm can ruin the "
-                'model before its sender is caught; set aggregator.before = [{ kind = "arc" }]',
-            )
-
-        keeps_all_data = reassigns_subsets(experiment) or self.run.data.copies
-        if experiment.keeps_subsets and not keeps_all_data:
-            yield Notice(
-                "audit-loses-data",
-                "[audit] with fixed tasks: the data of an excluded device is lost for "
-                "training; to reassign it, set audit.reassign = true and remove "
-                'problem.weights = "samples" and downlink.permutation = "own"',
-            )
-
-        if experiment.local.optimizer is not None:
-            yield from self._upload_warnings(method)
-        elif self.settings.heterogeneous and not has_negligible_tolerance(method):
-            yield Notice(
-                "audit-tolerance-exploitable",
-                "[audit] heterogeneous: these devices can shift every coordinate by at least "
-                f"{2 * method.local.rounding:.1e} of the largest gradient in each round "
-                "without failing an audit; list only devices whose hardware differs from the "
-                "server's",
-            )
-
-    def _upload_warnings(self, method: Method) -> Iterator[Notice]:
-        """Warn if the device states that audits need are larger than all updates together."""
-        rounds = self.experiment.rounds
-        participants = self.experiment.devices.participants
-        vector_count = method.state.vector_count - len(self.experiment.estimator.replicated)
-        state_bytes = vector_count * method.width * method.dtype.itemsize
-        audit_count = self.settings.expected_count(rounds, participants)
-        audit_bytes = audit_count * state_bytes
-        update_bytes = rounds * participants * method.max_payload_bytes
-        if audit_bytes > update_bytes:
-            yield Notice(
-                "audit-uploads-large",
-                f"[audit] uploads {state_bytes:,} bytes of device state per audit, so about "
-                f"{audit_count:.0f} audits cost {audit_bytes / update_bytes:.3g} times as much "
-                "as all updates; on slow links, reduce per_round, alert and closing, or set "
-                'local.optimizer.stateless = true with preset = { kind = "diloco", bits = 4 } '
-                "and no [estimator]",
-            )
 
     def adapt(self, method: Method) -> Method:
         risk = why_tolerance_is_unsafe(method) if self.settings.heterogeneous else None

@@ -8,8 +8,7 @@ from typing import cast
 import numpy as np
 
 from comlad.algorithms.estimators import Vector
-from comlad.errors import ConfigError, Notice
-from comlad.experiment import Experiment
+from comlad.errors import ConfigError
 from comlad.problems import HELD_OUT_LOSS, NeuralNetwork, Problem, ScriptObjective, runs_scripts
 from comlad.problems.datasets import SampleData, evaluation_data
 from comlad_server.setup._loaded import Feature, LoadedRun
@@ -17,15 +16,6 @@ from comlad_server.stages import ValidationLoss
 
 
 class Validation(Feature):
-    @staticmethod
-    def warnings(experiment: Experiment) -> Iterator[Notice]:
-        if not experiment.aggregator.uses_validation:
-            yield Notice(
-                "validation-unused",
-                "[problem] validation has no effect, because the aggregator does not use it; "
-                'for non-IID data, set aggregator = { kind = "validated-weights" }',
-            )
-
     def describe(self) -> Iterator[str]:
         samples = self.run.data.validation
         if samples and self.experiment.aggregator.uses_validation:

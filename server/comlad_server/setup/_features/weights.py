@@ -1,25 +1,13 @@
 """Set up [problem] weights = "samples": updates are weighted by their devices' sample counts."""
 
-from collections.abc import Iterator
-
 from msgspec import structs
 
-from comlad.errors import Notice
-from comlad.experiment import Experiment
 from comlad.problems.datasets import weights_by_samples
 from comlad_server.records import JobSummary, WeightSummary
 from comlad_server.setup._loaded import Feature, LoadedRun, RunOutcome
 
 
 class SampleWeights(Feature):
-    @staticmethod
-    def warnings(experiment: Experiment) -> Iterator[Notice]:
-        if hasattr(experiment.attack, "aggregator"):
-            yield Notice(
-                "attack-ignores-weights",
-                "[attack] is optimized against the unweighted aggregator, so it may be weak here",
-            )
-
     def describe(self) -> list[str]:
         devices = self.experiment.devices
         f = devices.tolerated_per_round

@@ -12,6 +12,7 @@ from comlad.algorithms.coding import Cyclic, possible_subsets
 from comlad.errors import ConfigError
 from comlad.rounds import RoundPlan, ServerState, draw_tasks
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.advice import before_run
 from comlad_server.rounds import plan_round
 from comlad_server.setup import PreparedRun
 
@@ -87,4 +88,4 @@ def test_is_refused_where_a_device_must_keep_its_subset() -> None:
 def test_warns_that_the_tasks_cannot_be_hidden(tasks: str, count: int) -> None:
     prepared = small(f"coding.tasks={tasks}", "downlink.permutation=own")
 
-    assert codes(prepared.warnings).count("permutation-reveals-tasks") == count
+    assert codes(before_run(prepared)).count("permutation-reveals-tasks") == count

@@ -22,6 +22,7 @@ from comlad.rounds.stages import Local
 from comlad_lab.commands.verify import verify
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.output.text import describe_summary
+from comlad_server.advice import simulation_warnings
 from comlad_server.records import RoundRecord, Summary, model_sha256
 from comlad_server.setup import PreparedRun, prepare
 
@@ -206,5 +207,5 @@ def test_rejects_an_impossible_claim(settings: Sequence[str], claim: int) -> Non
 
 
 def test_warns_if_simulated_steps_take_no_time() -> None:
-    assert experiment(*BUDGET).experiment.simulation_warnings()
-    assert not experiment(*BUDGET, SPEEDS).experiment.simulation_warnings()
+    assert simulation_warnings(experiment(*BUDGET).experiment)
+    assert not simulation_warnings(experiment(*BUDGET, SPEEDS).experiment)

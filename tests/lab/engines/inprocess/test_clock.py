@@ -16,7 +16,7 @@ from comlad.experiment import read_experiment
 from comlad.experiment.network._link import packet_bytes
 from comlad_lab.engines.inprocess import Simulation, aggregation_warnings, setup_seconds
 from comlad_server.records import RoundRecord, model_sha256
-from comlad_server.setup import PreparedRun, prepare
+from comlad_server.setup import PreparedRun, prepare, subsets_for, training_data
 
 BASE = {
     "name": "clock",
@@ -408,7 +408,7 @@ def test_resumes_while_the_server_is_busy() -> None:
 
 def test_the_setup_takes_five_round_trips_the_download_and_one_gradient() -> None:
     prepared = experiment('network={downlink="8kbit", rtt_ms=200, compute_s=2}')
-    samples = prepared.training_data(prepared.subsets_for([0]))
+    samples = training_data(prepared, subsets_for(prepared, [0]))
     download_s = sum(array.nbytes for array in samples.values()) / 1000  # they hardly compress
 
     seconds = setup_seconds(prepared, Simulation(prepared))

@@ -12,7 +12,7 @@ from comlad.errors import ConfigError, Notice
 from comlad.experiment import read_experiment
 from comlad.problems import SoftmaxRegression
 from comlad.problems.datasets import Data, Samples
-from comlad_server.setup import experiment_warnings
+from comlad_server.advice import experiment_warnings
 
 # Attacks whose last parameter makes them ineffective.
 WITHOUT_EFFECT: list[dict[str, Any]] = [
@@ -102,7 +102,7 @@ def test_says_that_federated_data_is_not_split(setting: dict[str, float]) -> Non
 
     (warning,) = warnings_of(problem=problem, coding=None)
 
-    assert warning.code == "split-key-without-split"
+    assert warning.code == "split-key-unused"
     assert next(iter(setting)) in warning.text
 
 

@@ -28,7 +28,8 @@ from comlad.config import fresh_copy
 from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.rng import RandomStream, server_generator
-from comlad_server.setup._features.local_training import USE_ROUND_ROBIN, sends_model_changes
+from comlad_server.advice._before._local_training import USE_ROUND_ROBIN
+from comlad_server.setup import sends_model_changes
 
 # Updates are mostly zero in different coordinates if their overlap is below this value.
 _MAX_SPARSE_OVERLAP = 0.5
@@ -53,6 +54,13 @@ def sparse_update_warnings(experiment: Experiment, width: int) -> Iterator[Notic
 
 
 def _discarding_warning(experiment: Experiment, width: int) -> Notice | None:
+    """Warn if the aggregator loses a large share of sparse honest updates.
+
+    Warns:
+        sparse-updates-discarded: Each device sends different coordinates, so the aggregator
+            discards many honest values as outliers.
+            Fix: Compress less, or change `[aggregator]` as the warning suggests.
+    """
     aggregation = experiment.aggregator
     if aggregation.is_plain_mean:
         return None
@@ -120,7 +128,17 @@ def _remedy(experiment: Experiment, *, nnm_helps: bool) -> str:
 
 
 def _top_k_warning(experiment: Experiment) -> Notice | None:
-    """Warn about the other defenses that fail if devices send the top-k of a model difference."""
+    """Warn about the other defenses that fail if devices send the top-k of a model difference.
+
+    Warns:
+        nnm-with-top-k: Top-k model differences barely overlap, so nearest-neighbor mixing cannot
+            find the honest neighbors.
+            Fix: Use the aggregator `mean-of-senders` after clipping, or `preset =
+            "robust-fine-tuning"`.
+        top-k-unprotected: With top-k, attackers control every coordinate that no honest device
+            sends.
+            Fix: Add `[audit]`, or use `preset = "robust-fine-tuning"`.
+    """
     if not _sends_top_k_of_model_changes(experiment):
         return None
     if experiment.is_undefended:  # an undefended run has its own warning

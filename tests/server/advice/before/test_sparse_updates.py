@@ -15,8 +15,9 @@ from comlad.algorithms.aggregation import AGGREGATORS, Aggregation, Context
 from comlad.algorithms.compression import COMPRESSORS, Draws, Identity, Payload, Qsgd
 from comlad.errors import Notice
 from comlad.experiment import read_experiment
+from comlad_server.advice import before_run
+from comlad_server.advice._before._sparse_updates import sparse_update_warnings
 from comlad_server.setup import prepare
-from comlad_server.setup._sparse_updates import sparse_update_warnings
 
 COORDINATE_WISE = ("bulyan", "meamed", "median", "phocas", "trimmed-mean")
 NNM = {"kind": "nnm"}
@@ -172,7 +173,7 @@ def test_training_stalls_exactly_if_it_warns(changes: dict[str, Any], before: li
 
     loss = prepared.evaluate(state.model)["loss"]
     assert loss is not None
-    assert len(prepared.warnings) == (not before)
+    assert len(before_run(prepared)) == (not before)
     assert loss < 1.4 if before else loss > 2.1  # the initial loss is 2.3
 
 

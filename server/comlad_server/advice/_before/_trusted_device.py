@@ -14,7 +14,13 @@ _MIN_EXPECTED_SAMPLES = 10
 
 
 def absence_warnings(experiment: Experiment) -> Iterator[Notice]:
-    """Warn if rounds do not wait for a trusted device that has its own data."""
+    """Warn if rounds do not wait for a trusted device that has its own data.
+
+    Warns:
+        trusted-device-not-awaited: Rounds are skipped while the device in `aggregator.trusted` is
+            absent or late.
+            Fix: Add that device to `devices.always_await`.
+    """
     devices = experiment.devices
     trusted = devices.trusted
     if trusted is None or not experiment.has_device_data:
@@ -33,6 +39,12 @@ def missing_class_warnings(experiment: Experiment, data: Data) -> Iterator[Notic
     """Warn if the trusted device's subset lacks classes, unlike the root dataset of FLTrust.
 
     Such an aggregator then loses accuracy even without an attack, and is an unfair baseline.
+
+    Warns:
+        trusted-device-lacks-classes: The trusted device's data lacks some classes, so the
+            aggregator suppresses the updates that teach them.
+            Fix: Set `aggregator.trusted` to a device with all classes, or list the device in
+            `devices.data_copies`.
     """
     trusted = experiment.devices.trusted
     if trusted is None or not experiment.keeps_subsets or not data.has_classes:

@@ -18,7 +18,7 @@ from comlad.errors import Notice
 from comlad.experiment import Experiment
 from comlad.problems.datasets import Data, SampleData, is_on_devices
 from comlad.rng import RandomStream, server_generator
-from comlad_server.setup._loaded import LoadedRun
+from comlad_server.setup import PreparedRun
 from comlad_server.stages import Method
 
 # On digits under attack, 15 votes per parameter reach an accuracy of 0.87, and 50 reach 0.94.
@@ -33,22 +33,33 @@ _MIN_OVERLAP = 0.5
 _MAX_IID_DIVERGENCE = 0.1
 
 
-def vote_warnings(run: LoadedRun, method: Method) -> Iterator[Notice]:
+def vote_warnings(prepared: PreparedRun) -> Iterator[Notice]:
     """Warn if the aggregator is a vote, and the other settings do not suit it."""
-    experiment = run.experiment
+    experiment = prepared.experiment
     if experiment.rounds == 0 or not AggregatorCapabilities.of(experiment.aggregator.rule).votes:
         return
-    yield from _non_iid_warnings(run)
-    yield from _short_run_warnings(experiment, method)
+    yield from _non_iid_warnings(prepared)
+    yield from _short_run_warnings(experiment, prepared.method)
     yield from _local_momentum_warnings(experiment)
-    yield from _step_warnings(experiment, run.objective.dimension)
-    yield from _defense_warnings(experiment, method.width)
+    yield from _step_warnings(experiment, prepared.objective.dimension)
+    yield from _defense_warnings(experiment, prepared.method.width)
 
 
-def _non_iid_warnings(run: LoadedRun) -> Iterator[Notice]:
-    experiment = run.experiment
+def _non_iid_warnings(prepared: PreparedRun) -> Iterator[Notice]:
+    """Warn if non-IID data makes the honest devices disagree on the signs.
+
+    Warns:
+        vote-with-fixed-data: Each device keeps its own data. If that data is non-IID, the honest
+            devices disagree, and a majority vote fails.
+            Fix: Set `coding.tasks = "rotating"` if the devices can share their data, and otherwise
+            `preset = "validated-fedavg"`.
+        vote-without-momentum: A majority vote on non-IID subsets needs momentum, which averages the
+            subsets of each device.
+            Fix: Set `estimator = { kind = "momentum", biased = true }`.
+    """
+    experiment = prepared.experiment
     computes_all_subsets = cyclic_load(experiment.coding) == experiment.devices.count
-    if computes_all_subsets or not _may_be_non_iid(run):
+    if computes_all_subsets or not _may_be_non_iid(prepared):
         return
 
     if task_mode(experiment.coding) == "fixed":
@@ -68,17 +79,17 @@ def _non_iid_warnings(run: LoadedRun) -> Iterator[Notice]:
         )
 
 
-def _may_be_non_iid(run: LoadedRun) -> bool:
+def _may_be_non_iid(prepared: PreparedRun) -> bool:
     """Return False if the server knows that all subsets have about the same distribution."""
-    problem = run.experiment.problem
-    if run.experiment.has_device_data or not isinstance(problem, SampleData):
+    problem = prepared.experiment.problem
+    if prepared.experiment.has_device_data or not isinstance(problem, SampleData):
         return True
     if problem.split == "iid":
         return False
     if problem.owner is not None or problem.split == "owner":
         return True
-    if run.data.has_classes and run.data.train["labels"].ndim == 1:
-        return _class_divergence(run.data) > _MAX_IID_DIVERGENCE
+    if prepared.data.has_classes and prepared.data.train["labels"].ndim == 1:
+        return _class_divergence(prepared.data) > _MAX_IID_DIVERGENCE
     return problem.split is not None  # without classes, the default split is IID
 
 
@@ -101,6 +112,12 @@ def _class_divergence(data: Data) -> float:
 
 
 def _short_run_warnings(experiment: Experiment, method: Method) -> Iterator[Notice]:
+    """Warn if each parameter moves only a few times.
+
+    Warns:
+        too-few-votes: The run has too few majority votes per parameter to train well.
+            Fix: Increase `rounds`, or compress less.
+    """
     per_round = method.expected_changes(experiment.devices.participants)
     needed_rounds = ceil(_MIN_VOTES * method.width / per_round)
     votes = round(experiment.rounds * per_round / method.width)
@@ -116,6 +133,13 @@ def _short_run_warnings(experiment: Experiment, method: Method) -> Iterator[Noti
 
 
 def _local_momentum_warnings(experiment: Experiment) -> Iterator[Notice]:
+    """Warn if both the local optimizer and the estimator have momentum.
+
+    Warns:
+        vote-with-double-momentum: The local optimizer's momentum adds to the estimator's, which
+            delays the signs of a majority vote.
+            Fix: Remove `[local]`, or increase `local.steps`.
+    """
     local = experiment.local
     if local.optimizer is None or local.optimizer.stateless or not local.optimizer.moment_names:
         return
@@ -129,6 +153,13 @@ def _local_momentum_warnings(experiment: Experiment) -> Iterator[Notice]:
 
 
 def _step_warnings(experiment: Experiment, dimension: int) -> Iterator[Notice]:
+    """Warn if the learning rate is too large for a vector of signs.
+
+    Warns:
+        vote-step-too-long: A majority vote moves every parameter by the whole learning rate, which
+            is too far for a model of this size.
+            Fix: Set `step = { kind = "normalized-sgd", learning_rate = 1.0, cosine = true }`.
+    """
     if not StepCapabilities.of(experiment.step).like_sgd:
         return
     rate = cast("Sgd", experiment.step).learning_rate
@@ -142,6 +173,16 @@ def _step_warnings(experiment: Experiment, dimension: int) -> Iterator[Notice]:
 
 
 def _defense_warnings(experiment: Experiment, width: int) -> Iterator[Notice]:
+    """Warn about pre-aggregators without an effect, and about votes with few voters.
+
+    Warns:
+        vote-ignores-clipping: Clipping does not change any sign, so it has no effect on a majority
+            vote.
+            Fix: Remove `aggregator.before`.
+        vote-with-sparse-updates: Few devices vote on each coordinate, so a few attackers can win
+            the vote.
+            Fix: Use the compressor `round-robin`, which gives all devices the same coordinates.
+    """
     before = experiment.aggregator.before
     only_rescales = all(PreAggregatorCapabilities.of(each).sparse for each in before)
     if not only_rescales:

@@ -9,6 +9,7 @@ import comlad
 from bench.scaled_weights import CHANGES, EXPERIMENT
 from comlad.config import with_assignments
 from comlad.experiment import read_experiment
+from comlad_server.advice import before_run
 from comlad_server.setup import prepare
 
 CODE = "scaled-weights-help-attackers"
@@ -22,7 +23,8 @@ UNEQUAL: dict[str, Any] = {
 
 
 def warns(*assignments: str) -> bool:
-    return CODE in codes(prepare(read_experiment(with_assignments(UNEQUAL, assignments))).warnings)
+    prepared = prepare(read_experiment(with_assignments(UNEQUAL, assignments)))
+    return CODE in codes(before_run(prepared))
 
 
 @pytest.mark.parametrize(

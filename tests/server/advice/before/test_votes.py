@@ -10,6 +10,7 @@ from support.notices import codes, only_notice
 from support.simulated_rounds import simulate
 
 from comlad.experiment import read_experiment_file
+from comlad_server.advice import before_run
 from comlad_server.setup import PreparedRun, prepare
 
 SGD = "step={kind='sgd',learning_rate=1.0}"
@@ -45,8 +46,8 @@ def changed(settings: str) -> PreparedRun:
     ],
 )
 def test_warns_until_the_setting_is_fixed(settings: str, code: str, fix: str) -> None:
-    assert codes(changed(settings).warnings) == [code]
-    assert codes(changed(f"{settings} {fix}").warnings) == []
+    assert codes(before_run(changed(settings))) == [code]
+    assert codes(before_run(changed(f"{settings} {fix}"))) == []
 
 
 @pytest.mark.parametrize(
@@ -72,18 +73,19 @@ def test_trains_without_a_warning(settings: str) -> None:
 
     _, outcome = next(simulate(run))
 
-    assert codes(run.warnings) == []
+    assert codes(before_run(run)) == []
     assert outcome.skipped is None
 
 
 def test_states_the_number_of_rounds_that_it_needs() -> None:
     assert (
-        "rounds to at least 40" in only_notice(changed("rounds=5").warnings, "too-few-votes").text
+        "rounds to at least 40"
+        in only_notice(before_run(changed("rounds=5")), "too-few-votes").text
     )
 
 
 def test_an_evaluation_needs_no_votes() -> None:
-    assert "too-few-votes" not in codes(changed("rounds=0").warnings)
+    assert "too-few-votes" not in codes(before_run(changed("rounds=0")))
 
 
 def test_refuses_private_data_unless_coding_is_off(tmp_path: Path) -> None:
@@ -94,7 +96,7 @@ def test_refuses_private_data_unless_coding_is_off(tmp_path: Path) -> None:
     with raises("conflict", "preset.kind"):
         changed(private)
 
-    assert "vote-with-fixed-data" in codes(changed(f"{private} {UNCODED}").warnings)
+    assert "vote-with-fixed-data" in codes(before_run(changed(f"{private} {UNCODED}")))
 
 
 def test_refuses_overlap() -> None:

@@ -1,0 +1,161 @@
+"""Warnings about a model in `start_from` that does not suit this run's data."""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+
+import numpy as np
+
+from comlad.errors import ConfigError, Notice, join_names
+from comlad.experiment import Experiment
+from comlad.problems.datasets import Encoding, SampleData, Scales, is_on_devices
+from comlad_server.records import read_summary
+from comlad_server.setup import model_file, start_tables
+
+# The largest accepted difference between two runs' feature scales, in standard deviations. A
+# different held-out split of the same data shifts the scales by less than this.
+_MAX_SHIFT = 0.25
+
+
+def leakage_warnings(experiment: Experiment) -> Iterator[Notice]:
+    """Warn if the saved model may have been trained on samples that now evaluate it."""
+    start_from = experiment.start_from
+    problem = experiment.problem
+    if start_from is None:
+        return
+    if not is_on_devices(problem):
+        yield from _server_sample_warnings(start_from, problem, experiment.seed)
+    elif experiment.rounds == 0:
+        yield from _device_sample_warnings(start_from, problem, experiment.seed)
+
+
+def _server_sample_warnings(start_from: str, problem: object, seed: int) -> Iterator[Notice]:
+    """Warn if the saved model may have been trained on samples that the server now holds out.
+
+    Warns:
+        start-had-test-set: The run in `start_from` had a separate test set, so it may have trained
+            on the samples that are now held out.
+            Fix: Set `problem.test` to that run's test set.
+        start-has-different-split: The run in `start_from` split its data with a different seed, so
+            it may have trained on samples that are now held out.
+            Fix: Set `problem.data_seed` to that run's seed.
+        start-held-out-less: The run in `start_from` held out fewer samples, so it trained on some
+            that are now held out.
+            Fix: Set `problem.held_out` to that run's value.
+    """
+    if isinstance(problem, SampleData) and problem.test is not None:  # nothing is held out
+        return
+    data_seed = getattr(problem, "data_seed", None)
+    if data_seed is None:
+        data_seed = seed
+
+    prefix = f"start_from = {start_from!r}: that run"
+    with suppress(KeyError):  # the model is a standalone file
+        tables = start_tables(start_from)
+        earlier_seed = tables["problem"].get("data_seed", tables["seed"])
+        earlier_test = tables["problem"].get("test")
+        if earlier_test is not None and tables["problem"].get("data") != "devices":
+            yield Notice(
+                "start-had-test-set",
+                f"{prefix} held out no samples, so it may have trained on those that are now held "
+                f"out; set problem.test = {earlier_test!r}",
+            )
+        elif earlier_seed != data_seed:
+            yield Notice(
+                "start-has-different-split",
+                f"{prefix} split its data with seed {earlier_seed}, so it may have trained on "
+                "samples that are now held out; unless the data has a separate test set, "
+                f"set problem.data_seed = {earlier_seed}",
+            )
+        elif isinstance(problem, SampleData):
+            earlier_split = SampleData(held_out=tables["problem"].get("held_out"))
+            earlier_fraction = earlier_split.held_out_fraction
+            if earlier_fraction < problem.held_out_fraction:
+                fix = f"set problem.held_out = {earlier_fraction}"
+                yield Notice(
+                    "start-held-out-less",
+                    f"{prefix} trained on samples that are now held out; {fix}",
+                )
+
+
+def _device_sample_warnings(start_from: str, problem: SampleData, seed: int) -> Iterator[Notice]:
+    """Warn if the saved model was trained on samples that the devices now hold out themselves.
+
+    Warns:
+        start-trained-on-device-samples: The devices may evaluate the model in `start_from` on its
+            training samples, so their metrics may be too good.
+            Fix: Train with `--report` and keep that run's `seed` and `problem.held_out`, or pass
+            different samples with `--data`.
+    """
+    summary = None
+    with suppress(ConfigError):
+        summary = read_summary(model_file(start_from).parent)
+    if summary is None or summary.rounds == 0:  # the model's training is unknown
+        return
+
+    earlier = summary.experiment
+    earlier_fraction = SampleData(held_out=earlier["problem"].get("held_out")).held_out_fraction
+    has_held_out = any(claim.metrics is not None for claim in summary.claimed.values())
+    if not has_held_out:
+        fix = "give the devices different samples with --data, or train with --report"
+    elif earlier["seed"] != seed:
+        fix = f"set seed = {earlier['seed']}"
+    elif earlier_fraction < problem.held_out_fraction:
+        fix = f"set problem.held_out = {earlier_fraction}"
+    else:
+        return
+    yield Notice(
+        "start-trained-on-device-samples",
+        f"start_from = {start_from!r}: that run may have trained on samples that the devices "
+        f"now hold out, so their metrics may be too good; {fix}",
+    )
+
+
+def encoding_warnings(start_from: str | None, encoding: Encoding | None) -> list[Notice]:
+    """Warn if the saved model was trained with different columns, classes or scales.
+
+    Warns:
+        start-has-different-encoding: The model in `start_from` was trained with different columns,
+            classes or feature scales, so it does not match this data.
+            Fix: Use the `[problem]` settings of that run, or expect to train as long as from
+            scratch.
+    """
+    if start_from is None or encoding is None:
+        return []
+    try:
+        text = model_file(start_from).with_name("model.json").read_text("utf-8")
+        saved = Encoding.from_json(json.loads(text))
+    except (OSError, KeyError, TypeError, ValueError):  # the model is a standalone file
+        return []
+
+    if saved.columns and encoding.columns and saved.columns != encoding.columns:
+        difference = f"the columns {join_names(saved.columns)}, in this order"
+    elif saved.class_values.tolist() != encoding.class_values.tolist():
+        difference = f"the classes {join_names(saved.classes or ['none'])}, in this order"
+    elif _any_scales_differ(saved, encoding):
+        difference = "different means and standard deviations"
+    else:
+        return []
+    return [
+        Notice(
+            "start-has-different-encoding",
+            f"start_from = {start_from!r}: that run used {difference}, so its model does not match "
+            "this data; use the same settings, or expect to train as long as from scratch",
+        )
+    ]
+
+
+def _any_scales_differ(saved: Encoding, current: Encoding) -> bool:
+    if _scales_differ(saved.scales, current.scales):
+        return True
+    return _scales_differ(saved.label_scale, current.label_scale)
+
+
+def _scales_differ(saved: Scales | None, current: Scales | None) -> bool:
+    """Return True if a mean or a standard deviation has shifted by more than `_MAX_SHIFT`."""
+    if saved is None and current is None:
+        return False
+    if saved is None or current is None or len(saved.means) != len(current.means):
+        return True
+    shifts = np.abs(np.subtract(saved, current))  # one row of means, and one of deviations
+    return bool((shifts > _MAX_SHIFT * saved.deviations).any())

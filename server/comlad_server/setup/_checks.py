@@ -1,0 +1,31 @@
+"""The checks of a loaded run that depend on the devices' data, which may be added later."""
+
+from comlad.experiment import (
+    naming_default_defense,
+)
+from comlad_server.setup._features import features_of
+from comlad_server.setup._features.weights import sample_counts
+from comlad_server.setup._loaded import LoadedRun
+from comlad_server.setup._membership_changes import check_remaining_weight
+
+
+def check_features(run: LoadedRun) -> None:
+    """Raise ConfigError if a feature does not work with the data."""
+    for feature in features_of(run):
+        feature.check()
+
+
+def check_device_data(run: LoadedRun) -> None:
+    """Raise ConfigError if the devices cannot run on this machine, for example without data."""
+    for feature in features_of(run):
+        feature.check_local_devices()
+
+
+def check_weights(run: LoadedRun) -> None:
+    """Raise ConfigError if the attackers may hold half of the total weight."""
+    experiment = run.experiment
+    samples = sample_counts(run)
+    weighting = experiment.weighting(samples)
+    check_remaining_weight(experiment, samples)
+    with naming_default_defense(experiment.filled_in):
+        weighting.check(experiment.aggregator, "[devices] tolerate")
