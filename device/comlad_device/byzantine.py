@@ -1,13 +1,20 @@
 """The comlad-byzantine command, which runs attacking devices."""
 
 import argparse
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from comlad.algorithms.attacks import ATTACKS, AttackCapabilities, runs_program
-from comlad.config import error_context, load_references, parse_assignment, with_assignments
+from comlad.config import (
+    Override,
+    error_context,
+    load_references,
+    parse_overrides,
+    with_overrides,
+)
 from comlad.errors import ConfigError
 from comlad.experiment import (
     ExternalAttack,
@@ -27,33 +34,35 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def _byzantine_options(options: argparse.Namespace) -> "ClientOptions":
-    return _with_attack(shared_options(options), options)
+    return _with_attack(shared_options(options), options, parse_overrides(options.set))
 
 
-def _with_attack(honest: "ClientOptions", options: argparse.Namespace) -> "ClientOptions":
+def _with_attack(
+    honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
+) -> "ClientOptions":
     """Add the attack that the files define now to the options of an honest device."""
     if options.experiment is None:
-        client = _with_attack_from_options(honest, options)
+        client = _with_attack_from_options(honest, options, overrides)
     else:
-        client = _with_attack_from_experiment(honest, options)
+        client = _with_attack_from_experiment(honest, options, overrides)
     if runs_program(client.attack):
         client.attack.check_program()
 
     # A stale attack would silently give the next run's results the wrong label.
     is_piped = options.experiment is not None and not options.experiment.is_file()
     if options.keep_running and not is_piped:
-        client = replace(client, reload_attack=partial(_with_attack, honest, options))
+        client = replace(client, reload_attack=partial(_with_attack, honest, options, overrides))
     return client
 
 
 def _with_attack_from_options(
-    honest: "ClientOptions", options: argparse.Namespace
+    honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
 ) -> "ClientOptions":
     """Configure the attack from --attack and --set alone."""
     if options.attack is None:
         message = "no attack is set: pass --attack KIND or --experiment FILE"
         raise ConfigError(message, key="--attack", code="missing")
-    table = with_assignments({"kind": options.attack}, options.set)
+    table = with_overrides({"kind": options.attack}, overrides)
     with error_context("--attack"):
         table, attack_options = read_attack_options(table)
         attack = ATTACKS.read(load_references(table))
@@ -70,21 +79,20 @@ def _with_attack_from_options(
 
 
 def _with_attack_from_experiment(
-    honest: "ClientOptions", options: argparse.Namespace
+    honest: "ClientOptions", options: argparse.Namespace, overrides: Sequence[Override]
 ) -> "ClientOptions":
     """Configure the attack and its secrets from --experiment, changed by --attack and --set."""
-    assignments = []
+    changes = []
     if options.attack is not None:
-        assignments.append(f"attack.kind={options.attack}")
-    for assignment in options.set:
-        keys, _ = parse_assignment(assignment)
-        if is_experiment_key(keys[0]):
-            assignments.append(assignment)
+        changes.append(Override("attack.kind", options.attack))
+    for override in overrides:
+        if is_experiment_key(override.path[0]):
+            changes.append(override)
         else:
-            assignments.append(f"attack.{assignment}")
+            changes.append(Override(f"attack.{override.key}", override.value))
 
     with error_context("--experiment"):
-        experiment = read_experiment_file(options.experiment, assignments)
+        experiment = read_experiment_file(options.experiment, changes)
     if isinstance(experiment.attack, ExternalAttack):
         problem = f"the [attack] command in {options.experiment} is a whole device"
         fix = 'start it instead of comlad-byzantine, or add kind = "filter" if it is a filter'

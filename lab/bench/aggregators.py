@@ -10,7 +10,7 @@ from threadpoolctl import threadpool_limits
 from bench.byzfl import load_byzfl
 from bench.harness import Rows, median_seconds
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Context
-from comlad.config import with_assignments
+from comlad.config import parse_overrides, with_overrides
 
 _COUNT = 20
 _F = 4
@@ -67,7 +67,7 @@ def measure() -> Rows:
     for label, equivalent in _CASES.items():
         kind, *settings = label.replace(" ", "").split(",")
         registry = AGGREGATORS if kind in AGGREGATORS.builtin else PREAGGREGATORS
-        component = registry.read(with_assignments({"kind": kind}, settings))
+        component = registry.read(with_overrides({"kind": kind}, parse_overrides(settings)))
         functions = [partial(run_comlad, component)]
         if equivalent and byzfl_classes:
             name, parameters = equivalent

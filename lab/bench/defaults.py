@@ -10,6 +10,7 @@ them.
 """
 
 import argparse
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import Any
 import numpy as np
 from threadpoolctl import threadpool_limits
 
-from comlad.config import with_assignments
+from comlad.config import Override, parse_overrides, with_overrides
 from comlad.experiment import PRESETS, read_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_lab.output.tables import Table
@@ -95,9 +96,9 @@ class Result:
     buffers: Any
 
 
-def train(case: Case, seed: int = 0, settings: tuple[str, ...] = ()) -> Result:
-    """Run a case in this process. `settings` are assignments, as for --set."""
-    tables = with_assignments(case.tables(seed), settings)
+def train(case: Case, seed: int = 0, overrides: Sequence[Override] = ()) -> Result:
+    """Run a case in this process."""
+    tables = with_overrides(case.tables(seed), overrides)
     run = prepare(read_experiment(tables))
     buffers = run.initial_buffers()
     initial_loss = _loss(run, run.initial_model(), buffers)
@@ -140,8 +141,8 @@ def _loss(run: PreparedRun, model: Any, buffers: Any) -> float:
 
 def _worst_loss(case: Case, options: argparse.Namespace) -> float:
     """The highest final loss of all seeds, relative to the initial loss."""
-    settings = tuple(options.set)
-    results = [train(case, seed, settings) for seed in range(options.seeds)]
+    overrides = parse_overrides(options.set)
+    results = [train(case, seed, overrides) for seed in range(options.seeds)]
     return float(np.max([result.losses[-1] for result in results]))
 
 

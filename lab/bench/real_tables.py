@@ -16,6 +16,7 @@ from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
 import comlad
+from comlad.config import Override
 from comlad_deploy.templates import JINJA
 from comlad_lab.commands.split import split_data
 
@@ -57,9 +58,9 @@ evaluation = {{ every = 300 }}
 
 # The settings of `comlad split`. With "one file", the server has the whole table.
 SETTINGS = {
-    "one file": ["split=iid"],
-    "IID devices": ["split=iid"],
-    "non-IID devices": ["split=dirichlet", "alpha=1.0"],
+    "one file": [Override("split", "iid")],
+    "IID devices": [Override("split", "iid")],
+    "non-IID devices": [Override("split", "dirichlet"), Override("alpha", 1.0)],
 }
 
 
@@ -78,8 +79,8 @@ def compare(rows: Any, label: str, kind: str, seed: int) -> Iterator[dict[str, A
     rows.to_csv("table.csv", index=False)
     for setting, split in SETTINGS.items():
         # Using the run's seed holds out the same rows as a run on the whole table.
-        keys = [f"label={label}", f"data_seed={seed}", *split]
-        split_data("table.csv", HONEST, keys, Path(), overwrite=True)
+        overrides = [Override("label", label), Override("data_seed", seed), *split]
+        split_data("table.csv", HONEST, overrides, Path(), overwrite=True)
         shutil.copy("device-0.csv", f"device-{HONEST}.csv")
 
         problem: dict[str, Any] = {"kind": kind, "label": label}

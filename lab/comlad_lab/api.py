@@ -1,13 +1,12 @@
 """The Python API for experiments and studies. Import these names from `comlad`."""
 
-import json
 import logging
 import os
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import is_dataclass, replace
+from dataclasses import replace
 from functools import cached_property
 from html import escape
 from importlib.util import find_spec
@@ -18,9 +17,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from comlad.algorithms.aggregation import Aggregation
 from comlad.config import (
-    invalid_value_error,
     is_reference,
     read_toml,
     require,
@@ -35,17 +32,16 @@ from comlad.experiment import (
     override_warnings,
     read_experiment,
     read_experiment_file,
-    replaces_table,
 )
 from comlad.problems.model_files import BEST
 from comlad.system.threads import restoring_torch_threads
 from comlad_lab.engines.run import Engine, RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.histogram import ClassCounts, count_classes, draw_histograms
-from comlad_lab.output.listing import REGISTRIES
 from comlad_lab.output.progress import progress as shown_progress
 from comlad_lab.output.text import describe_summary
 from comlad_lab.prediction import Model, ModelDescription, Prediction
 from comlad_lab.python_objects import PythonObjects
+from comlad_lab.python_settings import to_overrides, to_toml_value
 from comlad_lab.results import data_frame
 from comlad_lab.subcommands import STUDY_PACKAGES
 from comlad_server.records import RunReader, Verdict, metrics_from_json
@@ -197,17 +193,16 @@ def _prepare(
     is_inprocess: bool,
 ) -> PreparedRun:
     """Read an experiment from a dict or a file, apply the changes, and prepare it."""
-    assignments = _assignments(changes, is_inprocess)
     if isinstance(experiment, Mapping):
-        tables = _to_toml_value(experiment, is_inprocess)
-        new_tables = _new_empty_tables(changes, lambda: experiment)
-        changed = changed_tables(tables, new_tables + assignments, Path.cwd())
-        warnings = override_warnings(tables, assignments)
+        overrides = to_overrides(changes, lambda: experiment, is_inprocess=is_inprocess)
+        tables = to_toml_value(experiment, is_inprocess)
+        changed = changed_tables(tables, overrides, Path.cwd())
+        warnings = override_warnings(tables, overrides)
         return prepare(replace(read_experiment(changed, Path.cwd()), override_warnings=warnings))
 
     path = Path(experiment)
-    new_tables = _new_empty_tables(changes, lambda: read_toml(path))
-    return prepare(read_experiment_file(path, new_tables + assignments))
+    overrides = to_overrides(changes, lambda: read_toml(path), is_inprocess=is_inprocess)
+    return prepare(read_experiment_file(path, overrides))
 
 
 @_without_error_chain()
@@ -247,13 +242,12 @@ def study(
     study = objects.replaced(study)
     changes = objects.replaced(changes)
     source = (
-        _to_toml_value(study, is_inprocess=False)
+        to_toml_value(study, is_inprocess=False)
         if isinstance(study, Mapping)
         else find_study(Path(study))
     )
-    new_tables = _new_empty_tables(changes, lambda: Changes().read(source).experiment)
-    assignments = new_tables + _assignments(changes, is_inprocess=False)
-    definition = Changes(assignments, seeds, pdf=pdf).read_checked(source)
+    overrides = to_overrides(changes, lambda: Changes().read(source).experiment, is_inprocess=False)
+    definition = Changes(overrides, seeds, pdf=pdf).read_checked(source)
 
     directory = Path("out", definition.name) if out is None else Path(out)
     options = RunOptions(jobs, on, hidden=not progress)
@@ -417,116 +411,3 @@ class FinishedStudy:
         return "\n\n".join(without_images)
 
     __repr__ = _repr_markdown_
-
-
-def _to_toml_value(value: Any, is_inprocess: bool, key: str = "") -> Any:
-    """Convert a value to its TOML equivalent, dropping keys whose value is None.
-
-    The `key` determines the family of a component such as `Krum()`. If `is_inprocess` is true,
-    no other process has to import the component, so its class may be defined anywhere.
-    """
-    if isinstance(value, Aggregation):
-        rule = _to_toml_value(value.rule, is_inprocess, key)
-        preaggregators = _to_toml_value({"before": value.before}, is_inprocess)
-        return rule | preaggregators
-    if isinstance(value, Mapping):
-        table = {}
-        for name, item in value.items():
-            if item is not None:
-                table[str(name)] = _to_toml_value(item, is_inprocess, key=str(name))
-        return table
-    if isinstance(value, list | tuple | range):
-        return [_to_toml_value(item, is_inprocess, key) for item in value]
-    if isinstance(value, os.PathLike):
-        return str(Path(value).absolute())
-    if isinstance(value, np.generic | np.ndarray):
-        return value.tolist()
-
-    is_scalar = isinstance(value, str | int | float)
-    return value if is_scalar else _component_table(value, is_inprocess, key)
-
-
-def _assignments(changes: Mapping[str, Any] | None, is_inprocess: bool) -> list[str]:
-    """Convert overrides such as {"step.learning_rate": 0.1} to --set assignments.
-
-    As in a study axis, a dict without a `kind` changes only the keys that it contains.
-    """
-    assignments: list[str] = []
-    for key, value in (changes or {}).items():
-        if value is None:
-            message = f"{key} cannot be set to None; to unset it, remove it from the experiment"
-            raise ConfigError(message, key=key)
-        if isinstance(value, Mapping) and not replaces_table(key, value):
-            nested = {f"{key}.{name}": item for name, item in value.items()}
-            assignments += _assignments(nested, is_inprocess)
-        else:
-            toml = _format_inline_toml(_to_toml_value(value, is_inprocess, key))
-            assignments.append(f"{key}={toml}")
-    return assignments
-
-
-def _new_empty_tables(
-    changes: Mapping[str, Any] | None, read_tables: Callable[[], Mapping[str, Any]]
-) -> list[str]:
-    """The assignments for overrides such as {"audit": {}}, which turn a feature on.
-
-    A table that the experiment already has keeps its keys.
-    """
-    assignments = []
-    for key, value in (changes or {}).items():
-        is_empty_table = isinstance(value, Mapping) and not value and "." not in key
-        if is_empty_table and key not in read_tables():
-            assignments.append(f"{key}={{}}")
-    return assignments
-
-
-def _component_table(component: Any, is_inprocess: bool, key: str) -> Any:
-    """Convert a component such as `Krum()` to the table that configures it."""
-    last_key = key.rpartition(".")[2]
-    family = "preaggregators" if last_key == "before" else f"{last_key}s"
-    registry = REGISTRIES.get(family)
-    if registry is None:
-        hint = 'pass a function as "./FILE.py:NAME"'
-        if last_key == "model":
-            hint = "pass a torch.nn.Module, or a function that returns one"
-        raise invalid_value_error(
-            key, component, "must be a TOML-compatible value", hint, code="wrong-type"
-        )
-    if isinstance(component, type) or not is_dataclass(component):
-        raise invalid_value_error(
-            key, component, "must be a dict or a dataclass instance", code="wrong-type"
-        )
-
-    registry.admit(component)
-    table = _to_toml_value(registry.write(component), is_inprocess)
-    class_name = type(component).__name__
-    if not is_inprocess and table["kind"] in registry.admitted:
-        fix = f'move it to a file and pass {{"kind": "./FILE.py:{class_name}"}}'
-        message = f"{key}: other processes cannot import {class_name}; {fix}"
-        raise ConfigError(message, key=key, code="conflict")
-
-    # The run rebuilds the component from the table, which contains only the dataclass fields.
-    # Reject a component with any other scalar attribute that the rebuilt one would lose.
-    for name, value in getattr(component, "__dict__", {}).items():
-        if name in table or not isinstance(value, int | float | str | np.generic):
-            continue
-        rebuilt_value = getattr(registry.read(table), name, None)
-        if repr(rebuilt_value) != repr(value):
-            message = f"{class_name}.{name} = {value!r} would be lost; make it a dataclass field"
-            raise ConfigError(message, key=f"{key}.{name}")
-    return table
-
-
-def _format_inline_toml(value: Any) -> str:
-    """Format a value as single-line TOML; tomli_w cannot write inline tables."""
-    if isinstance(value, dict):
-        pairs = [
-            f"{_format_inline_toml(key)} = {_format_inline_toml(item)}"
-            for key, item in value.items()
-        ]
-        return "{" + ", ".join(pairs) + "}"
-    if isinstance(value, list):
-        return "[" + ", ".join(_format_inline_toml(item) for item in value) + "]"
-    if isinstance(value, float):
-        return repr(value)  # TOML spells inf and nan as Python does, unlike JSON
-    return json.dumps(value, ensure_ascii=False)

@@ -9,7 +9,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 import comlad
-from comlad.config import OptionParser, require_packages
+from comlad.config import OptionParser, parse_overrides, require_packages
 from comlad.errors import ComladError, ConfigError, describe_exception
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.grpc_settings import configure_grpc
@@ -63,7 +63,7 @@ def _call(command: Command, options: dict[str, Any]) -> None:
     """Import a subcommand's function, call it with the options, and print what it returns."""
     require_packages(f"the command {command.name}", *command.packages)
     if "set" in options:
-        options["assignments"] = options.pop("set")
+        options["overrides"] = parse_overrides(options.pop("set"))
 
     function = resolve_name(command.function)
     output = function(**options)

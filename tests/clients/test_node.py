@@ -17,6 +17,7 @@ from support.document_text import code_blocks, read_page
 from support.example_copies import EXAMPLES, copy_examples, run_script
 from support.parity import run_simulated
 
+from comlad.config import parse_overrides
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad_deploy.keys._authority import make_keys
 from comlad_server.setup import prepare
@@ -128,7 +129,7 @@ def test_attacks_like_the_built_in_sign_flip(program: Path, tmp_path: Path) -> N
 
     run_script(script, program.parent)
 
-    built_in = read_experiment_file(file, ["attack={kind='sign-flip',factor=-10}"])
+    built_in = read_experiment_file(file, parse_overrides(["attack={kind='sign-flip',factor=-10}"]))
     run_simulated(prepare(built_in), tmp_path)
     model = np.load(out / "node" / "model.npy")
     expected = np.load(tmp_path / "model.npy")

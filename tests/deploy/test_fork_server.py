@@ -23,9 +23,9 @@ from support.cluster import (
     wait_until,
     write_experiment_file,
 )
+from support.overrides import with_assignments
 from support.parity import assert_same_run, run_simulated
 
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad_deploy import _subprocesses

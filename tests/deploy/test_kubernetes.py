@@ -23,6 +23,7 @@ from support.expected_errors import raises
 from support.notices import codes
 from support.simulated_rounds import simulate
 
+from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad.experiment.network import Network
 from comlad.rounds import byzantine_devices
@@ -263,7 +264,7 @@ def test_a_container_mounts_only_its_own_files(own_data: bool) -> None:
     test_set = set()
     if own_data:
         problem = 'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}'
-        experiment = sized_experiment(None, 4, 1, [problem, "preset=byz-dm21"])
+        experiment = sized_experiment(None, 4, 1, parse_overrides([problem, "preset=byz-dm21"]))
         objects = objects_of(Deployment(experiment, data="{device}.csv"))
         init |= {"claim/comlad-data:/data:ro", "own:/own"}
         device.add("own:/own:ro")
@@ -485,7 +486,9 @@ def test_copies_files_and_gives_honest_devices_only_the_code(tmp_path: Path) -> 
         "from comlad.algorithms.estimators import Plain\nclass Mine(Plain): ..."
     )
     settings = [f"problem.data={tmp_path}/a.csv", f"estimator.kind={tmp_path}/mine.py:Mine"]
-    deployment = Deployment(sized_experiment(None, 4, 1, settings), files=[tmp_path / "module.py"])
+    deployment = Deployment(
+        sized_experiment(None, 4, 1, parse_overrides(settings)), files=[tmp_path / "module.py"]
+    )
 
     write_manifests(deployment, tmp_path / "k")
 
@@ -529,7 +532,7 @@ def test_devices_run_the_script_with_its_files_and_their_own_data(tmp_path: Path
         "devices = { count = 3, byzantine = 1 }"
     )
     command = ['devices.command=["/bin/sh", "train.py", "--config", "options.yaml", "."]']
-    experiment = sized_experiment(file, None, None, command)
+    experiment = sized_experiment(file, None, None, parse_overrides(command))
 
     objects = objects_of(Deployment(experiment, data="{device}", files=[tmp_path / "labels.json"]))
 
@@ -551,7 +554,7 @@ def test_no_program_mounts_the_data_of_other_devices() -> None:
         'problem={kind="softmax-regression", data="devices", test="/data/t.csv"}',
         "preset=byz-dm21",
     ]
-    experiment = sized_experiment(None, 4, 1, own)
+    experiment = sized_experiment(None, 4, 1, parse_overrides(own))
 
     objects = objects_of(Deployment(experiment, data="site {device}/samples.csv"))
 
@@ -601,7 +604,7 @@ def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
     (tmp_path / "bin/flip").touch(mode=0o755)
     (tmp_path / "rule.py").touch()
     table = f"kind='filter', command=['bin/flip', 'rule.py', '-v'], directory='{tmp_path}'"
-    deployment = Deployment(sized_experiment(None, 10, 2, [f"attack={{{table}}}"]))
+    deployment = Deployment(sized_experiment(None, 10, 2, parse_overrides([f"attack={{{table}}}"])))
 
     description = write_manifests(deployment, tmp_path / "out")
 
@@ -618,7 +621,9 @@ def test_only_attackers_get_the_files_of_a_filter(tmp_path: Path) -> None:
 
 
 def test_refuses_a_filter_that_has_not_been_built(tmp_path: Path) -> None:
-    experiment = sized_experiment(None, 10, 2, ["attack={kind='filter', command=['./flip']}"])
+    experiment = sized_experiment(
+        None, 10, 2, parse_overrides(["attack={kind='filter', command=['./flip']}"])
+    )
 
     with raises("unavailable", "attack.command"):
         write_manifests(Deployment(experiment), tmp_path)

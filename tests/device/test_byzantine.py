@@ -9,6 +9,7 @@ from support.samples import small, tables
 
 from comlad.algorithms.attacks._hiding import ALittleIsEnough
 from comlad.algorithms.attacks._reversed import InnerProductManipulation, SignFlip
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.rng import device_key
@@ -114,7 +115,7 @@ def test_does_not_take_the_preset_for_a_parameter_of_the_attack(tmp_path: Path) 
 )
 def test_accepts_the_settings_of_the_server(tmp_path: Path, setting: str) -> None:
     file = written(tmp_path)
-    server = read_experiment_file(Path(file), [setting])
+    server = read_experiment_file(Path(file), parse_overrides([setting]))
 
     device = client("--experiment", file, "--set", setting)
 
@@ -126,7 +127,7 @@ def test_accepts_the_settings_of_the_server(tmp_path: Path, setting: str) -> Non
 @pytest.mark.parametrize("setting", ["schedule.first=2", "schedule={first=2}"])
 def test_gives_other_tables_to_the_attack(tmp_path: Path, setting: str) -> None:
     file = written(tmp_path)
-    server = read_experiment_file(Path(file), [f"attack.{setting}"])
+    server = read_experiment_file(Path(file), parse_overrides([f"attack.{setting}"]))
 
     assert client("--experiment", file, "--set", setting).attack_options == server.attack_options
 

@@ -7,6 +7,7 @@ import pytest
 from support.example_copies import EXAMPLES
 from support.expected_errors import raises
 
+from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad.problems.datasets import _sources
 from comlad_lab.engines.run import Engine, RunSettings, run_prepared
@@ -27,7 +28,7 @@ def payload_per_device(summary: dict[str, Any], devices: int = 10) -> float:
 
 
 def shortened(file: Path, rounds: int, *settings: str) -> PreparedRun:
-    return prepare(read_experiment_file(file, [f"rounds={rounds}", *settings]))
+    return prepare(read_experiment_file(file, parse_overrides([f"rounds={rounds}", *settings])))
 
 
 def assert_resumes_exactly(prepared: PreparedRun, round: int, directory: Path) -> None:

@@ -9,9 +9,9 @@ from support.clients import new_client
 from support.cluster import PATIENCE_S
 from support.expected_errors import raises
 from support.loopback import loopback_server
+from support.overrides import with_assignments
 from support.parity import compare_engines, run_simulated
 
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad_device.connection.downloads import FinalModelRequest

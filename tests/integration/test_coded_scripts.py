@@ -22,9 +22,9 @@ from support.cluster import (
     write_experiment_file,
 )
 from support.expected_errors import raises
+from support.overrides import with_assignments
 
 import comlad
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds import draw_tasks
 from comlad_server.dashboard._contents import RunContents

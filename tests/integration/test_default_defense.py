@@ -11,6 +11,7 @@ from support.expected_errors import raises
 from support.study_samples import run_study
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad_deploy.kubernetes import Deployment, write_manifests
 from comlad_deploy.local import module_command
@@ -139,7 +140,9 @@ def test_comlad_check_says_what_the_server_will_do(
 ) -> None:
     FILE.write_text(tomli_w.dumps(TINY | {"problem": {"kind": "script"}}))
 
-    setup = read_setup(["train"], path=FILE, assignments=assignments, device=0, device_count=None)
+    setup = read_setup(
+        ["train"], path=FILE, overrides=parse_overrides(assignments), device=0, device_count=None
+    )
 
     assert (setup.defense is None) == (expected is None)
     assert (expected or "") in (setup.defense or "")

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from support.cluster import PATIENCE_S, devices, read_rounds, wait_until
 from support.loopback import loopback_server
+from support.overrides import with_assignments
 from support.parity import compare_engines, replay, run_simulated
 
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad_server.audit._draw import Draw
 from comlad_server.setup import PreparedRun, prepare

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 from support.cluster import PATIENCE_S, SMALL, Process, free_address, running, write_experiment_file
+from support.overrides import with_assignments
 from support.parity import assert_same_run
-
-from comlad.config import with_assignments
 
 pytestmark = pytest.mark.integration
 

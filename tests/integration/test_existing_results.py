@@ -14,6 +14,7 @@ from support.loopback import loopback_server
 from support.samples import small
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.errors import ComladError
 from comlad_device.connection.downloads import FinalModelRequest
 from comlad_device.connection.reconnect import ServerRefusedError
@@ -291,7 +292,7 @@ def test_split_replaces_different_files_only_with_overwrite(file: Path) -> None:
 
 
 def test_a_restarted_server_sends_the_final_model_with_the_reported_scales(tmp_path: Path) -> None:
-    split_data("breast-cancer", 3, ["split=iid"], tmp_path)
+    split_data("breast-cancer", 3, parse_overrides(["split=iid"]), tmp_path)
     problem = {"kind": "softmax-regression", "data": "devices", "standardize": True}
     tables = {
         "rounds": 2,

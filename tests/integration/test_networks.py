@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 import psutil
 import pytest
 from support.cluster import PATIENCE_S, read_rounds, wait_until, write_experiment_file
+from support.overrides import with_assignments
 from support.summaries import total_bytes
 
-from comlad.config import with_assignments
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import read_experiment
 from comlad_deploy.emulation import Emulator, emulate

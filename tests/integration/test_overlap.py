@@ -11,11 +11,11 @@ import pytest
 from scripts import overlap_script
 from scripts.overlap_script import change_of
 from support.cluster import PATIENCE_S, run_comlad, summary_in, write_experiment_file
+from support.overrides import with_assignments
 from support.parity import compare_engines, run_simulated
 from support.samples import first_plan
 
 import comlad
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad.rounds.stages import ScriptUpdate

@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 import tomli_w
+from support.overrides import with_assignments
 
 import comlad
-from comlad.config import read_toml, with_assignments
+from comlad.config import parse_overrides, read_toml
 from comlad.errors import ConfigError
 from comlad.experiment import (
     PRESETS,
@@ -22,7 +23,7 @@ from comlad.experiment import (
     write_experiment,
 )
 from comlad_lab.commands.verify import VerificationError, verify
-from comlad_lab.study._file import with_overrides
+from comlad_lab.study._file import merge_tables
 from comlad_server.setup import prepare
 from comlad_server.storage.result_files import write_experiment_file
 
@@ -86,7 +87,7 @@ CHANGES = (
 
 
 def with_set(file: Path, change: str) -> Experiment:
-    return read_experiment_file(file, [change])
+    return read_experiment_file(file, parse_overrides([change]))
 
 
 def with_edit(file: Path, change: str) -> Experiment:
@@ -99,7 +100,7 @@ def with_edit(file: Path, change: str) -> Experiment:
 
 
 def with_axis(file: Path, change: str) -> Experiment:
-    return read_experiment(with_overrides(read_toml(file), with_assignments({}, [change])))
+    return read_experiment(merge_tables(read_toml(file), with_assignments({}, [change])))
 
 
 def outcome(apply: Callable[[Path, str], Experiment], file: Path, change: str) -> Tables | str:

@@ -13,8 +13,8 @@ from support.cluster import wait_until
 from support.feature_pairs import BASE, FEATURES
 from support.long_cases import long_except
 from support.loopback import LoopbackServer, loopback_server
+from support.overrides import with_assignments
 
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages
 from comlad_device.client import _stream, _trainer

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from support.cluster import PATIENCE_S, read_rounds
 from support.loopback import run_on_loopback
+from support.overrides import with_assignments
 from support.parity import compare_engines, run_simulated
 
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad_lab.engines.replay import replay_run
 from comlad_lab.engines.run import RunSettings, run_prepared

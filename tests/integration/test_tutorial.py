@@ -13,6 +13,7 @@ from support.document_text import code_blocks, files_in, read_page
 from support.example_copies import copy_examples, run_script
 from support.parity import run_simulated
 
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment_file
 from comlad_deploy.namespaces import check_requirements
@@ -81,7 +82,9 @@ def test_experiments_run_in_one_process(directory: Path) -> None:
     runs = [words for words in COMMANDS if words[:3] == ["comlad", "run", "digits.toml"]]
 
     for changes in {tuple(b for a, b in pairwise(words) if a == "--set") for words in runs}:
-        experiment = read_experiment_file(directory / "digits.toml", [*changes, "rounds=2"])
+        experiment = read_experiment_file(
+            directory / "digits.toml", parse_overrides([*changes, "rounds=2"])
+        )
         run_simulated(prepare(experiment), directory / f"{hash(changes)}")
 
     assert len(runs) == sum(page.count("\ncomlad run digits.toml") for page in PAGES.values()) > 0

@@ -12,11 +12,11 @@ from support.expected_errors import raises
 from support.long_cases import long_except
 from support.loopback import loopback_server, run_on_loopback
 from support.notices import codes, only_notice
+from support.overrides import with_assignments
 from support.parity import compare_engines
 
 import comlad
 from comlad.algorithms.aggregation import AggregatorCapabilities, Context
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.problems import PROBLEMS

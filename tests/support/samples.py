@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation import Context, Rows
 from comlad.algorithms.attacks import Attack
 from comlad.algorithms.compression import Draws, Payload, encode_indices
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment, secrets_of
 from comlad.rounds import DeviceGroup, RoundPlan, ServerState, device_group, device_messages
@@ -26,6 +25,7 @@ from comlad_server.messages import Inbox
 from comlad_server.rounds import Replies, RoundOutcome, close_round, plan_round
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.stages import RoundAggregator
+from support.overrides import with_assignments
 
 # The same examples in every run, without time limits.
 repeatable = settings(

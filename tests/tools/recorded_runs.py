@@ -17,6 +17,7 @@ import logging
 import tomllib
 from collections.abc import Iterator
 from contextlib import chdir
+from copy import deepcopy
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -27,7 +28,6 @@ from numpy.typing import NDArray
 from support.feature_pairs import BASE, FEATURES, assignments_of, pairs
 
 import comlad
-from comlad.config import with_assignments
 from comlad.errors import ConfigError, RoundError
 
 Tables = dict[str, Any]
@@ -97,7 +97,7 @@ def single_runs() -> dict[str, Tables]:
     """The experiments, the presets, and each feature alone, by name."""
     runs = {f"experiment {name}": tables for name, tables in _EXPERIMENTS.items()}
     for settings in _PRESETS:
-        runs[settings] = with_assignments(_PRESET_BASE, settings.split())
+        runs[settings] = _changed(_PRESET_BASE, settings.split())
     for feature in FEATURES:
         runs[feature] = with_features(feature)
     return runs
@@ -113,7 +113,26 @@ def with_features(*features: str) -> Tables:
     inputs = ["problem.data=samples.npz", "start_from=start.npy"]
     if "large-model" in features:  # it brings its own problem
         inputs = []
-    return with_assignments(BASE, [*inputs, *assignments_of(*features)])
+    return _changed(BASE, [*inputs, *assignments_of(*features)])
+
+
+def _changed(base: Tables, assignments: list[str]) -> Tables:
+    """Apply assignments like --set, without comlad's internals, which differ between commits."""
+    tables = deepcopy(base)
+    for assignment in assignments:
+        dotted_key, _, text = assignment.partition("=")
+        if dotted_key == "preset":
+            dotted_key = "preset.kind"
+        *table_names, key = dotted_key.split(".")
+
+        table = tables
+        for name in table_names:
+            table = table.setdefault(name, {})
+        try:
+            table[key] = tomllib.loads(f"value = {text}")["value"]
+        except tomllib.TOMLDecodeError:  # a string without quotes
+            table[key] = text
+    return tables
 
 
 def write_inputs(directory: Path) -> None:

@@ -7,6 +7,7 @@ _plugin_files.py loads *references*, which are settings of the form FILE.py:NAME
 in a user's Python file. _capabilities.py defines how a component declares its fast paths.
 _copies.py gives each user of a plug-in its own copy, and _hidden_state.py finds a plug-in's state.
 _saved.py reads the settings that a run has saved.
+_overrides.py applies changes such as those of --set.
 """
 
 from comlad.config._arguments import (
@@ -50,6 +51,7 @@ from comlad.config._hidden_state import is_plugin
 from comlad.config._installation import install_advice
 from comlad.config._live_functions import register_function
 from comlad.config._names import OptionParser, unknown_name_error
+from comlad.config._overrides import Override, add_change_options, parse_overrides, with_overrides
 from comlad.config._plugin_files import (
     DEVICE_ID,
     import_root,
@@ -73,7 +75,7 @@ from comlad.config._saved import (
     was_edited,
     with_current_names,
 )
-from comlad.config._toml import add_change_options, parse_assignment, read_toml, with_assignments
+from comlad.config._toml import inline_toml, read_toml
 
 __all__ = [
     "CHOSEN_HEADER",
@@ -89,6 +91,7 @@ __all__ = [
     "NonNegativeFloat",
     "NonNegativeInt",
     "OptionParser",
+    "Override",
     "PositiveFloat",
     "PositiveInt",
     "PositiveInt32",
@@ -104,6 +107,7 @@ __all__ = [
     "format_ids",
     "fresh_copy",
     "import_root",
+    "inline_toml",
     "install_advice",
     "invalid_value_error",
     "is_loopback",
@@ -117,8 +121,8 @@ __all__ = [
     "loaded_function",
     "need",
     "overrides_without",
-    "parse_assignment",
     "parse_ids",
+    "parse_overrides",
     "parse_ranges",
     "parts_of",
     "plugins_in",
@@ -138,8 +142,8 @@ __all__ = [
     "unreadable_file_error",
     "was_asynchronous",
     "was_edited",
-    "with_assignments",
     "with_current_names",
+    "with_overrides",
     "without_directories",
     "write_fields",
 ]

@@ -9,7 +9,7 @@ has every setting that the run used. Reports, replays and resumed runs rely on i
 it is, even if defaults have changed since, but it accepts no changes.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -19,10 +19,10 @@ import tomli_w
 from comlad.config import (
     CHOSEN_HEADER,
     RESOLVED_FILE,
+    Override,
     error_context,
     is_record,
     is_saved_by_run,
-    parse_assignment,
     read_saved_tables,
     read_toml,
     was_edited,
@@ -40,16 +40,15 @@ _ALWAYS_WRITTEN = ("coding", "sampling", "local", "estimator", "step", "downlink
 _ALWAYS_WRITTEN_DEVICE_KEYS = ("redraw", "too_few", "repeats", "missing", "max_skipped")
 
 
-def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experiment:
-    """Read a TOML file with --set assignments; raises ConfigError if it cannot be used."""
+def read_experiment_file(path: Path, overrides: Sequence[Override] = ()) -> Experiment:
+    """Read a TOML file and apply overrides; raises ConfigError if it cannot be used."""
     if path.suffix == ".py" or is_table_file(path.name):
         message = f"{path} is not an experiment file; comlad init {path} writes one for it"
         raise ConfigError(message, code="wrong-type")
 
-    assignments = list(assignments)
     directory = path.parent.absolute()
     tables = read_toml(path)
-    if is_record(tables) and not assignments:
+    if is_record(tables) and not overrides:
         with error_context(f"{path}:"):
             experiment = read_experiment(with_current_names(tables["resolved"]), directory)
         return replace(experiment, chosen=with_current_names(tables["chosen"]))
@@ -57,18 +56,18 @@ def read_experiment_file(path: Path, assignments: Iterable[str] = ()) -> Experim
     is_saved = is_saved_by_run(path)
     if is_saved:
         tables = with_current_names(tables)
-    changed = changed_tables(tables, assignments, directory)
+    changed = changed_tables(tables, overrides, directory)
     with error_context(f"{path}:"):
         experiment = read_experiment(changed, directory)
 
     has_record = is_saved and path.with_name(RESOLVED_FILE).exists()
     if has_record and changed == tables and not was_edited(directory):
         return replace(experiment, recorded=read_saved_tables(directory))
-    return replace(experiment, override_warnings=override_warnings(tables, assignments))
+    return replace(experiment, override_warnings=override_warnings(tables, overrides))
 
 
-def override_warnings(tables: Mapping[str, Any], assignments: Iterable[str]) -> list[Notice]:
-    """Warn if an aggregator that the assignments select inherits the old one's pre-aggregators.
+def override_warnings(tables: Mapping[str, Any], overrides: Sequence[Override]) -> list[Notice]:
+    """Warn if an aggregator that the overrides select inherits the old one's pre-aggregators.
 
     A strong pre-aggregator such as NNM makes almost any aggregator look robust.
 
@@ -77,13 +76,13 @@ def override_warnings(tables: Mapping[str, Any], assignments: Iterable[str]) -> 
             can make a weak aggregator look robust.
             Fix: Also override `aggregator.before`, with `[]` or the intended list.
     """
-    values = dict(parse_assignment(assignment) for assignment in assignments)
+    values = {override.key: override.value for override in overrides}
     old = tables.get("aggregator")
     if not isinstance(old, Mapping) or not old.get("before"):
         return []
-    if ("aggregator",) in values or ("aggregator", "before") in values:
+    if "aggregator" in values or "aggregator.before" in values:
         return []
-    kind = values.get(("aggregator", "kind"))
+    kind = values.get("aggregator.kind")
     if kind is None or kind == old.get("kind"):
         return []
     notice = Notice(

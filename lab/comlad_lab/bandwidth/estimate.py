@@ -12,7 +12,7 @@ from textwrap import fill
 from typing import Any, NamedTuple
 
 from comlad.arrays.tensors import Layout, read_layout, total_size
-from comlad.config import error_context, invalid_value_error, require
+from comlad.config import Override, error_context, invalid_value_error, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, describe_overridden, read_experiment_file
 from comlad.experiment.network import Network
@@ -93,8 +93,8 @@ def estimate_bandwidth(
     Raises:
         ConfigError: An argument is invalid, or a link has settings that cannot be estimated.
     """
-    assignments = [] if devices is None else [f"devices.count={devices}"]
-    experiments = {file: read_experiment_file(file, assignments) for file in files}
+    overrides = [] if devices is None else [Override("devices.count", devices)]
+    experiments = {file: read_experiment_file(file, overrides) for file in files}
     if devices is None:
         devices = _common_device_count(experiments) if experiments else ESTIMATED_DEVICES
     requirement = f"must be from 1 to {_MAX_DEVICES:,}"

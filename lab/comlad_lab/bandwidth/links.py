@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, read_toml, require, with_assignments
+from comlad.config import Override, error_context, read_toml, require, with_overrides
 from comlad.experiment.network import PROFILES, Network
 
 
@@ -21,21 +21,21 @@ def network_table(link: str) -> dict[str, Any]:
             directory = Path(link).parent
             require(isinstance(table, dict), "file", link, "must have a [network] table")
         else:
-            assignments = [_assignment(part) for part in link.split(",")]
-            keys = {assignment.partition("=")[0] for assignment in assignments}
+            overrides = [_parse_part(part) for part in link.split(",")]
+            keys = {override.key for override in overrides}
             hint = "repeat --link for each link"
-            require(len(keys) == len(assignments), "value", link, "must set each key once", hint)
-            table = with_assignments({}, assignments)
+            require(len(keys) == len(overrides), "value", link, "must set each key once", hint)
+            table = with_overrides({}, overrides)
             directory = Path()
         return Network.from_table(table or {}, directory).to_table()
 
 
-def _assignment(part: str) -> str:
-    """Turn a part of --link into KEY=VALUE; a part without a key names a profile."""
+def _parse_part(part: str) -> Override:
+    """Parse a part of --link, which is KEY=VALUE or the name of a profile."""
     if "=" in part:
-        return part
+        return Override.parse(part)
 
     requirement = f"must be one of {', '.join(PROFILES)}"
     hint = "describe any other link by its settings, as in uplink=20mbit,downlink=100mbit,rtt_ms=30"
     require(part.strip() in PROFILES, "profile", part, requirement, hint)
-    return f"profile={part}"
+    return Override("profile", part.strip())

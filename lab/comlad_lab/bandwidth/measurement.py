@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, require
+from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import (
     Experiment,
@@ -111,11 +111,11 @@ def bandwidth_study(
         message = "the built-in methods have their own data; pass experiment files with --data"
         raise ConfigError(message, key="--data", code="conflict")
 
-    assignments = []
+    overrides = []
     if rounds is not None:
         require(rounds >= 1, "--rounds", rounds, "must be at least 1")
-        assignments.append(f"rounds={rounds}")
-    changes = Changes(assignments, seed=seed)
+        overrides.append(Override("rounds", rounds))
+    changes = Changes(overrides, seed=seed)
     if hosts is not None:
         from comlad_deploy.hosts import parse_hosts  # most measurements need not load cryptography
 
@@ -332,11 +332,11 @@ def _read_methods(files: Sequence[Path], changes: Changes) -> tuple[dict[str, di
     """Read the experiment files. Return a map from labels to experiments, and their common seed."""
     methods: dict[str, dict[str, Any]] = {}
     seeds = {}
-    assignments = list(changes.assignments)
+    overrides = list(changes.overrides)
     if changes.seed is not None:  # start_from may depend on the seed
-        assignments.append(f"seed={changes.seed}")
+        overrides.append(Override("seed", changes.seed))
     for path in files:
-        experiment = read_experiment_file(path, assignments)
+        experiment = read_experiment_file(path, overrides)
         if overridden := describe_overridden(experiment):
             print(f"{path}: {overridden}", file=sys.stderr)
         name = experiment.name

@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import median_low
 from tempfile import TemporaryDirectory
 
+from comlad.config import Override
 from comlad.errors import ComladError
 from comlad_lab.check._rehearsal import Rehearsal
 from comlad_lab.check._report import CheckReport, counted
@@ -22,7 +23,7 @@ def check_script(
     script: Sequence[str],
     *,
     experiment: Path | None,
-    assignments: Sequence[str],
+    overrides: Sequence[Override],
     device: int | None,
     devices: int | None,
     strict: bool,
@@ -34,7 +35,7 @@ def check_script(
     Args:
         script: The script's command line; if it is empty, the experiment's `devices.command`.
         experiment: The experiment file whose settings the script receives, if any.
-        assignments: Overrides from --set, such as "script.epochs=2".
+        overrides: The changes from --set.
         device: The script's device id (default: $COMLAD_DEVICE, or 0).
         devices: The number of devices that the script is told (default: from the experiment).
         strict: Whether a warning counts as a failure.
@@ -47,7 +48,7 @@ def check_script(
         ComladError: A check has failed. The report is printed first.
     """
     setup = read_setup(
-        script, path=experiment, assignments=assignments, device=device, device_count=devices
+        script, path=experiment, overrides=overrides, device=device, device_count=devices
     )
     if not as_json:
         print(_describe_setup(setup), flush=True)
@@ -82,7 +83,7 @@ def save_initial_model(script: Sequence[str], path: Path) -> None:
     Raises:
         ScriptError: The script has failed, or has ended without joining.
     """
-    setup = read_setup(script, path=None, assignments=(), device=0, device_count=None)
+    setup = read_setup(script, path=None, overrides=(), device=0, device_count=None)
     with interrupt_on_signals(), started_script(setup, verbose=False) as process:
         process.inspect(path.absolute())
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, read_fields, read_toml, require
+from comlad.config import Override, error_context, read_fields, read_toml, require
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, changed_tables, describe_default_defense, read_experiment
 from comlad.problems import runs_scripts
@@ -60,7 +60,7 @@ def read_setup(
     command: Sequence[str],
     *,
     path: Path | None,
-    assignments: Sequence[str],
+    overrides: Sequence[Override],
     device: int | None,
     device_count: int | None,
 ) -> Setup:
@@ -85,8 +85,8 @@ def read_setup(
         tables_directory = path.parent.absolute()
     if device_count is not None:
         require(device_count >= 1, "--devices", device_count, "must be at least 1")
-        assignments = [*assignments, f"devices.count={device_count}"]
-    all_tables = changed_tables(tables, assignments, tables_directory)
+        overrides = [*overrides, Override("devices.count", device_count)]
+    all_tables = changed_tables(tables, overrides, tables_directory)
     tables = _device_side_tables(all_tables)
 
     with error_context(f"{path}:") if path else nullcontext():

@@ -13,7 +13,7 @@ from pathlib import Path
 from textwrap import fill
 
 from comlad.algorithms.attacks import runs_program
-from comlad.config import DEVICE_ID, RESOLVED_FILE
+from comlad.config import DEVICE_ID, RESOLVED_FILE, Override
 from comlad.errors import ComladError, ConfigError
 from comlad.experiment import Experiment, read_experiment_file
 from comlad_lab.cluster._baselines import obstacle_to_simulation, simulate_baselines
@@ -198,16 +198,20 @@ def _compare_with_local_training(volumes: Volumes, experiment: Experiment, data:
     honest = [device for device in experiment.devices.members if device not in experiment.byzantine]
     runs = [volumes.out / "comparison" / f"device-{device}-alone" for device in honest]
     for device, run in zip(honest, runs, strict=True):
+        overrides = [
+            Override("devices", {"count": 1, "byzantine": 0, "tolerate": 0}),
+            Override("aggregator", {"kind": "mean"}),
+            # No device attacks, but the run's own attack may require several devices.
+            Override("attack", {"kind": "sign-flip"}),
+            Override("name", f"device {device} alone"),
+        ]
         run_comlad(
             "run",
             str(volumes.plan / "experiment.toml"),
             "--engine=inprocess",
             f"--out={run}",
             f"--data={data.replace(DEVICE_ID, str(device))}",
-            "--set=devices={count=1, byzantine=0, tolerate=0}",
-            "--set=aggregator={kind='mean'}",
-            "--set=attack={kind='sign-flip'}",  # no device runs it; the run's may need several
-            f"--set=name=device {device} alone",
+            *(f"--set={override}" for override in overrides),
         )
 
     statuses = [_read_run(run).status() for run in (volumes.results, *runs)]

@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from comlad.config import require
+from comlad.config import Override, require
 from comlad.system.portability import require_posix
 from comlad_lab.commands.dashboard import local_dashboard
 from comlad_lab.study import (
@@ -39,7 +39,7 @@ def demo(out: Path, rounds: int, seed: int, as_json: bool, dashboard: bool) -> N
     """Run the demo study; with `dashboard`, show its runs live and save the dashboard in `out`."""
     require_posix("comlad demo", "run comlad study demo.toml --engine inprocess instead")
     require(1 <= rounds < 2**32, "--rounds", rounds, "must be between 1 and 2^32 − 1")
-    study = Changes([f"rounds={rounds}"], seed=seed).read(study_file("demo"))
+    study = Changes([Override("rounds", rounds)], seed=seed).read(study_file("demo"))
     options = RunOptions(keep_runs=True, hidden=as_json)
     directories = _run_directories(study, out, options)
     _list_baselines(directories)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from comlad.config import require, unknown_name_error
+from comlad.config import Override, require, unknown_name_error
 from comlad.system.files import write_file
 from comlad_lab.commands._overview import ReportEntry, overview_page, save_entry
 from comlad_lab.study import Changes, RunOptions, StudyReport, complete_study, study_file
@@ -118,7 +118,7 @@ def study_changes(name: str, *, rounds: int | None, seeds: int | None, full: boo
         return Changes(seeds=seeds)
 
     every = max(1, rounds // _MAX_EVALUATIONS)
-    return Changes([f"rounds={rounds}", f"evaluation.every={every}"], seeds=seeds)
+    return Changes([Override("rounds", rounds), Override("evaluation.every", every)], seeds=seeds)
 
 
 def _calculate(name: str, directory: Path, is_quiet: bool) -> ReportEntry:

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from comlad.config import error_context, require
+from comlad.config import Override, error_context, require
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.experiment import describe_surprises, read_experiment_file
 from comlad.problems import NeuralNetwork
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 def run_file(
     path: Path,
     *,
-    assignments: Sequence[str],
+    overrides: Sequence[Override],
     hosts: str | None,
     out: Path | None,
     replay: Path | None,
@@ -46,7 +46,7 @@ def run_file(
 
     Args:
         path: The experiment file.
-        assignments: Overrides from --set, such as "rounds=20".
+        overrides: The changes from --set.
         hosts: The value of --hosts.
         out: The output directory, or None for a directory under out/.
         replay: The rounds.jsonl of a run whose missing and rejected replies are to be repeated.
@@ -70,7 +70,7 @@ def run_file(
     if track is not None:
         check_installed(track, "--track")
 
-    experiment = read_experiment_file(path, assignments)
+    experiment = read_experiment_file(path, overrides)
     saved_settings = experiment.recorded
     name = experiment.name
     rounds = experiment.rounds

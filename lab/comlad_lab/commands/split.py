@@ -2,7 +2,7 @@
 
 import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Sequence
 from io import BytesIO
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -11,11 +11,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from comlad.config import (
+    Override,
     load_references,
     read_fields,
     require,
     unknown_name_error,
-    with_assignments,
+    with_overrides,
 )
 from comlad.errors import ConfigError, Notice, log_notice
 from comlad.problems.datasets import SampleData, is_json_file, read_lines, unused_warnings
@@ -44,7 +45,7 @@ class _SplitData(SampleData):
 
 
 def split_data(
-    data: str, devices: int, assignments: Iterable[str], out: Path, overwrite: bool = False
+    data: str, devices: int, overrides: Sequence[Override], out: Path, overwrite: bool = False
 ) -> str:
     """Write a held-out file and one file per device, and return a summary line for each.
 
@@ -53,7 +54,7 @@ def split_data(
     Args:
         data: The name of a dataset, or the path of a file.
         devices: The number of devices.
-        assignments: Data options from --set, such as "split=iid".
+        overrides: Data options from --set, such as "split=iid".
         out: The output directory.
         overwrite: Whether to replace existing files that have different contents.
 
@@ -62,9 +63,9 @@ def split_data(
     """
     require(devices >= 1, "--devices", devices, "must be at least 1")
     if is_json_file(data) or _is_text(Path(data)):
-        files = _split_text(data, devices, assignments)
+        files = _split_text(data, devices, overrides)
     else:
-        files = _split_samples(data, devices, assignments)
+        files = _split_samples(data, devices, overrides)
 
     for file in files:
         path = out / file.name
@@ -77,7 +78,7 @@ def split_data(
     return "\n".join(f"{out / file.name}: {file.summary}" for file in files)
 
 
-def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
+def _split_samples(data: str, devices: int, overrides: Sequence[Override]) -> list[_SplitFile]:
     """Return a file for each device, and one with the held-out samples.
 
     Warns:
@@ -85,7 +86,7 @@ def _split_samples(data: str, devices: int, assignments: Iterable[str]) -> list[
             different split.
             Fix: Select that split with `--set split=NAME`, or remove the key.
     """
-    table = load_references(with_assignments({"data": data, "split": "dirichlet"}, assignments))
+    table = load_references(with_overrides({"data": data, "split": "dirichlet"}, overrides))
     problem = read_fields(_SplitData, {"standardize": False, **table})
     for key, split in (("alpha", "dirichlet"), ("similarity", "similarity")):
         if key in table and problem.split != split:
@@ -126,9 +127,9 @@ def _is_text(path: Path) -> bool:
         return not _LIBSVM_START.match(file.read(4096))
 
 
-def _split_text(data: str, devices: int, assignments: Iterable[str]) -> list[_SplitFile]:
+def _split_text(data: str, devices: int, overrides: Sequence[Override]) -> list[_SplitFile]:
     """Give each device a contiguous chunk of the text, and hold out the end of each chunk."""
-    table = with_assignments({}, assignments)
+    table = with_overrides({}, overrides)
     for key in table:
         if key != "held_out":
             raise unknown_name_error("key", key, ["held_out"])

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from comlad.config import require
+from comlad.config import Override, require
 from comlad.errors import ConfigError, Notice, RoundError, log_notice
 from comlad.experiment import override_warnings
 from comlad_lab.engines.run import Engine
@@ -36,7 +36,7 @@ class Changes:
     """Command-line overrides of a study file.
 
     Args:
-        assignments: Overrides of the experiment, such as "coding.load=3".
+        overrides: Changes to the experiment.
         seeds: The number of seeds; the runs use the seeds 0 to `seeds` − 1.
         engine: The engine to use instead of the study's.
         seed: The only seed to run; takes precedence over `seeds`.
@@ -45,7 +45,7 @@ class Changes:
         hosts: The entries of --hosts, on which the devices run.
     """
 
-    assignments: Sequence[str] = ()
+    overrides: Sequence[Override] = ()
     seeds: int | None = None
     engine: Engine | None = None
     seed: int | None = None
@@ -55,7 +55,7 @@ class Changes:
 
     def read(self, path: Path | Tables) -> Study:
         """Read a study from a file or from tables, and apply the overrides."""
-        study = read_study(path, self.assignments, hosts=self.hosts)
+        study = read_study(path, self.overrides, hosts=self.hosts)
         if self.seeds is not None:
             require(self.seeds >= 1, "--seeds", self.seeds, "must be at least 1")
             study = replace(study, seeds=tuple(range(self.seeds)))
@@ -67,28 +67,28 @@ class Changes:
         return replace(study, engine=self.engine or study.engine, pdf=self.pdf or study.pdf)
 
     def read_checked(self, path: Path | Tables) -> Study:
-        """Like `read`, but check the assignments; raises ConfigError if an axis overrides one."""
+        """Like `read`, but check the overrides; raises ConfigError if an axis undoes one."""
         study = self.read(path)
-        if self.assignments:
-            unchanged = replace(self, assignments=()).read(path)
-            for warning in override_warnings(unchanged.experiment, self.assignments):
+        if self.overrides:
+            unchanged = replace(self, overrides=()).read(path)
+            for warning in override_warnings(unchanged.experiment, self.overrides):
                 log_notice(logger, warning)
-        for assignment in self.assignments:
-            other_assignments = [other for other in self.assignments if other != assignment]
-            study_without_assignment = replace(self, assignments=other_assignments).read(path)
-            changes_experiment = study_without_assignment.experiment != study.experiment
+        for override in self.overrides:
+            other_overrides = [other for other in self.overrides if other != override]
+            study_without_override = replace(self, overrides=other_overrides).read(path)
+            changes_experiment = study_without_override.experiment != study.experiment
             if not changes_experiment:
                 continue
-            if list(study_without_assignment.variants()) == list(study.variants()):
-                message = f"--set {assignment} has no effect because an axis overrides that key"
+            if list(study_without_override.variants()) == list(study.variants()):
+                message = f"--set {override} has no effect because an axis overrides that key"
                 raise ConfigError(message, key="--set", code="conflict")
         return study
 
     def command(self, path: Path) -> str:
         """The command line that runs a study file with these overrides."""
         words = ["comlad", "study", path.name]
-        for assignment in self.assignments:
-            words += ["--set", assignment]
+        for override in self.overrides:
+            words += ["--set", str(override)]
         if self.seeds:
             words += ["--seeds", str(self.seeds)]
         if self.engine:
@@ -385,7 +385,8 @@ def _group_by_experiment(
     }
     seeds_per_start = Counter(start for start, _ in start_seed_pairs)
 
-    groups: dict[str, _SeedGroup] = {}
+    groups: dict[tuple[str, int], _SeedGroup] = {}
+    run_counts: Counter[tuple[str, int]] = Counter()  # by settings and seed
     for directory, (tables, result) in runs_by_directory.items():
         experiment = dict(tables)
         seed = experiment.pop("seed")
@@ -398,10 +399,12 @@ def _group_by_experiment(
             seed_pattern = rf"(.*\D)0*{seed}(?!\d)"
             experiment["start_from"] = re.sub(seed_pattern, r"\1{seed}", start)
 
-        key = json.dumps(experiment, sort_keys=True)
-        # A second run with the same experiment and seed starts a new group.
-        while key in groups and seed in groups[key].runs:
-            key += " again"
+        # A second run with the same experiment and seed belongs to a second group.
+        settings = json.dumps(experiment, sort_keys=True)  # a dict is not hashable
+        repetition = run_counts[settings, seed]
+        run_counts[settings, seed] += 1
+
+        key = (settings, repetition)
         group = groups.setdefault(key, _SeedGroup(experiment, runs={}, directories=[]))
         group.runs[seed] = result
         group.directories.append(directory)

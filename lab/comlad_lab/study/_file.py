@@ -12,6 +12,7 @@ from typing import Any
 
 from comlad.algorithms.attacks import default_attack_kinds, standard_attacks
 from comlad.config import (
+    Override,
     error_context,
     invalid_value_error,
     load_references,
@@ -227,13 +228,13 @@ class Study(_Settings):
         tables = {"name": self.name, **self.experiment}
         last_tables_with_attackers = tables
         for axis, label in labels_by_axis.items():
-            tables = with_overrides(tables, self.axes[axis][label])
+            tables = merge_tables(tables, self.axes[axis][label])
             if _subtable(tables, "devices").get("byzantine"):
                 last_tables_with_attackers = tables
 
         if labels in self.chosen:
             _, overrides = self.chosen[labels]
-            tables = with_overrides(tables, overrides)
+            tables = merge_tables(tables, overrides)
 
         # A label that removes the attackers must not also weaken the defense or change the data.
         # Keep both from the last version of the experiment that still had attackers.
@@ -270,7 +271,7 @@ class Study(_Settings):
             # Reapply the later axes, so that the result is exactly the experiment that was tuned.
             later_labels = variant[position:]  # `variant` has no label for the tuned axis
             for later_axis, later_label in zip(later_axes, later_labels, strict=True):
-                overrides = with_overrides(overrides, later_axis[later_label])
+                overrides = merge_tables(overrides, later_axis[later_label])
             chosen[variant] = (label, overrides)
 
         other_axes = {axis: table for axis, table in self.axes.items() if axis != self.tune.axis}
@@ -307,13 +308,13 @@ def find_study(path: Path) -> Path:
 
 
 def read_study(
-    source: Path | Tables, assignments: Sequence[str] = (), *, hosts: Sequence[str] = ()
+    source: Path | Tables, overrides: Sequence[Override] = (), *, hosts: Sequence[str] = ()
 ) -> Study:
     """Read a study, and load the Python files of its claims and table values.
 
     Args:
         source: A study file, or its tables with paths relative to the current directory.
-        assignments: Overrides of the study's experiment, such as "rounds=20".
+        overrides: Changes to the study's experiment.
         hosts: The entries of --hosts. The study's `data` is then a path on these hosts.
 
     Raises:
@@ -327,10 +328,9 @@ def read_study(
         unmerged = source
     tables, directory = _merge_into_base_file(unmerged, path.parent.absolute(), key="from")
 
-    for assignment in assignments:
-        key, _, _ = assignment.partition("=")
-        if key.strip() in ("seed", "name"):
-            message = f"remove --set {assignment}: a study sets the seed and name of each run"
+    for override in overrides:
+        if override.key in ("seed", "name"):
+            message = f"remove --set {override}: a study sets the seed and name of each run"
             raise ConfigError(message, key="--set", code="conflict")
 
     with error_context(f"{path}:"):
@@ -342,8 +342,8 @@ def read_study(
             _subtable(tables, "experiment"), directory, key="[experiment] from"
         )
         if "network" in tables:
-            experiment = with_overrides(experiment, {"network": _subtable(tables, "network")})
-        experiment = changed_tables(experiment, assignments, experiment_directory)
+            experiment = merge_tables(experiment, {"network": _subtable(tables, "network")})
+        experiment = changed_tables(experiment, overrides, experiment_directory)
 
         result_tables = tables.get("table")
         if not isinstance(result_tables, list):  # a single [table] instead of several [[table]]
@@ -440,7 +440,7 @@ def _merge_into_base_file(tables: Tables, directory: Path, key: str) -> tuple[di
     path = directory / source
     base = read_toml(path)
     require("from" not in base, key, source, "must be a file that does not use `from` itself")
-    return with_overrides(base, changes), path.parent
+    return merge_tables(base, changes), path.parent
 
 
 def _table_options(table: Tables, directory: Path) -> TableOptions:
@@ -516,7 +516,7 @@ def require_known(key: str, name: str, known: Collection[str], hint: str = "") -
     require(name in known, key, name, f"must be one of {list(known)}", hint, code="unknown-name")
 
 
-def with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:
+def merge_tables(tables: Tables, changes: Tables, parent: str = "") -> dict[str, Any]:
     """Apply overrides: a table with a `kind` replaces the old table; other tables are merged.
 
     `parent` is "script." inside [script], where `kind` is an ordinary setting.
@@ -531,7 +531,7 @@ def with_overrides(tables: Tables, changes: Tables, parent: str = "") -> dict[st
         are_tables = isinstance(old, Mapping) and isinstance(change, Mapping)
         if are_tables and not _replaces(parent + key, old, change):
             inner_parent = "script." if key == "script" else parent
-            result[key] = with_overrides(old, change, inner_parent)
+            result[key] = merge_tables(old, change, inner_parent)
         else:
             result[key] = change
     return result

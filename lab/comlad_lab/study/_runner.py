@@ -33,9 +33,9 @@ from comlad_lab.study._file import (
     Tables,
     Variant,
     leaves,
+    merge_tables,
     require_free_axis_names,
     require_known,
-    with_overrides,
 )
 from comlad_lab.study._grid import StudyResults
 from comlad_lab.study._hosts import check_experiments, prepare_hosts, reuse_warning
@@ -539,7 +539,7 @@ def _overridden_keys(
 def _can_apply(overrides: Tables, variant: Variant, study: Study) -> bool:
     """Return True if the variant would be valid with these overrides applied last."""
     try:
-        read_experiment(with_overrides(variant.tables, overrides), study.directory)
+        read_experiment(merge_tables(variant.tables, overrides), study.directory)
     except ConfigError:
         return False
     return True

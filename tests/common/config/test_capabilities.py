@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.expected_errors import raises
+from support.overrides import with_assignments
 
 from comlad.algorithms.aggregation import (
     Aggregation,
@@ -19,7 +20,7 @@ from comlad.algorithms.coding import CodingCapabilities
 from comlad.algorithms.compression import CompressorCapabilities
 from comlad.algorithms.estimators import EstimatorCapabilities
 from comlad.algorithms.optimizers import StepCapabilities
-from comlad.config import Capabilities, with_assignments
+from comlad.config import Capabilities
 from comlad_lab.output.listing import REGISTRIES
 
 BUILTIN = tomllib.loads(Path(__file__).with_name("builtin_capabilities.toml").read_text("utf-8"))

@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from support.command_lines import PROGRAMS
 from support.expected_errors import raises
+from support.overrides import with_assignments
 
 import comlad.config
-from comlad.config import read_toml, unknown_name_error, with_assignments
+from comlad.config import parse_overrides, read_toml, unknown_name_error
 from comlad.experiment import read_experiment, read_experiment_file
 from comlad.experiment.network import Network
 from comlad.experiment.network._table import _ServerKeys
@@ -236,7 +237,7 @@ def renamed_error(directory: Path, key: str, value: str, source: str) -> str:
         options = [assignment]
 
     with raises("renamed", key) as caught:
-        read_experiment_file(file, options)
+        read_experiment_file(file, parse_overrides(options))
     return str(caught.value).removeprefix(f"{file}:")
 
 

@@ -3,8 +3,8 @@
 import pytest
 from support.command_lines import PROGRAMS
 from support.expected_errors import raises
+from support.overrides import with_assignments
 
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment
 

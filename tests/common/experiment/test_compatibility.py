@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 from support.expected_errors import raises
+from support.overrides import with_assignments
 
 from comlad.algorithms.aggregation import AGGREGATORS, AggregatorCapabilities, Mean
 from comlad.algorithms.coding import CODINGS, Cyclic
-from comlad.config import with_assignments
 from comlad.experiment import CONFLICTS, read_experiment
 from comlad.experiment._compatibility import Conflict
 from comlad_server.setup import prepare

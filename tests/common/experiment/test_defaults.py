@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 import tomli_w
 from support.expected_errors import raises
+from support.overrides import with_assignments
 from support.samples import first_plan, name_of, payloads_for
 from support.simulated_rounds import simulate
 
 from comlad.algorithms.aggregation import aggregate
 from comlad.algorithms.coding import Cyclic
-from comlad.config import with_assignments
+from comlad.config import parse_overrides
 from comlad.errors import Notice
 from comlad.experiment import read_experiment, read_experiment_file, secrets_of
 from comlad_lab.study import read_study
@@ -143,7 +144,9 @@ def test_keeps_f_without_an_attack(changes: list[str], f: int, tmp_path: Path) -
     (variant,) = read_study(tmp_path / "study.toml").variants()
 
     assert read_experiment(variant.tables).devices.tolerated == f
-    assert read_experiment_file(tmp_path / "run.toml", changes).devices.tolerated == f
+    assert (
+        read_experiment_file(tmp_path / "run.toml", parse_overrides(changes)).devices.tolerated == f
+    )
 
 
 def test_warns_of_a_robust_rule_without_an_f() -> None:

@@ -13,6 +13,7 @@ from support.samples import exchanging
 
 from comlad.algorithms.aggregation import Aggregation, Mean, NearestNeighborMixing, TrimmedMean
 from comlad.algorithms.aggregation._coordinate_wise import Median
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError, Notice
 from comlad.experiment import (
     Experiment,
@@ -41,7 +42,7 @@ FEDAVG = "preset=fedavg local.steps=2 local.learning_rate=0.01"
 
 
 def read(settings: str = "", tables: dict[str, Any] = BASE) -> Experiment:
-    return read_experiment(changed_tables(tables, settings.split(), Path.cwd()))
+    return read_experiment(changed_tables(tables, parse_overrides(settings.split()), Path.cwd()))
 
 
 def all_warnings(experiment: Experiment) -> list[Notice]:
@@ -149,7 +150,7 @@ def test_an_error_says_that_its_requirement_comes_from_the_default() -> None:
 class TestFedAvg:
     @pytest.mark.parametrize("tables", [BASE, ATTACKED, BASE | {"aggregator": {"before": []}}])
     def test_is_refused_with_two_lines_that_work(self, tables: dict[str, Any]) -> None:
-        tables = changed_tables(tables, FEDAVG.split(), Path.cwd())
+        tables = changed_tables(tables, parse_overrides(FEDAVG.split()), Path.cwd())
 
         with raises("missing", "aggregator.kind") as caught:
             read_experiment(tables)
@@ -163,7 +164,7 @@ class TestFedAvg:
 
     @pytest.mark.parametrize("last_table", ["devices", "problem", "local", "step", "evaluation"])
     def test_a_line_at_the_end_of_the_file_is_sent_to_the_top(self, last_table: str) -> None:
-        tables = changed_tables(BASE, FEDAVG.split(), Path.cwd())
+        tables = changed_tables(BASE, parse_overrides(FEDAVG.split()), Path.cwd())
         tables.setdefault(last_table, {})["aggregator"] = {"kind": "mean"}
 
         with pytest.raises(ConfigError, match=r"top (level )?of the file, before the first table"):

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 from support.expected_errors import raises
+from support.overrides import with_assignments
 
 import comlad
-from comlad.config import with_assignments
 from comlad.experiment import Experiment, describe_surprises, read_experiment, write_experiment
 
 TASK: dict[str, Any] = {

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 import tomli_w
 from support.expected_errors import raises
+from support.overrides import with_assignments
 from support.samples import draws, exchanging, fresh_rng, small
 from support.simulated_rounds import simulate
 
 import comlad
-from comlad.config import with_assignments
 from comlad.errors import ErrorCode
 from comlad.experiment import Experiment, describe_filled_in, read_experiment, write_experiment
 from comlad_lab.cli import main

@@ -28,6 +28,7 @@ from comlad.algorithms.estimators import ByzVrMarina, Ef14, Plain
 from comlad.algorithms.estimators._error_feedback import ByzDm21, ByzVrDm21, Ef21, Ef21Sgdm
 from comlad.algorithms.estimators._unbiased import ByzDashaPage, Diana
 from comlad.algorithms.optimizers import Adam, Sgd
+from comlad.config import parse_overrides
 from comlad.experiment import (
     Experiment,
     ExternalAttack,
@@ -279,7 +280,7 @@ class TestNewKind:
     def read(self, directory: Path, *assignments: str, **changes: Any) -> Experiment:
         path = directory / "my.toml"
         path.write_text(tomli_w.dumps(tables(**changes)))
-        return read_experiment_file(path, assignments)
+        return read_experiment_file(path, parse_overrides(assignments))
 
     @pytest.mark.parametrize(
         ("part", "old", "assignments", "new"),

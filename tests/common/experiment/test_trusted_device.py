@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 from support.notices import codes
+from support.overrides import with_assignments
 
 import comlad
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import Experiment, read_experiment, write_experiment
 from comlad.rounds import byzantine_devices

@@ -5,9 +5,9 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from support.overrides import with_assignments
 from support.samples import first_plan, small
 
-from comlad.config import with_assignments
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.rounds import device_messages

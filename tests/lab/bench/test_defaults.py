@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.notices import codes
+from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
 from bench.defaults import (
@@ -16,7 +17,7 @@ from bench.defaults import (
     main,
     train,
 )
-from comlad.config import with_assignments
+from comlad.config import Override
 from comlad.experiment import read_experiment
 from comlad_server.advice import before_run
 from comlad_server.setup import prepare
@@ -55,7 +56,7 @@ class TestEveryPreset:
             assert "vote-with-double-momentum" in codes(before_run(run))
             return
 
-        losses = train(case, settings=("rounds=40",)).losses
+        losses = train(case, overrides=[Override("rounds", 40)]).losses
 
         # The losses are relative to the initial loss. The first steps of a vote overshoot, because
         # they are longer than the distance to the optimum.
@@ -70,7 +71,9 @@ class TestEveryPreset:
     ) -> None:
         pytest.importorskip("torch")
 
-        result = train(Case(preset, problem, steps, is_attacked), settings=("rounds=15",))
+        result = train(
+            Case(preset, problem, steps, is_attacked), overrides=[Override("rounds", 15)]
+        )
 
         assert max(result.losses) < 1.1
         assert result.losses[-1] < (1 if steps == LITTLE_TRAINING else 0.95)

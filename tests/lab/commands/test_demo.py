@@ -9,6 +9,7 @@ from support.document_text import read_page
 from support.expected_errors import raises
 from support.notices import codes
 
+from comlad.config import parse_overrides
 from comlad.experiment import Experiment, read_experiment, read_experiment_file, write_experiment
 from comlad_lab.cli import main
 from comlad_lab.commands.demo import demo
@@ -47,7 +48,7 @@ def test_a_method_is_its_example(method: str, file: str) -> None:
 def test_the_bandwidth_studies_include_the_low_bandwidth_example(name: str, bits: float) -> None:
     *_, variant = read_study(study_file(name)).variants()
     settings = [f"rounds={variant.tables['rounds']}", f"preset.bits_per_parameter={bits}"]
-    example = read_experiment_file(DIGITS / "low-bandwidth.toml", settings)
+    example = read_experiment_file(DIGITS / "low-bandwidth.toml", parse_overrides(settings))
 
     experiment = read_experiment(variant.tables)
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment import read_experiment
 from comlad.problems.datasets import Samples, read_samples
@@ -26,7 +27,7 @@ def test_holds_out_a_separate_test_set(tmp_path: Path, monkeypatch: pytest.Monke
     Path("train").write_text("1 1:1 3:3\n-1 2:2\n")
     Path("test").write_text("1 1:5\n")
 
-    split_data("train", 1, ["test=test"], tmp_path)
+    split_data("train", 1, parse_overrides(["test=test"]), tmp_path)
 
     assert read_samples("held-out.npz").features.tolist() == [[5, 0, 0]]
     assert len(read_samples("device-0.npz").labels) == 2
@@ -57,7 +58,9 @@ def test_every_sample_is_in_one_file(data: str, suffix: str, tmp_path: Path) -> 
     [("dirichlet", True), ("label", True), ("similarity", True), ("iid", False)],
 )
 def test_files_have_the_given_sizes(split: str, is_skewed: bool, tmp_path: Path) -> None:
-    split_data("digits", 3, ["sizes=[100,900,2]", f"split={split}", "alpha=0.1"], tmp_path)
+    split_data(
+        "digits", 3, parse_overrides(["sizes=[100,900,2]", f"split={split}", "alpha=0.1"]), tmp_path
+    )
 
     parts = [read_samples(str(tmp_path / f"device-{device}.npz")) for device in range(3)]
     assert [len(part.labels) for part in parts] == [100, 900, 2]
@@ -70,7 +73,7 @@ def test_files_have_the_given_sizes(split: str, is_skewed: bool, tmp_path: Path)
 @pytest.mark.parametrize("sizes", ["[9]", "[9,0]", "[99,22]"])
 def test_refuses_sizes_that_do_not_fit(sizes: str, tmp_path: Path) -> None:
     with pytest.raises(ConfigError) as caught:
-        split_data("iris", 2, [f"sizes={sizes}"], tmp_path)
+        split_data("iris", 2, parse_overrides([f"sizes={sizes}"]), tmp_path)
 
     assert caught.value.key == "sizes"
 
@@ -79,7 +82,10 @@ def test_says_what_each_file_has(tmp_path: Path) -> None:
     (tmp_path / "all.csv").write_text("x,illness\n" + "1.5,flu\n2,cold\n" * 10)
 
     text = split_data(
-        str(tmp_path / "all.csv"), 2, ["label=illness", "split=iid", "held_out=0.5"], tmp_path
+        str(tmp_path / "all.csv"),
+        2,
+        parse_overrides(["label=illness", "split=iid", "held_out=0.5"]),
+        tmp_path,
     )
 
     lines = text.splitlines()
@@ -92,7 +98,7 @@ def test_says_what_each_file_has(tmp_path: Path) -> None:
 
 
 def test_the_files_are_data_of_devices(tmp_path: Path) -> None:
-    split_data("breast-cancer", 3, ["alpha=1.0"], tmp_path)
+    split_data("breast-cancer", 3, parse_overrides(["alpha=1.0"]), tmp_path)
     tables = {
         "rounds": 1,
         "devices": {"count": 3},
@@ -120,7 +126,7 @@ def test_refuses_what_cannot_be_split(
     devices: int, assignments: list[str], key: str, tmp_path: Path
 ) -> None:
     with pytest.raises(ConfigError) as caught:
-        split_data("iris", devices, assignments, tmp_path)
+        split_data("iris", devices, parse_overrides(assignments), tmp_path)
 
     assert caught.value.key == key
     assert not list(tmp_path.iterdir())
@@ -133,7 +139,9 @@ def test_refuses_what_cannot_be_split(
 def test_warns_about_the_keys_of_a_different_split(
     split: str, unused: list[str], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    split_data("iris", 2, [f"split={split}", "alpha=1", "similarity=0.5"], tmp_path)
+    split_data(
+        "iris", 2, parse_overrides([f"split={split}", "alpha=1", "similarity=0.5"]), tmp_path
+    )
 
     assert [message.split()[0] for message in caplog.messages] == unused
 
@@ -141,7 +149,7 @@ def test_warns_about_the_keys_of_a_different_split(
 def test_splits_a_text_into_consecutive_parts(tmp_path: Path) -> None:
     (tmp_path / "all.txt").write_text("a\nb\nc\nd\ne\nf\n")
 
-    split_data(str(tmp_path / "all.txt"), 2, ["held_out=0.3"], tmp_path)
+    split_data(str(tmp_path / "all.txt"), 2, parse_overrides(["held_out=0.3"]), tmp_path)
 
     texts = [(tmp_path / f"{x}.txt").read_text() for x in ("device-0", "device-1", "held-out")]
     assert texts == ["a\nb\n", "d\ne\n", "c\nf\n"]
@@ -150,4 +158,6 @@ def test_splits_a_text_into_consecutive_parts(tmp_path: Path) -> None:
 def test_does_not_treat_a_libsvm_file_as_text(tmp_path: Path) -> None:
     (tmp_path / "all.txt").write_text("+1 1:0.5 3:1\n-1 2:1\n" * 5)
 
-    assert "device-1.npz" in split_data(str(tmp_path / "all.txt"), 2, ["split=iid"], tmp_path)
+    assert "device-1.npz" in split_data(
+        str(tmp_path / "all.txt"), 2, parse_overrides(["split=iid"]), tmp_path
+    )

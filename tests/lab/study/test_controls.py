@@ -12,6 +12,7 @@ import pytest
 from support.notices import notices_in
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.experiment import Experiment, read_experiment
 from comlad_lab.study import read_study
 from comlad_lab.study._runner import Runner, RunOptions
@@ -31,7 +32,9 @@ def attackers(byzantine: object) -> dict[str, Any]:
 
 
 def study_with(labels: dict[str, Any], *assignments: str) -> Any:
-    return read_study({"experiment": EXPERIMENT, "axis": {"x": labels}}, assignments)
+    return read_study(
+        {"experiment": EXPERIMENT, "axis": {"x": labels}}, parse_overrides(assignments)
+    )
 
 
 def experiments_of(study: Any, seed: int) -> list[Experiment]:

@@ -7,6 +7,7 @@ from support.expected_errors import raises
 from support.study_samples import AXES, EXPERIMENT, study_of, written
 
 from comlad.algorithms.attacks import ATTACKS
+from comlad.config import parse_overrides
 from comlad.errors import ErrorCode
 from comlad_lab.study import Changes, read_study
 from comlad_lab.study._options import TableOptions
@@ -65,7 +66,7 @@ class TestFrom:
         path = tmp_path / "study.toml"
         path.write_text('[experiment]\nfrom = "sub/base.toml"\nrounds = 3\n')
 
-        study = read_study(path, ["step.learning_rate=5"])
+        study = read_study(path, parse_overrides(["step.learning_rate=5"]))
 
         assert study.experiment["problem"] == {"kind": "quadratic"}
         assert study.experiment["rounds"] == 3
@@ -153,7 +154,7 @@ class TestNetwork:
 
 
 def test_options_change_a_study(tmp_path: Path) -> None:
-    changes = Changes(["rounds=9"], seeds=1, engine="processes")
+    changes = Changes(parse_overrides(["rounds=9"]), seeds=1, engine="processes")
 
     study = changes.read(written(tmp_path))
 
@@ -172,7 +173,7 @@ def test_options_replace_an_attack_as_in_a_single_run(
     path = tmp_path / "study.toml"
     path.write_text('[experiment]\nattack = { kind = "ipm", epsilon = 2 }\n' + AXES)
 
-    assert Changes([setting]).read(path).experiment["attack"] == attack
+    assert Changes(parse_overrides([setting])).read(path).experiment["attack"] == attack
 
 
 @pytest.mark.parametrize(
@@ -219,7 +220,7 @@ def test_a_function_gets_the_whole_run(key: str, tmp_path: Path) -> None:
 
 def test_the_study_sets_seeds_and_names(tmp_path: Path) -> None:
     with raises("conflict", "--set"):
-        read_study(written(tmp_path), ["seed=3"])
+        read_study(written(tmp_path), parse_overrides(["seed=3"]))
 
 
 def test_needs_no_axis(tmp_path: Path) -> None:

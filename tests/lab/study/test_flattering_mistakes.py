@@ -10,6 +10,7 @@ from support.notices import codes, only_notice
 from support.study_samples import made_up, result, study_of, thread
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.errors import Notice
 from comlad_lab.study import Cells, Changes, RunOptions, StudyReport, complete_study, read_study
 from comlad_lab.study._command import compare_runs
@@ -188,7 +189,7 @@ def test_an_inherited_preaggregator_gets_a_warning(
 
 
 def test_a_study_warns_of_an_inherited_preaggregator(caplog: pytest.LogCaptureFixture) -> None:
-    Changes(["aggregator.kind=krum"]).read_checked({"experiment": WITH_NNM})
+    Changes(parse_overrides(["aggregator.kind=krum"])).read_checked({"experiment": WITH_NNM})
 
     assert codes(caplog) == ["preaggregator-kept"]
 

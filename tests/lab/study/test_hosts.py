@@ -7,6 +7,7 @@ import pytest
 from support.notices import codes
 from support.study_samples import AXES, result, run_study, written
 
+from comlad.config import Override
 from comlad.errors import ConfigError
 from comlad_lab.study import Changes, Runner, RunOptions
 from comlad_lab.study._hosts import prepare_hosts
@@ -27,7 +28,7 @@ def plan(file: Path, *hosts: str) -> Runner:
         ({"listen": "127.0.0.1:5757"}, "--listen"),
         ({"keys": Path("keys")}, "--keys"),
         ({"insecure": True}, "--insecure"),
-        ({"assignments": ["network.profile=lte"]}, "network"),
+        ({"overrides": [Override("network.profile", "lte")]}, "network"),
         ({"hosts": "a,a"}, "--hosts"),
     ],
 )

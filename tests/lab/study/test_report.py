@@ -14,6 +14,7 @@ from support.expected_errors import raises
 from support.parity import run_simulated
 from support.study_samples import AXES, made_up, result, study_of
 
+from comlad.config import parse_overrides
 from comlad.errors import RoundError
 from comlad.experiment import read_experiment
 from comlad_lab.study import (
@@ -306,7 +307,9 @@ def test_ends_with_an_error_if_every_run_failed(
     path = study_samples.written(tmp_path)
 
     with raises("failed", error=RoundError):
-        study_samples.run_study(path, tmp_path, assignments=["step.learning_rate=1e200"], jobs=1)
+        study_samples.run_study(
+            path, tmp_path, overrides=parse_overrides(["step.learning_rate=1e200"]), jobs=1
+        )
 
     assert "Failed runs" in (tmp_path / "rules.md").read_text()
 

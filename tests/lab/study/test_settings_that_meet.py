@@ -9,6 +9,7 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad.experiment._toml_tables import changed_tables
 from comlad_lab.api import _assignments
@@ -112,6 +113,6 @@ def test_refuses_the_estimate_error_of_local_training_before_any_run(tmp_path: P
 
 
 def test_an_assigned_command_replaces_the_attack() -> None:
-    tables = changed_tables(EXPERIMENT, ['attack.command=["x"]'], Path())
+    tables = changed_tables(EXPERIMENT, parse_overrides(['attack.command=["x"]']), Path())
 
     assert tables["attack"] == {"command": ["x"]}

@@ -9,6 +9,7 @@ from support.cluster import run_comlad
 from support.notices import codes
 from support.study_samples import AXES, EXPERIMENT, result
 
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError
 from comlad_lab.study import Changes, RunOptions
 from comlad_lab.study._federation import WaitingDevices
@@ -87,7 +88,9 @@ def test_lists_runs_that_are_not_comparable(
 def test_warns_if_a_run_may_continue_without_a_device(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, quorum: int, warns: bool
 ) -> None:
-    changes = Changes(assignments=[f"devices.quorum={quorum}"], federation=FEDERATION)
+    changes = Changes(
+        overrides=parse_overrides([f"devices.quorum={quorum}"]), federation=FEDERATION
+    )
 
     plan(tmp_path, EXPERIMENT, changes).describe()
 

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 from scripts.marker_attack import MARKED, marked
 from support.expected_errors import raises
+from support.overrides import with_assignments
 from support.samples import small
 from support.summaries import session_summary
 
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.records import AuditRecord, RoundRecord, Summary, describe_audits

@@ -10,11 +10,11 @@ import pytest
 from scripts.marker_attack import MARKED, Marker, marked
 from support.arrival_samples import Timetable
 from support.long_cases import long_except
+from support.overrides import with_assignments
 from support.summaries import session_summary
 
 from comlad.algorithms.attacks import View
 from comlad.algorithms.estimators import ESTIMATORS
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds import MetricReport
 from comlad_lab.engines.inprocess import Simulation

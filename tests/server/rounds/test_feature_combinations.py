@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support.samples import first_plan, small
 
+from comlad.config import parse_overrides
 from comlad.experiment import changed_tables
 from comlad.rounds import DeviceStates, ServerState, device_messages
 from comlad_lab.engines.inprocess import Simulation
@@ -98,6 +99,8 @@ def test_only_an_estimate_of_a_gradient_has_an_estimate_error(steps: int) -> Non
 def test_keeps_the_tolerance_if_the_listed_attackers_no_longer_exist(tmp_path: Any) -> None:
     tables = {"devices": {"count": 10, "byzantine": [8, 9]}}
 
-    changed = changed_tables(tables, ["devices.byzantine=0", "devices.count=8", "kind=x"], tmp_path)
+    changed = changed_tables(
+        tables, parse_overrides(["devices.byzantine=0", "devices.count=8", "kind=x"]), tmp_path
+    )
 
     assert changed["devices"]["tolerate"] == 2

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 import pytest
 from support.notices import codes, only_notice
+from support.overrides import with_assignments
 from support.simulated_rounds import simulate
 
 import comlad
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad_server.advice import before_run
 from comlad_server.setup import PreparedRun, prepare

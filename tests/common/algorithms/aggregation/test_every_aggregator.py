@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 from numpy.testing import assert_allclose  # for long vectors; approx compares in a Python loop
 from support.expected_errors import raises
+from support.overrides import with_assignments
 from support.rule_samples import apply, random_vectors
 from support.rule_tables import PREAGGREGATIONS, RULES
 from support.samples import context, fresh_rng, name_of
 
 from comlad.algorithms.aggregation import AGGREGATORS, PREAGGREGATORS, Aggregation, Context
-from comlad.config import with_assignments
 
 # Values of n and f that a component does not support.
 IMPOSSIBLE: list[tuple[dict[str, Any], int, int]] = [

@@ -16,6 +16,7 @@ from support.expected_errors import raises
 from support.samples import fresh_rng, tables
 
 from comlad.algorithms.attacks import Filter, attack, closing_attack
+from comlad.config import parse_overrides
 from comlad.errors import AttackError
 from comlad.experiment import (
     ExternalAttack,
@@ -247,7 +248,7 @@ class TestSettings:
     def test_a_command_keeps_its_meaning_when_it_is_set(
         self, before: dict[str, Any], assignments: list[str], after: object
     ) -> None:
-        changed = changed_tables(tables(attack=before), assignments, Path("/exp"))
+        changed = changed_tables(tables(attack=before), parse_overrides(assignments), Path("/exp"))
 
         assert read_experiment(changed, PurePath("/exp")).attack == after
 

@@ -8,7 +8,7 @@ import pytest
 from support.expected_errors import raises
 from support.notices import codes, only_notice
 
-from comlad.config import load_references
+from comlad.config import load_references, parse_overrides
 from comlad.errors import ErrorCode
 from comlad.problems import LinearRegression, SoftmaxRegression
 from comlad.problems._regression import RidgeRegression
@@ -184,8 +184,8 @@ class TestLabels:
 def test_split_writes_classes_for_one_hot_labels(caplog: pytest.LogCaptureFixture) -> None:
     source = saved(x_train=X, y_train=np.eye(3)[Y], names=np.arange(3))
 
-    split_data(source, 3, ["split=label"], Path("by-label"))
-    split_data(source, 3, ["split=iid"], Path("iid"))
+    split_data(source, 3, parse_overrides(["split=label"]), Path("by-label"))
+    split_data(source, 3, parse_overrides(["split=iid"]), Path("iid"))
 
     with np.load("by-label/device-0.npz") as by_label, np.load("iid/device-0.npz") as iid:
         assert by_label["labels"].ndim == 1

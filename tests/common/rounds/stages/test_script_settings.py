@@ -9,6 +9,7 @@ import pytest
 from support.expected_errors import raises
 
 import comlad
+from comlad.config import parse_overrides
 from comlad.errors import ConfigError, MessageError
 from comlad.experiment import (
     changed_tables,
@@ -40,7 +41,9 @@ def welcome(tmp_path: Path) -> pb.Welcome:
 
 
 def test_the_values_are_never_interpreted(welcome: pb.Welcome) -> None:
-    tables = changed_tables(TABLES | {"script": SETTINGS}, ["script.step.kind=sgd"], Path())
+    tables = changed_tables(
+        TABLES | {"script": SETTINGS}, parse_overrides(["script.step.kind=sgd"]), Path()
+    )
     experiment = read_experiment(tables)
 
     expected = SETTINGS | {"step": {"kind": "sgd", "beta1": 0.9}}
@@ -74,7 +77,7 @@ def test_requires_a_training_script() -> None:
 )
 def test_a_misplaced_setting_points_to_the_script_table(assignment: str) -> None:
     with pytest.raises(ConfigError, match=r"in \[script\]") as caught:
-        read_experiment(changed_tables(TABLES, [assignment], Path()))
+        read_experiment(changed_tables(TABLES, parse_overrides([assignment]), Path()))
 
     assert "[step] learning_rate" not in str(caught.value)
 

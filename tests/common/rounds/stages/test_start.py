@@ -4,8 +4,8 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.overrides import with_assignments
 
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.records import Participation

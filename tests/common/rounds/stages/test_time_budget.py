@@ -12,11 +12,11 @@ from msgspec import structs
 from support.expected_errors import raises
 from support.feature_pairs import BASE, FEATURES
 from support.long_cases import long_except
+from support.overrides import with_assignments
 from support.parity import run_simulated
 from support.reply_samples import reply_to
 from support.samples import exchanging, open_inbox, payloads_for, reject
 
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad.rounds.stages import Local
 from comlad_lab.commands.verify import verify

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import pytest
 from support.notices import notices_in
+from support.overrides import with_assignments
 from support.summaries import session_summary
 
-from comlad.config import with_assignments
 from comlad.errors import ConfigError, Notice, RoundError
 from comlad.experiment import read_experiment
 from comlad.experiment.network._link import packet_bytes

@@ -4,10 +4,10 @@ from typing import Any
 
 import pytest
 from support.notices import codes
+from support.overrides import with_assignments
 
 import comlad
 from bench.scaled_weights import CHANGES, EXPERIMENT
-from comlad.config import with_assignments
 from comlad.experiment import read_experiment
 from comlad_server.advice import before_run
 from comlad_server.setup import prepare

@@ -9,6 +9,7 @@ from support.expected_errors import raises
 from support.notices import codes, only_notice
 from support.simulated_rounds import simulate
 
+from comlad.config import parse_overrides
 from comlad.experiment import read_experiment_file
 from comlad_server.advice import before_run
 from comlad_server.setup import PreparedRun, prepare
@@ -19,7 +20,11 @@ UNCODED = "coding={load=1,tasks='fixed'}"
 
 
 def changed(settings: str) -> PreparedRun:
-    return prepare(read_experiment_file(EXAMPLES / "digits/low-bandwidth.toml", settings.split()))
+    return prepare(
+        read_experiment_file(
+            EXAMPLES / "digits/low-bandwidth.toml", parse_overrides(settings.split())
+        )
+    )
 
 
 @pytest.mark.parametrize(
