@@ -5,6 +5,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import cast
 
@@ -17,7 +18,6 @@ from comlad.system.watchdog import watchdog
 from comlad_deploy.local import script_environment
 from comlad_device.launcher.process import ScriptError, ScriptProcess, UnconfirmedModelError
 from comlad_device.script import ScriptFacts, ScriptNotes
-from comlad_server.events import event_notice
 from comlad_server.records import ScriptPeriod, describe_versions
 from comlad_server.setup import PreparedRun, check_device_data
 from comlad_server.storage.run_file import RunInfo
@@ -126,7 +126,7 @@ def running_scripts(
                 script.welcome(stage, device, key, facts)
         stage.scripts.update(scripts)
         if warning := describe_versions(stage.script_versions(), experiment.devices):
-            log_notice(logger, event_notice({"event": "versions_differ", "reason": warning.text}))
+            log_notice(logger, replace(warning, devices=()))
 
         yield
 

@@ -1,7 +1,6 @@
 """The server process of a run whose devices are started by comlad, on this machine or over SSH."""
 
 import asyncio
-import json
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -9,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from subprocess import PIPE
 from tempfile import TemporaryDirectory
-from typing import Any
 
 from comlad.config import RESOLVED_FILE
 from comlad.errors import ComladError
@@ -18,11 +16,11 @@ from comlad_deploy import _subprocesses
 from comlad_deploy.fork_server import ForkedProcess, ForkServer
 from comlad_deploy.local import server_command
 from comlad_deploy.waits import WaitLog
+from comlad_server.events import Observer, parse_event
+from comlad_server.events.startup import RunResumed, RunStarted, ServerListening
 from comlad_server.records import Summary, parse_summary, read_summary
+from comlad_server.records.restarts import Restart
 from comlad_server.storage.result_files import write_experiment_file
-
-# A callback that receives each event of a run, such as {"event": "round", ...}.
-Watch = Callable[[dict[str, Any]], None]
 
 
 class ProcessError(ComladError):
@@ -46,7 +44,7 @@ class ServerProcess:
         first_round: The number of the first round, which is positive if the run was resumed.
     """
 
-    def __init__(self, experiment: Experiment, directory: Path, watch: Watch) -> None:
+    def __init__(self, experiment: Experiment, directory: Path, watch: Observer) -> None:
         self.directory = directory
         self.has_started = False
         self.first_round = 0
@@ -93,24 +91,25 @@ class ServerProcess:
             self._exit = asyncio.create_task(failure)
 
             assert process.stdout is not None
-            self._events = (json.loads(line) async for line in process.stdout)
+            self._events = (parse_event(line) async for line in process.stdout)
             event = await anext(self._events, None)
 
         if event is None:
             await self._check_exit()
             raise ProcessError("the server exited before the run started")
+        assert isinstance(event, ServerListening)
         self._watch(event)
-        return int(event["address"].rpartition(":")[2])
+        return int(event.address.rpartition(":")[2])
 
     async def pass_events(self) -> None:
         """Pass on the events until the server exits, and warn about long waits."""
         waits = WaitLog(self._experiment.devices.participants)
         async for event in self._events:
             match event:
-                case {"event": "started"}:
+                case RunStarted():
                     self.has_started = True
-                case {"event": "resumed", "round": round}:
-                    # A finished run has no "started" event.
+                case RunResumed(Restart(round=round)):
+                    # A finished run has no `RunStarted` event.
                     self.has_started = round >= self._experiment.rounds
                     self.first_round = round
             waits.observe(event, time.monotonic())

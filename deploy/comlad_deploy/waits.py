@@ -7,14 +7,23 @@ up to an hour.
 
 import logging
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 from comlad.errors import Notice, log_notice
 from comlad.system.printable import printable
 from comlad_deploy.launch import describe_devices
-from comlad_server.events import event_notice
+from comlad_server.events import Event
+from comlad_server.events.defense import SearchStarted
+from comlad_server.events.shutdown import FinalModelPending
+from comlad_server.events.startup import DatasetDownloading, DevicesAwaited, RunStarted
+from comlad_server.events.training import (
+    RepliesLate,
+    RoundExtended,
+    RoundPaused,
+    RoundProgress,
+    RoundStillOpen,
+    WarningIssued,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -52,42 +61,42 @@ class WaitLog:
         self._notable_round_s = 0.0
         self._is_delivering = False
 
-    def observe(self, event: Mapping[str, Any], now: float) -> None:
+    def observe(self, event: Event, now: float) -> None:
         """Handle an event that has arrived at the monotonic time `now`."""
         match event:
-            case {"event": "started" | "round"}:
+            case RunStarted() | RoundProgress():
                 self._wait += 1
                 self._is_delivering = False
-            case {"event": "delivering"} if not self._is_delivering:
+            case FinalModelPending() if not self._is_delivering:
                 self._is_delivering = True
                 return  # this event begins every delivery, and only its repetitions show a wait
-            case {"event": "repeated" | "paused", "round": round}:
+            case RoundExtended(round=round) | RoundPaused(round=round):
                 self._stuck_round = round
 
         # At the level INFO, the server's own log is shown.
         if logger.isEnabledFor(logging.INFO):
             return
-        if event["event"] == "long_round":
+        if isinstance(event, RoundStillOpen):
             self._log_long_round(event, now)
         elif notice := _describe_wait(event):
             # Devices often need a while to start, which calls for no change of the settings.
             is_starting = self._wait == 0 and notice.code not in self._shown
-            if "advice" in event and not is_starting:
-                notice = replace(notice, text=f"{notice.text}; {event['advice']}")
+            if isinstance(event, DevicesAwaited) and event.advice and not is_starting:
+                notice = replace(notice, text=f"{notice.text}; {event.advice}")
             self._log_if_due(notice, now)
 
-    def _log_long_round(self, event: Mapping[str, Any], now: float) -> None:
+    def _log_long_round(self, event: RoundStillOpen, now: float) -> None:
         """Name the devices that keep the others waiting for much longer than ever before."""
-        devices = tuple(event["devices"])
-        seconds = event["seconds"]
-        is_explained = event["round"] == self._stuck_round
+        devices = tuple(event.devices)
+        seconds = event.seconds
+        is_explained = event.round == self._stuck_round
         are_all_computing = len(devices) >= self._participants
         if is_explained or are_all_computing or seconds < self._notable_round_s:
             return
 
         self._notable_round_s = seconds + min(seconds, _LONGEST_INTERVAL_S)
         awaited = describe_devices(devices)
-        text = f"still waiting for {awaited} in round {event['round']} after {seconds:,.0f} s"
+        text = f"still waiting for {awaited} in round {event.round} after {seconds:,.0f} s"
         self._log(Notice("long-round", text, devices), now)
 
     def _log_if_due(self, notice: Notice, now: float) -> None:
@@ -109,27 +118,30 @@ class WaitLog:
         log_notice(logger, replace(notice, text=text), extra={"is_reminder": is_reminder})
 
 
-def _describe_wait(event: Mapping[str, Any]) -> Notice | None:
-    devices = tuple(event.get("devices", ()))
+def _describe_wait(event: Event) -> Notice | None:
     match event:
-        case {"event": "waiting"} if devices:
+        case DevicesAwaited(devices=devices) if devices:
             text = f"still waiting for {describe_devices(devices)} to connect"
-            return Notice("processes-not-connected", text, devices)
+            return Notice("processes-not-connected", text, tuple(devices))
         # Once everything is sent, the devices are only loading their model.
-        case {"event": "downloading", "mb": sent, "of_mb": total} if sent < total:
+        case DatasetDownloading(mb=sent, of_mb=total) if sent < total:
             return Notice("sending-dataset", f"sending the dataset: {sent:.2f} of {total:.2f} MB")
-        case {"event": "paused"}:
-            return Notice("processes-paused", event_notice(dict(event)).text, devices)
-        case {"event": "delivering"}:
+        case RoundPaused():
+            return Notice("processes-paused", event.message().text, tuple(event.devices))
+        case FinalModelPending(devices=devices):
             text = f"still waiting for {describe_devices(devices)} to confirm the final model"
-            return Notice("final-model-unconfirmed", text, devices)
-    return event_notice(dict(event)) if _is_shown_unchanged(event) else None
+            return Notice("final-model-unconfirmed", text, tuple(devices))
+    return _server_notice(event)
 
 
-def _is_shown_unchanged(event: Mapping[str, Any]) -> bool:
-    kind = event["event"]
-    if kind == "warning":
-        return event["code"] in _WAIT_CODES
-    if kind == "late":  # a configured deadline needs no explanation
-        return "waited_s" in event
-    return kind in ("repeated", "searching")
+def _server_notice(event: Event) -> Notice | None:
+    """The server's own warning, if it explains a wait."""
+    match event:
+        case WarningIssued(notice) if notice.code in _WAIT_CODES:
+            return notice
+        # A configured deadline needs no explanation.
+        case RepliesLate() if event.waited_s is not None:
+            return event.message()
+        case RoundExtended() | SearchStarted():
+            return event.message()
+    return None

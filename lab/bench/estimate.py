@@ -34,6 +34,8 @@ from comlad.wire import readable_bytes
 from comlad_deploy.processes import run_processes
 from comlad_lab.bandwidth import TransferTimes
 from comlad_lab.bandwidth.estimate import estimate_bandwidth
+from comlad_server.events import Event
+from comlad_server.events.training import RoundProgress
 from comlad_server.records import RunReader
 from comlad_server.setup import prepare
 
@@ -148,8 +150,8 @@ def _run(tables: dict[str, Any], out: Path) -> tuple[dict[str, Any], float]:
     """Return the summary of a run, and the monotonic time at which its last round closed."""
     closing_times = []
 
-    def watch(event: dict[str, Any]) -> None:
-        if event["event"] == "round":
+    def watch(event: Event) -> None:
+        if isinstance(event, RoundProgress):
             closing_times.append(time.monotonic())
 
     out.mkdir()

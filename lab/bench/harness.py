@@ -29,6 +29,9 @@ from comlad.experiment import read_experiment
 from comlad_deploy.local import server_command
 from comlad_deploy.processes import run_processes
 from comlad_lab.output.tables import Table
+from comlad_server.events import Event, parse_event
+from comlad_server.events.startup import ServerListening
+from comlad_server.events.training import RoundProgress
 from comlad_server.setup import prepare
 from comlad_server.storage.result_files import write_experiment_file
 
@@ -45,15 +48,15 @@ class WatchedServer:
     result_bytes = 0  # the size of the output directory, counting hard links once
     round_seconds: Sequence[float] = ()
 
-    def observe(self, event: dict[str, Any]) -> None:
+    def observe(self, event: Event) -> None:
         """Record an event from the server's standard output, and measure the process."""
-        if event["event"] == "listening":
-            self.address = event["address"]
+        if isinstance(event, ServerListening):
+            self.address = event.address
             children = psutil.Process().children()  # the devices have not started yet
             self.process = max(children, key=lambda child: (child.create_time(), child.pid))
             self.cpu_seconds: dict[int, float] = {}  # cumulative, by `closed`
-        elif event["event"] == "round":
-            self.closed = event["round"] + 1
+        elif isinstance(event, RoundProgress):
+            self.closed = event.round + 1
 
         # A process that has exited reports a memory of 0, so keep the last values in that case.
         with suppress(psutil.NoSuchProcess, FileNotFoundError):
@@ -109,7 +112,7 @@ def serving(tables: dict[str, Any], *options: str) -> Iterator[WatchedServer]:
 
     def observe_all(lines: Iterable[bytes]) -> None:
         for line in lines:
-            server.observe(json.loads(line))
+            server.observe(parse_event(line))
 
     with TemporaryDirectory() as directory:
         write_experiment_file(Path(directory), experiment)
@@ -118,7 +121,7 @@ def serving(tables: dict[str, Any], *options: str) -> Iterator[WatchedServer]:
         with Popen(command, stdout=PIPE) as process, ThreadPoolExecutor(1) as reader:
             try:
                 assert process.stdout is not None
-                server.observe(json.loads(next(process.stdout)))  # waits until the server listens
+                server.observe(parse_event(next(process.stdout)))  # waits until the server listens
                 reader.submit(observe_all, process.stdout)
                 yield server
             finally:

@@ -20,6 +20,8 @@ import psutil
 from comlad.experiment import read_experiment
 from comlad_deploy.processes import run_processes
 from comlad_lab.engines.inprocess import Simulation
+from comlad_server.events import Event
+from comlad_server.events.training import RoundProgress
 from comlad_server.setup import prepare
 
 _CHECKOUT = Path(__file__).resolve().parents[2]
@@ -101,10 +103,10 @@ def _with_processes(tables: dict[str, Any]) -> float:
     last = tables["rounds"] - _WARMUP_ROUNDS
     totals = {}
 
-    def observe(event: dict[str, Any]) -> None:
-        if event["event"] == "round" and first <= event["round"] <= last:
+    def observe(event: Event) -> None:
+        if isinstance(event, RoundProgress) and first <= event.round <= last:
             times = [child.cpu_times() for child in psutil.Process().children(recursive=True)]
-            totals[event["round"]] = sum(each.user + each.system for each in times)
+            totals[event.round] = sum(each.user + each.system for each in times)
 
     prepared = prepare(read_experiment(tables))
     options = ("--checkpoint-every", "0")

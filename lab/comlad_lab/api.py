@@ -44,6 +44,8 @@ from comlad_lab.python_objects import PythonObjects
 from comlad_lab.python_settings import to_overrides, to_toml_value
 from comlad_lab.results import data_frame
 from comlad_lab.subcommands import STUDY_PACKAGES
+from comlad_server.events import Event
+from comlad_server.events.training import RoundProgress
 from comlad_server.records import RunReader, Verdict, metrics_from_json
 from comlad_server.setup import PreparedRun, describe_data, prepare
 from comlad_server.storage.run_file import read_start_facts
@@ -167,12 +169,11 @@ def _train(
     name = prepared.experiment.name
     with shown_progress(name, prepared.experiment.rounds, hidden=not progress) as show:
 
-        def watch(event: dict[str, Any]) -> None:
+        def watch(event: Event) -> None:
             show(event)
-            if on_round and event["event"] == "round":
-                metrics = metrics_from_json(event)
-                if metrics:
-                    on_round(event["round"] + 1, metrics)
+            if on_round and isinstance(event, RoundProgress) and event.metrics:
+                metrics = metrics_from_json(event.to_json())  # ordered as in rounds.jsonl
+                on_round(event.round + 1, metrics)
 
         summary = run_prepared(prepared, directory, settings, watch, start_notices=start_notices)
         classes = count_classes(prepared.experiment, prepared.all_data)

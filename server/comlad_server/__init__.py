@@ -11,6 +11,7 @@ These packages have no socket and no clock, so the in-process engine runs them t
     audit        recomputes replies, bans devices, and rolls back their updates
     ledger       counts every byte; only its meters for real connections use sockets
     records      the typed results of a run
+    events       the typed facts that a run reports to its log and to other observers
 
 The other packages connect that logic to the outside:
 

@@ -6,7 +6,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from comlad_server.closing import closing_lines, saved_summary
-from comlad_server.events import Event, Observer, logger
+from comlad_server.events import Event, Observer
+from comlad_server.events.shutdown import RunFinished, RunStopped, VerdictReached
+
+logger = logging.getLogger("comlad_server")
 
 
 @contextmanager
@@ -24,11 +27,11 @@ def closing_printer(directory: Path) -> Iterator[Observer]:
 
     def observe(event: Event) -> None:
         # The server may stay for much longer, so the lines do not wait for its exit.
-        if event["event"] in ("finished", "stopped"):
+        if isinstance(event, RunFinished | RunStopped):
             print_lines()
 
     def is_logged(record: logging.LogRecord) -> bool:
-        return vars(record).get("event") != "verdict"
+        return vars(record).get("event") != VerdictReached.name()
 
     logger.addFilter(is_logged)
     try:

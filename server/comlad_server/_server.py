@@ -26,8 +26,11 @@ from comlad_server.connections.ending import UnnotifiedDevices
 from comlad_server.connections.service import TrainingService
 from comlad_server.coordinator import events
 from comlad_server.dashboard import Dashboard
+from comlad_server.event_log import EventLog
 from comlad_server.event_loop.round_loop import TrainingRun
-from comlad_server.events import EventLog, Observer, verdict_event
+from comlad_server.events import Observer
+from comlad_server.events.shutdown import RunFinished, VerdictReached
+from comlad_server.events.startup import RunAlreadyFinished
 from comlad_server.ledger.interfaces import LinkCounter
 from comlad_server.monitoring import Operations, StatusTracker
 from comlad_server.records import RunReader, Summary, standing_bans
@@ -189,7 +192,7 @@ async def serve(
             await operations.start(server, address)
             async with operations.serving_dashboard():
                 summary = await run.run(transport, max_connections)
-                run.connections.emit("finished", directory=str(options.out))
+                run.connections.observe(RunFinished(directory=str(options.out)))
     return summary
 
 
@@ -232,10 +235,10 @@ def _connections_for_finished_run(
 
 
 def _announce_finished_run(connections: Connections, summary: Summary, out: Path) -> None:
-    connections.emit("already_finished", directory=str(out))
+    connections.observe(RunAlreadyFinished(directory=str(out)))
     if summary.verdict is not None:
-        connections.observe(verdict_event(summary))
-    connections.emit("finished", directory=str(out))
+        connections.observe(VerdictReached.of(summary))
+    connections.observe(RunFinished(directory=str(out)))
 
 
 def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:

@@ -1,21 +1,32 @@
 import logging
-from typing import Any
 
 import pytest
 from support.notices import codes, notices_in, only_notice
 
+from comlad.errors import Notice
 from comlad_deploy.waits import WaitLog
+from comlad_server.events import Event
+from comlad_server.events.defense import SearchStarted
+from comlad_server.events.shutdown import FinalModelPending
+from comlad_server.events.startup import DevicesAwaited
+from comlad_server.events.training import (
+    RepliesLate,
+    RoundExtended,
+    RoundPaused,
+    RoundProgress,
+    RoundStillOpen,
+    WarningIssued,
+)
 
-Event = dict[str, Any]
 REASON = "round 2: 2 updates are too few"
 
 
 def extended(round: int = 2, device: int = 3) -> Event:
-    return {"event": "repeated", "round": round, "devices": [device], "reason": REASON, "left": 1}
+    return RoundExtended(round=round, devices=[device], reason=REASON, left=1)
 
 
 def long_round(round: int, seconds: float, devices: tuple[int, ...] = (3,)) -> Event:
-    return {"event": "long_round", "round": round, "devices": list(devices), "seconds": seconds}
+    return RoundStillOpen(round=round, devices=list(devices), seconds=seconds)
 
 
 def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFixture) -> list[int]:
@@ -32,13 +43,13 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
     ("event", "code", "detail"),
     [
         (extended(), "round-extended", REASON),
-        ({**extended(), "event": "paused", "seconds": 5}, "processes-paused", REASON),
-        ({"event": "waiting"}, "processes-not-connected", "to connect"),
+        (RoundPaused(round=2, devices=[3], reason=REASON, seconds=5), "processes-paused", REASON),
+        (DevicesAwaited(devices=[3]), "processes-not-connected", "to connect"),
         (long_round(2, 30), "long-round", "30 s"),
-        ({"event": "late", "round": 2, "waited_s": 61}, "deadline-missed", "always_await"),
-        ({"event": "searching"}, "auditing-earlier-updates", "recomputing"),
+        (RepliesLate(round=2, devices=[3], waited_s=61), "deadline-missed", "always_await"),
+        (SearchStarted(devices=[3]), "auditing-earlier-updates", "recomputing"),
         (
-            {"event": "warning", "code": "devices-delay-run", "reason": "x"},
+            WarningIssued(Notice("devices-delay-run", "x", (3,))),
             "devices-delay-run",
             "x",
         ),
@@ -47,7 +58,7 @@ def times_of_warnings(events: list[tuple[int, Event]], log: pytest.LogCaptureFix
 def test_explains_each_kind_of_wait(
     event: Event, code: str, detail: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    WaitLog(participants=4).observe({"devices": [3], **event}, now=0)
+    WaitLog(participants=4).observe(event, now=0)
 
     notice = only_notice(caplog, code)
     assert notice.devices == (3,)
@@ -57,8 +68,8 @@ def test_explains_each_kind_of_wait(
 @pytest.mark.parametrize(
     "event",
     [
-        {"event": "late", "round": 2, "devices": [3]},  # the configured deadline has ended the wait
-        {"event": "warning", "code": "identical-updates", "reason": "the summary repeats this"},
+        RepliesLate(round=2, devices=[3]),  # the configured deadline has ended the wait
+        WarningIssued(Notice("identical-updates", "the summary repeats this")),
         long_round(2, 30, devices=(0, 1, 2, 3)),
     ],
 )
@@ -86,7 +97,7 @@ def test_reminds_of_one_wait_at_doubling_intervals(caplog: pytest.LogCaptureFixt
 def test_changing_rounds_and_devices_cannot_flood(caplog: pytest.LogCaptureFixture) -> None:
     events = []
     for now in range(200):
-        events += [(now, extended(round=now, device=now % 4)), (now, {"event": "round"})]
+        events += [(now, extended(round=now, device=now % 4)), (now, RoundProgress(now))]
 
     assert times_of_warnings(events, caplog) == [0, 60, 120, 180]
 
@@ -100,7 +111,7 @@ def test_reports_a_hang_but_not_every_long_round(caplog: pytest.LogCaptureFixtur
 
 
 def test_gives_advice_only_if_the_start_keeps_waiting(caplog: pytest.LogCaptureFixture) -> None:
-    event = {"event": "waiting", "devices": [3], "advice": "a hint"}
+    event = DevicesAwaited(devices=[3], advice="a hint")
 
     times_of_warnings([(0, event), (60, event)], caplog)
 
@@ -116,7 +127,7 @@ def test_escapes_control_characters(caplog: pytest.LogCaptureFixture) -> None:
 def test_the_final_model_is_mentioned_only_if_its_delivery_lasts(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    delivering = {"event": "delivering", "devices": [3]}
+    delivering = FinalModelPending(devices=[3])
 
     times = times_of_warnings([(0, delivering), (30, delivering)], caplog)
 

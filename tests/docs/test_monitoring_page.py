@@ -5,7 +5,7 @@ from pathlib import Path
 
 from support.run_events import metric_labels
 
-from comlad_server.events import _LOGGED_EVENTS
+from comlad_server.events import Event
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/monitoring.md").read_text("utf-8")
 
@@ -19,5 +19,5 @@ def test_has_all_events() -> None:
 
     rows = [line.split("|")[2] for line in table.splitlines()[2:]]
 
-    special = {"round", "resumed", "skipped", "stray", "stranger", "certificates", "table"}
-    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*_LOGGED_EVENTS, *special}
+    logged = {each.name() for each in Event.__subclasses__() if each.message is not Event.message}
+    assert set(re.findall(r"`(\w+)`", "".join(rows))) == {*logged, "round"}

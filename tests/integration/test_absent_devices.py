@@ -31,7 +31,7 @@ from support.parity import replay
 
 import comlad
 from comlad_server.coordinator import _exchanges, _round_closing, _stragglers
-from comlad_server.events import event_notice
+from comlad_server.events.training import RoundStillOpen, WarningIssued
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -209,9 +209,9 @@ def test_a_slow_device_contributes_to_every_round(
     assert not any(3 in record["missing"] for record in read_rounds(server.out))
 
 
-def notices_about(server: LoopbackServer, round: int, device: int) -> list[dict[str, Any]]:
-    notices = [event for event in server.events if event["event"] == "long_round"]
-    return [each for each in notices if (each["round"], each["devices"]) == (round, [device])]
+def notices_about(server: LoopbackServer, round: int, device: int) -> list[RoundStillOpen]:
+    notices = [event for event in server.events if isinstance(event, RoundStillOpen)]
+    return [each for each in notices if (each.round, each.devices) == (round, [device])]
 
 
 def trickle(attacker: Stranger) -> None:
@@ -241,7 +241,7 @@ def test_the_log_and_the_summary_name_a_device_that_delays_rounds(
         threads.submit(trickle, attacker)
         summary = server.finish()
 
-    logged = [event_notice(event) for event in server.events if event["event"] == "warning"]
+    logged = [event.notice for event in server.events if isinstance(event, WarningIssued)]
     for warning in (logged[0], notices_in(summary)[0]):
         assert (warning.code, warning.devices) == ("devices-delay-run", (3,))
         assert "wait_budget = 1" in warning.text

@@ -13,6 +13,7 @@ from support.loopback import LoopbackServer, loopback_server
 from support.recording import recorded
 
 from comlad.experiment import read_experiment
+from comlad_server.events.defense import StrangerRejected
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
@@ -101,4 +102,4 @@ def test_a_token_is_valid_on_any_connection_with_its_key_until_its_stream_ends(
 
     wait_until(lambda: waiting.count("not_ready") > 0, "the end of the stream")
     assert fetch("device-2") == grpc.StatusCode.UNAVAILABLE
-    assert any(e["event"] == "stranger" and "token" in e["reason"] for e in waiting.events)
+    assert any(isinstance(e, StrangerRejected) and "token" in e.reason for e in waiting.events)

@@ -32,6 +32,7 @@ from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
 from comlad_server.audit import Auditor
 from comlad_server.event_loop._audits import AuditEnforcement
+from comlad_server.events.defense import AuditFailed
 from comlad_server.records import RunReader
 from comlad_server.setup import prepare
 
@@ -83,7 +84,7 @@ def test_catches_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -> N
         replay(ATTACKED | changes, server.out, prepared.experiment.rounds)
         == summary["model_sha256"]
     )
-    (reason,) = [each["reason"] for each in server.events if each["event"] == "caught"]
+    (reason,) = [each.reason for each in server.events if isinstance(each, AuditFailed)]
     assert CAUGHT.search(reason)
     list((run := RunReader(server.out)).read())
     assert reason in status_line(run.status())

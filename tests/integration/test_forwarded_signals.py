@@ -19,6 +19,7 @@ from support.loopback import LoopbackServer, loopback_server
 
 import comlad
 from comlad.errors import ComladError
+from comlad_server.events.devices import ScriptFailed
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
 
@@ -95,7 +96,7 @@ def test_a_script_gets_each_signal_once_and_delivers_its_last_update(
     assert not Path("continued").exists()
     wait_until(lambda: server.count("waiting") > 0, "a pause")
     assert [record.skipped for record in server.rounds()] == [None, None]
-    assert [event["reason"] for event in server.events if event["event"] == "site_failed"] == [
+    assert [event.reason.value for event in server.events if isinstance(event, ScriptFailed)] == [
         "signal"
     ]
 

@@ -20,6 +20,7 @@ from support.loopback import LoopbackServer, loopback_server
 
 from comlad.errors import RoundError
 from comlad_lab.cli import main
+from comlad_server.events.shutdown import DevicesNotified
 
 pytestmark = pytest.mark.integration
 
@@ -63,7 +64,7 @@ def test_stays_until_a_late_device_is_told(tmp_path: Path) -> None:
         assert server.summary()["rounds"] == 10
         assert server.connect([3]).result(PATIENCE_S) == 10
         server.finish()
-    assert {"event": "told", "devices": [3]} in server.events
+    assert DevicesNotified([3]) in server.events
 
 
 def test_stays_after_a_run_that_has_diverged(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from bench.harness import WatchedServer, run
+from comlad_server.events import Event
 
 _TABLES: dict[str, Any] = {
     "name": "soak",
@@ -25,7 +26,7 @@ def test_a_server_needs_no_more_memory_after_more_rounds() -> None:
     memory: dict[int, int] = {}
 
     class Server(WatchedServer):
-        def observe(self, event: dict[str, Any]) -> None:
+        def observe(self, event: Event) -> None:
             super().observe(event)
             memory[self.closed] = self.memory
 

@@ -26,6 +26,8 @@ from comlad_deploy.processes import run_processes
 from comlad_lab import cli
 from comlad_lab.engines.inprocess import Timeline
 from comlad_lab.engines.run import RunSettings, run_inprocess
+from comlad_server.events import Event
+from comlad_server.events.startup import ServerListening
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.result_files import Results
 
@@ -229,8 +231,8 @@ def test_refuses_an_unknown_congestion_control() -> None:
 
 @pytest.mark.long
 def test_fails_a_run_whose_relay_has_died(tmp_path: Path) -> None:
-    def kill_relay(event: dict[str, Any]) -> None:
-        for child in psutil.Process().children() if event["event"] == "listening" else ():
+    def kill_relay(event: Event) -> None:
+        for child in psutil.Process().children() if isinstance(event, ServerListening) else ():
             with suppress(psutil.NoSuchProcess):
                 if any(word.endswith("._relay") for word in child.cmdline()):
                     child.kill()

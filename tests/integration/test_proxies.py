@@ -33,6 +33,7 @@ from comlad.config import split_address
 from comlad.experiment import read_experiment
 from comlad_deploy.keys._authority import make_keys
 from comlad_device.connection.reconnect import ServerRefusedError
+from comlad_server.events.devices import DevicesDisconnected
 from comlad_server.setup import prepare
 
 pytestmark = [pytest.mark.integration, pytest.mark.long]
@@ -157,7 +158,9 @@ def test_pings_of_either_end_keep_a_connection_through_haproxy(tmp_path: Path, k
         quiet.connect([0], keys / "device-0")
         wait_until(lambda: quiet.count("gone") > 1, "two idle limits")
 
-        assert {each["devices"][0] for each in quiet.events if each["event"] == "gone"} == {0}
+        assert {
+            each.devices[0] for each in quiet.events if isinstance(each, DevicesDisconnected)
+        } == {0}
         assert not pinging.says("disconnected")
 
 

@@ -14,6 +14,7 @@ from support.loopback import loopback_server
 from support.parity import replay
 
 from comlad.errors import RoundError
+from comlad_server.events.training import RoundExtended
 
 pytestmark = pytest.mark.integration
 
@@ -41,7 +42,7 @@ def test_a_round_is_repeated_until_enough_devices_reply(tmp_path: Path) -> None:
         wait_until(lambda: server.count("gone") > 0, "the end of its stream")
         earlier = server.count("repeated")
         wait_until(lambda: server.count("repeated") > earlier, "a repetition")
-        *_, closed = (each["round"] for each in server.events if each["event"] == "repeated")
+        *_, closed = (each.round for each in server.events if isinstance(each, RoundExtended))
         with server.devices([3]):
             wait_until(lambda: len(server.rounds()) > closed + 20, "further rounds")
             summary = server.stop()

@@ -16,6 +16,7 @@ from comlad_lab.commands.verify import verify
 from comlad_lab.commands.watch import status_line
 from comlad_lab.engines.replay import replay_run
 from comlad_server.audit._stateless_search import StatelessSearch
+from comlad_server.events.defense import RollbackDecided
 from comlad_server.records import RunReader, Summary, describe_audits
 from comlad_server.setup import prepare
 
@@ -76,8 +77,8 @@ def test_rolls_back_as_in_one_process(tmp_path: Path, changes: dict[str, Any]) -
     assert all(summary[key] == simulated[key] for key in ("model_sha256", "audit", "faults"))
     assert "lost_states" not in summary
     assert_is_clean_and_repeatable(server.out)
-    (event,) = [each for each in server.events if each["event"] == "rollback"]
-    assert event["reason"].startswith(SENTENCE)
+    (event,) = [each for each in server.events if isinstance(each, RollbackDecided)]
+    assert event.reason.startswith(SENTENCE)
     lines = read_rounds(server.out)
     assert summary["bytes"]["up"]["payload"] == sum(x["bytes"]["up"]["payload"] for x in lines)
 

@@ -17,6 +17,7 @@ from comlad.problems.datasets import Scales
 from comlad.wire import ReadyClaims, encode_ready, parse_ready
 from comlad_lab.cli import main as comlad
 from comlad_lab.prediction import load_model
+from comlad_server.events.training import WarningIssued
 from comlad_server.setup import PreparedRun, prepare
 
 pytestmark = pytest.mark.integration
@@ -121,11 +122,11 @@ def test_the_server_warns_if_too_few_devices_state_scales(tmp_path: Path) -> Non
     with loopback_server(on_server(rounds=1), tmp_path) as server, server.devices(range(4)):
         server.finish()
 
-    warnings = [event for event in server.events if event["event"] == "warning"]
-    assert warnings[0]["code"] == "scales-from-test-set"
-    assert "3 are required" in warnings[0]["reason"]
-    assert warnings[1]["code"] == "column-constant-in-test-set"
-    assert warnings[1]["reason"].startswith("smoker: ")
+    warnings = [event.notice for event in server.events if isinstance(event, WarningIssued)]
+    assert warnings[0].code == "scales-from-test-set"
+    assert "3 are required" in warnings[0].text
+    assert warnings[1].code == "column-constant-in-test-set"
+    assert warnings[1].text.startswith("smoker: ")
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from support.loopback import loopback_server
 
 import comlad
 from comlad.errors import RoundError
+from comlad_server.events.training import RoundPaused
 
 pytestmark = pytest.mark.integration
 
@@ -28,7 +29,7 @@ def test_a_resumed_run_pauses_for_an_absent_device_and_gives_the_exact_model(
 
         def is_paused() -> bool:
             return any(
-                each["event"] == "paused" and each["devices"] == [4] for each in server.events
+                isinstance(each, RoundPaused) and each.devices == [4] for each in server.events
             )
 
         wait_until(is_paused, "a pause")

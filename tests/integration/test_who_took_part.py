@@ -16,6 +16,7 @@ from comlad.experiment import read_experiment
 from comlad.wire import ProgramClaim
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.commands.report import report
+from comlad_server.events.training import WarningIssued
 from comlad_server.setup import prepare
 
 pytestmark = pytest.mark.integration
@@ -113,7 +114,9 @@ def test_two_processes_with_one_key_are_named_instead_of_the_state_directory(
     assert summary["joined"][0]["duplicates"] == addresses
     warning = only_notice(summary, "duplicate-processes").text
     assert " and ".join(addresses) in warning
-    assert warning in [event.get("reason") for event in server.events]
+    assert warning in [
+        event.notice.text for event in server.events if isinstance(event, WarningIssued)
+    ]
     assert "two processes" in only_notice(summary, "run-has-lost-state").text
     assert "--state" not in report_of(server.out)
 

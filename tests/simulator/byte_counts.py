@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from comlad_server.connections._stream import Stream
+from comlad_server.events.startup import ServerListening
 from comlad_server.records import RunReader, Summary, to_json_values
 from comlad_server.session import OpenRound
 from comlad_server.storage.run_file import RUN_FILE
@@ -64,7 +65,7 @@ class ByteOracle:
         self._closings = []
 
     def server_logged(self, event: Json) -> None:
-        if event["event"] == "listening":
+        if isinstance(event, ServerListening):
             self._check_resume()
 
     def admitted(self, _: object, __: object, stream: Stream) -> None:

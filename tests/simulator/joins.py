@@ -3,12 +3,15 @@
 Claims must not affect training. The other oracles check that, because they hold with false claims.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from random import Random
-from typing import Any
 
 from comlad import __version__
 from comlad.v1 import training_pb2 as pb
+from comlad_server.events import Event
+from comlad_server.events.devices import DevicesJoined
+from comlad_server.events.shutdown import SummaryWritten
+from comlad_server.events.startup import RunStarted
 from comlad_server.records import Summary, duplicated_devices, joins_by_device
 from simulator.scenario import Scenario, Site
 
@@ -37,9 +40,9 @@ class JoinOracle:
         self._listed_attackers = scenario.listed_attackers
         self._violate = violate
         self._duplicated: set[int] = set()  # the devices for which a second process was started
-        self._latest: dict[int, Mapping[str, Any]] = {}  # this server's "joined" events
+        self._latest: dict[int, DevicesJoined] = {}  # this server's "joined" events
         self._has_started = False
-        self._took_part: dict[int, list[Mapping[str, Any]]] = {}  # the events that must be kept
+        self._took_part: dict[int, list[DevicesJoined]] = {}  # the events that must be kept
 
     def duplicate_started(self, site: Site) -> None:
         self._duplicated.update(site.devices)
@@ -55,17 +58,17 @@ class JoinOracle:
         if not keeps_records:
             self._took_part = {}
 
-    def server_logged(self, event: Mapping[str, Any]) -> None:
-        if event["event"] == "joined":
-            self._latest |= dict.fromkeys(event["devices"], event)
+    def server_logged(self, event: Event) -> None:
+        if isinstance(event, DevicesJoined):
+            self._latest |= dict.fromkeys(event.devices, event)
             if self._has_started:
-                self._keep(event["devices"])
-        elif event["event"] == "started":
+                self._keep(event.devices)
+        elif isinstance(event, RunStarted):
             self._has_started = True
             self._keep(self._latest)
-        elif event["event"] == "summary":
-            self._check_records(event["summary"])
-            self._check_warnings(event["summary"])
+        elif isinstance(event, SummaryWritten):
+            self._check_records(event.summary)
+            self._check_warnings(event.summary)
 
     def _keep(self, devices: Iterable[int]) -> None:
         for device in devices:
@@ -78,10 +81,10 @@ class JoinOracle:
                 self._violate(f"device {device} took part, but has no record")
                 continue
             record = records[device]
-            hosts = {event["address"].rpartition(":")[0] for event in events}
+            hosts = {event.address.rpartition(":")[0] for event in events}
             if len(record.addresses) < _MAX_VALUES and not hosts <= {*record.addresses}:
                 self._violate(f"device {device} joined from {sorted(hosts)}, but has {record}")
-            if not {event["role"] for event in events} <= {*record.roles}:
+            if not {event.role for event in events} <= {*record.roles}:
                 self._violate(f"a role of device {device} is missing from {record}")
 
         for device, record in records.items():

@@ -32,6 +32,12 @@ from comlad.rounds import Assignment, DeviceGroup, Devices
 from comlad_device.launcher.process import ScriptError
 from comlad_server.connections.connections import Connections
 from comlad_server.coordinator import Coordinator, ReplyStatus, Tally, events
+from comlad_server.events import Event
+from comlad_server.events.defense import AuditFailed, DeviceReinstated, ReplyRejected
+from comlad_server.events.devices import StateLost
+from comlad_server.events.shutdown import FinalModelPending, RunFinished, SummaryWritten
+from comlad_server.events.startup import DevicesAwaited, RunStarted, ServerListening
+from comlad_server.events.training import CheckpointWritten, RoundRecorded, WarningIssued
 from comlad_server.records import RoundRecord, standing_bans
 from comlad_server.rounds import Replies
 from comlad_server.security.limits import DownloadLimit
@@ -216,43 +222,49 @@ class Oracles:
         # A run that starts again at round 0 replaces the records of the devices that rejoin.
         self.joins.server_started(keeps_records=not self._is_first_start)
 
-    def server_logged(self, event: Mapping[str, Any]) -> None:
-        kind = event["event"]
+    def server_logged(self, event: Event) -> None:
         self._note_suspension(event)
         self.joins.server_logged(event)
         self.traffic.server_logged(event)
-        if kind == "round":
-            self._downloads.recorded(event["record"])
-            self._check_recorded_tasks(event["record"])
-            self._verdicts.recorded(event["record"])
-        elif kind == "summary":
-            self._verdicts.judged(event["summary"], self._honest)
-        is_ban = kind == "caught" and event["out"]
-        if (kind == "rejected" or is_ban) and event["device"] in self._attackers:
-            self._exposed.add(event["device"])
-        elif kind == "rejected":
-            self._violate("promise 1", f"honest device {event['device']} counts as faulty")
-        elif is_ban:
-            self._violate("promise 3", f"honest device {event['device']} is banned")
-        elif kind == "lost_state" and self.scenario.uses_scripts:
-            if event["device"] in self._honest:
-                self.states.reported_lost(event["device"])
-        elif kind == "listening":
+        if isinstance(event, RoundRecorded):
+            self._downloads.recorded(event.record)
+            self._check_recorded_tasks(event.record)
+            self._verdicts.recorded(event.record)
+        elif isinstance(event, SummaryWritten):
+            self._verdicts.judged(event.summary, self._honest)
+        elif isinstance(event, ReplyRejected) or (isinstance(event, AuditFailed) and event.out):
+            self._note_exposure(event)
+        elif isinstance(event, StateLost) and self.scenario.uses_scripts:
+            if event.device in self._honest:
+                self.states.reported_lost(event.device)
+        elif isinstance(event, ServerListening):
             self._read_facts()
-        elif kind == "warning":
-            self._warning_codes.append(event["code"])
-        elif kind == "waiting" and self._is_first_start and self._devices.quorum is None:
-            self._awaited_at_first_start = event["devices"]
-        elif kind in ("started", "delivering", "checkpoint"):
+        elif isinstance(event, WarningIssued):
+            self._warning_codes.append(event.notice.code)
+        elif (
+            isinstance(event, DevicesAwaited)
+            and self._is_first_start
+            and self._devices.quorum is None
+        ):
+            self._awaited_at_first_start = event.devices
+        elif isinstance(event, RunStarted | FinalModelPending | CheckpointWritten):
             self._notify()
-        elif kind == "finished" and self._round is not None:
+        elif isinstance(event, RunFinished) and self._round is not None:
             self._check_ending(self._round)
 
-    def _note_suspension(self, event: Mapping[str, Any]) -> None:
-        if event["event"] == "caught" and not event["out"]:
-            self._suspended_until[event["device"]] = math.inf
-        elif event["event"] == "reinstated":
-            self._suspended_until[event["device"]] = now()
+    def _note_exposure(self, event: ReplyRejected | AuditFailed) -> None:
+        if event.device in self._attackers:
+            self._exposed.add(event.device)
+        elif isinstance(event, ReplyRejected):
+            self._violate("promise 1", f"honest device {event.device} counts as faulty")
+        else:
+            self._violate("promise 3", f"honest device {event.device} is banned")
+
+    def _note_suspension(self, event: Event) -> None:
+        if isinstance(event, AuditFailed) and not event.out:
+            self._suspended_until[event.device] = math.inf
+        elif isinstance(event, DeviceReinstated):
+            self._suspended_until[event.device] = now()
 
     def _check_recorded_tasks(self, record: RoundRecord) -> None:
         """The dashboard draws the recorded subsets, so they must be those of the round's plan."""

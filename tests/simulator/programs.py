@@ -44,6 +44,7 @@ from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
 from comlad_server.connections.connections import Connections
+from comlad_server.events import Event
 from comlad_server.setup import PreparedRun, prepare
 from comlad_server.storage.checkpoint_files import checkpoint_path
 from simulator.attackers import Attacker
@@ -227,7 +228,7 @@ class Server(Program):
             self._oracles.server_succeeded(summary.to_json())
         return False
 
-    def _observe(self, event: dict[str, Any]) -> None:
+    def _observe(self, event: Event) -> None:
         if is_alive():
             self._trace.add_event(event)
             self._oracles.server_logged(event)

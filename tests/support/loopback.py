@@ -25,6 +25,9 @@ from comlad_device.connection.downloads import FinalModelRequest
 from comlad_server._options import ServerOptions
 from comlad_server._server import serve
 from comlad_server.advice import before_run
+from comlad_server.events import Event
+from comlad_server.events.startup import ServerListening
+from comlad_server.events.training import RoundRecorded
 from comlad_server.records import RoundRecord
 from comlad_server.setup import PreparedRun, prepare
 from support.cluster import PATIENCE_S, summary_in, wait_until
@@ -60,7 +63,7 @@ class LoopbackServer:
         **others: Any,
     ) -> None:
         self.out = out
-        self.events: list[dict[str, Any]] = []
+        self.events: list[Event] = []
         self._prepared = prepared
         self._loop = loop
         self._keys = keys
@@ -96,11 +99,11 @@ class LoopbackServer:
 
     def rounds(self) -> list[RoundRecord]:
         """The records of the rounds that this server has closed."""
-        return [event["record"] for event in self.events if event["event"] == "round"]
+        return [event.record for event in self.events if isinstance(event, RoundRecorded)]
 
     def count(self, event: str) -> int:
         """Number of events of a kind so far."""
-        return sum(each["event"] == event for each in self.events)
+        return sum(each.name() == event for each in self.events)
 
     def wait_for_rounds(self, count: int) -> None:
         """Wait until `count` more rounds have closed."""
@@ -147,10 +150,10 @@ class LoopbackServer:
     def _start(self, coroutine: Coroutine[Any, Any, Any]) -> Future[Any]:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
 
-    def _observe(self, event: dict[str, Any]) -> None:
+    def _observe(self, event: Event) -> None:
         self.events.append(event)
-        if event["event"] == "listening":
-            self._addresses.put(event["address"])
+        if isinstance(event, ServerListening):
+            self._addresses.put(event.address)
 
     def _client_options(self, group: tuple[int, ...], keys: Path | None) -> ClientOptions:
         experiment = self._prepared.experiment

@@ -7,11 +7,13 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from comlad.experiment import Experiment, read_experiment
+from comlad_server.events import Event
+from comlad_server.events.defense import CertificatesChecked
+from comlad_server.events.devices import DevicesReady
+from comlad_server.events.training import CheckpointWritten, RoundRecorded
 from comlad_server.monitoring._prometheus import MetricsCollector
 from comlad_server.monitoring._tracker import StatusTracker
 from comlad_server.records import AuditRecord, Finding, Participation, RoundRecord
-
-Event = dict[str, Any]
 
 # Device 0 claims nothing, device 1 a sample count, and device 2 also metrics.
 CLAIMED = {
@@ -39,7 +41,7 @@ def round_event(
     *,
     evaluated: bool = True,
     **changes: Any,
-) -> Event:
+) -> RoundRecorded:
     """A closed round in which every device received ten times the bytes that it sent.
 
     Args:
@@ -69,11 +71,11 @@ def round_event(
         "seconds": 0.1,
         "phases": {"replies": 0.08, "close": 0.02, "record": 0.01},
     }
-    return {"event": "round", "record": RoundRecord.from_json(line | changes)}
+    return RoundRecorded(record=RoundRecord.from_json(line | changes))
 
 
 def ready(*devices: int) -> Event:
-    return {"event": "ready", "devices": list(devices), "peer": "ipv6:%5B::1%5D:4711"}
+    return DevicesReady(devices=list(devices), peer="ipv6:%5B::1%5D:4711")
 
 
 def tracker_after(*events: Event, devices: int = 3, clock: Any = lambda: 0.0) -> StatusTracker:
@@ -88,15 +90,14 @@ def metric_labels() -> dict[str, set[str]]:
     audit = AuditRecord((1,), (Finding(1, 1, "wrong", "zeros"),), 0, "", ())
     tracker = tracker_after(
         round_event(0, 3, accuracy=0.5, claimed=CLAIMED, sites={"loss": 0.25}),
-        {
-            "event": "round",
-            "record": replace(
-                round_event(1, 3, accuracy=0.5)["record"],
+        RoundRecorded(
+            record=replace(
+                round_event(1, 3, accuracy=0.5).record,
                 participation=Participation(missing=frozenset([2]), audit=audit),
-            ),
-        },
-        {"event": "checkpoint", "round": 1},
-        {"event": "certificates", "expires": {"server": 2e9}},
+            )
+        ),
+        CheckpointWritten(round=1, file="f", seconds=0.1),
+        CertificatesChecked(expires={"server": 2e9}),
     )
     families = MetricsCollector(tracker).collect()
     return {sample.name: {*sample.labels} for family in families for sample in family.samples}

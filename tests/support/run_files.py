@@ -43,7 +43,7 @@ class RunFiles:
         """Add rounds that differ from an ordinary one in these keys of rounds.jsonl."""
         for changes in rounds:
             event = round_event(len(self.lines), self._devices, evaluated=evaluated, **changes)
-            self.lines.append(event["record"].to_json())
+            self.lines.append(event.record.to_json())
             self.append(json.dumps(self.lines[-1]) + "\n")
 
     def append(self, text: str) -> None:

@@ -31,7 +31,8 @@ from comlad_deploy.hosts._setup import HostSetup
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
 from comlad_deploy.launch import describe_devices
 from comlad_deploy.scripts import unfinished_script_notice
-from comlad_deploy.server_process import ProcessError, ServerProcess, Watch
+from comlad_deploy.server_process import ProcessError, ServerProcess
+from comlad_server.events import Event, Observer
 from comlad_server.records import Summary, read_hosts, read_summary
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.result_files import log_path, write_summary
@@ -64,7 +65,7 @@ async def run_on_hosts(
     prepared: PreparedRun,
     directory: Path,
     hosts: Sequence[str],
-    watch: Watch = lambda _: None,
+    watch: Observer = lambda _: None,
     *,
     per_process: int = 1,
     reports: bool = False,
@@ -100,7 +101,7 @@ async def run_on_hosts(
     options = DeviceOptions(per_process, reports, saves_states, caches_datasets=not strict)
     supervision = Supervision(experiment.devices, is_resumed=is_resumed)
 
-    def observe(event: dict[str, Any]) -> None:
+    def observe(event: Event) -> None:
         supervision.observe(event, time.monotonic())
         watch(event)
 

@@ -10,10 +10,18 @@ The functions have no I/O, and time is an argument.
 import math
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
-from typing import Any
 
 from comlad.rounds import Devices
 from comlad_deploy.launch import describe_devices
+from comlad_server.events import Event
+from comlad_server.events.shutdown import FinalModelPending
+from comlad_server.events.startup import (
+    DatasetDownloading,
+    DevicesAwaited,
+    RunStarted,
+    ServerListening,
+)
+from comlad_server.events.training import RoundExtended, RoundPaused, RoundProgress
 
 # The devices have this long to connect. A dataset download has its own limit on the server.
 CONNECT_S = 600.0
@@ -56,18 +64,22 @@ class Supervision:
         self._first_failure_at = math.inf
         self._awaited: set[int] = set()  # the devices without which the server cannot continue
 
-    def observe(self, event: Mapping[str, Any], now: float) -> None:
+    def observe(self, event: Event, now: float) -> None:
         match event:
-            case {"event": "listening"}:
+            case ServerListening():
                 self._connect_by = now + self._connect_s
-            case {"event": "waiting" | "paused" | "delivering", "devices": ids}:
+            case (
+                DevicesAwaited(devices=ids)
+                | RoundPaused(devices=ids)
+                | FinalModelPending(devices=ids)
+            ):
                 self._awaited = set(ids)
-            case {"event": "repeated", "devices": ids}:
+            case RoundExtended(devices=ids):
                 may_be_skipped = self._devices.skips_rounds or len(ids) <= self._devices.tolerated
                 self._awaited = set() if may_be_skipped else set(ids)
-            case {"event": "started" | "round"}:
+            case RunStarted() | RoundProgress():
                 self._awaited = set()
-            case {"event": "downloading", "mb": sent} if sent > self._downloaded_mb:
+            case DatasetDownloading(mb=sent) if sent > self._downloaded_mb:
                 self._downloaded_mb = sent
                 self._connect_by = now + self._connect_s
 

@@ -24,6 +24,8 @@ from comlad_lab.engines.replay import (
 from comlad_lab.engines.run import RunSettings, ready_to_run, run_prepared
 from comlad_lab.output.progress import progress
 from comlad_server.closing import closing_lines, saved_summary
+from comlad_server.events import Event
+from comlad_server.events.startup import DashboardServed
 from comlad_server.records import Summary
 from comlad_server.setup import describe_run, prepare, with_earlier_scales
 from comlad_server.storage.output_directory import default_directory
@@ -105,12 +107,12 @@ def run_file(
             progress(name, rounds, hidden=as_json, is_slow=is_slow) as show,
         ):
 
-            def watch(event: dict[str, Any]) -> None:
+            def watch(event: Event) -> None:
                 start_tracker()
-                if event["event"] == "dashboard":
+                if isinstance(event, DashboardServed):
                     if not as_json:
-                        print(f"dashboard: {event['url']}", flush=True)
-                    open_browser(event["url"])
+                        print(f"dashboard: {event.url}", flush=True)
+                    open_browser(event.url)
                 show(event)
 
             summary = run_prepared(prepared, out, settings, watch, start_notices=start_notices)

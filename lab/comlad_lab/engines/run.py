@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from threadpoolctl import threadpool_limits
 
@@ -18,7 +18,6 @@ from comlad_deploy.fork_server import ForkServer
 from comlad_deploy.local import check_per_process
 from comlad_deploy.processes import run_processes
 from comlad_deploy.scripts import running_scripts
-from comlad_deploy.server_process import Watch
 from comlad_lab.engines.device_states import (
     has_states_on_hosts,
     networked_resume,
@@ -31,10 +30,17 @@ from comlad_lab.engines.needs import resource_warnings
 from comlad_lab.engines.replay import with_recorded_data
 from comlad_server.advice import before_run, sample_weight_warnings, simulation_warnings
 from comlad_server.dashboard import Dashboard
-from comlad_server.events import event_notice
-from comlad_server.records import EngineFacts, Participation, RoundRecord, Summary, to_json_values
+from comlad_server.events import Event, Observer
+from comlad_server.events.defense import AuditFailed, RollbackDecided
+from comlad_server.events.startup import (
+    DashboardServed,
+    RunAlreadyFinished,
+    RunResumed,
+    ServerListening,
+)
+from comlad_server.events.training import RoundProgress
+from comlad_server.records import EngineFacts, Participation, RoundRecord, Summary
 from comlad_server.records.notices import RunNotices
-from comlad_server.records.restarts import Restart
 from comlad_server.setup import (
     PreparedRun,
     check_device_data,
@@ -83,7 +89,7 @@ class RunSettings:
         resume_from: The checkpoint to continue from (default: the latest one).
         overwrite: Whether to replace existing results.
         keys: The directory written by `comlad keys`. It enables mutual TLS.
-        dashboard: Whether to serve the dashboard on localhost. The "dashboard" event has its URL.
+        dashboard: Whether to serve the dashboard on localhost. `DashboardServed` has its URL.
         strict: Whether to end the run if the training script of any device fails.
         participation: For a replay, the devices that took part in each recorded round.
         fork_server: A fork server that consecutive runs share (default: one for this run).
@@ -160,7 +166,7 @@ def run_prepared(
     prepared: PreparedRun,
     directory: Path,
     settings: RunSettings,
-    watch: Watch = lambda _: None,
+    watch: Observer = lambda _: None,
     *,
     start_notices: Sequence[Notice] = (),
 ) -> Summary:
@@ -182,7 +188,7 @@ def run_prepared(
     if settings.resume and settings.resume_from is None:
         summary = finished_summary(directory, prepared)
         if summary:
-            log_notice(logger, event_notice({"event": "already_finished", "directory": directory}))
+            log_notice(logger, RunAlreadyFinished(str(directory)).message())
             return summary
 
     resumed = None
@@ -211,7 +217,12 @@ def run_prepared(
 
 
 def _run_networked(
-    prepared: PreparedRun, directory: Path, settings: RunSettings, watch: Watch, *, has_states: bool
+    prepared: PreparedRun,
+    directory: Path,
+    settings: RunSettings,
+    watch: Observer,
+    *,
+    has_states: bool,
 ) -> Summary:
     options = []
     if settings.checkpoint_every is not None:
@@ -230,14 +241,16 @@ def _run_networked(
         options.append(f"--dashboard={_DASHBOARD_ADDRESS}")
     dashboard_stack = ExitStack()
 
-    def observe(event: dict[str, Any]) -> None:
-        if event["event"] == "resumed":
+    def observe(event: Event) -> None:
+        if isinstance(event, RunResumed):
             if not logger.isEnabledFor(logging.INFO):  # otherwise the server's own log is shown
-                Restart.from_event(event).log()
+                event.log()
             if not has_states:
-                warn_of_lost_states(prepared, event["round"], are_large=_has_large_states(prepared))
+                warn_of_lost_states(
+                    prepared, event.restart.round, are_large=_has_large_states(prepared)
+                )
         watch(event)
-        if event["event"] == "listening" and settings.dashboard and is_emulated:
+        if isinstance(event, ServerListening) and settings.dashboard and is_emulated:
             _serve_dashboard(dashboard_stack, directory, watch)
 
     with dashboard_stack:
@@ -250,7 +263,7 @@ async def _launch(
     prepared: PreparedRun,
     directory: Path,
     settings: RunSettings,
-    watch: Watch,
+    watch: Observer,
     server_options: Sequence[str],
 ) -> Summary:
     """Run the server on this machine, and the devices on this machine or on SSH hosts."""
@@ -289,7 +302,7 @@ def _run_simulated(
     prepared: PreparedRun,
     out: Path,
     settings: RunSettings,
-    watch: Watch,
+    watch: Observer,
     resumed: Checkpoint | None,
     *,
     start_notices: Sequence[Notice],
@@ -341,7 +354,7 @@ def run_inprocess(
     prepared: PreparedRun,
     results: Results,
     settings: RunSettings,
-    watch: Watch = lambda _: None,
+    watch: Observer = lambda _: None,
     *,
     before_round: Callable[[], None] = lambda: None,
     start_notices: Sequence[Notice] = (),
@@ -368,8 +381,9 @@ def run_inprocess(
     earlier_seconds = 0.0 if results.resumed is None else results.resumed.totals["seconds"]
     snapshot = recorder.start(start_notices)
     if results.restart is not None:
-        results.restart.log()
-        watch(results.restart.event())
+        resumption = RunResumed(results.restart)
+        resumption.log()
+        watch(resumption)
 
     with threadpool_limits(1):  # the number of BLAS threads affects floating-point rounding
         simulation = Simulation(
@@ -445,12 +459,11 @@ def _publish_round(
     simulation: Simulation,
     recorder: RunRecorder,
     notices: RunNotices,
-    watch: Watch,
+    watch: Observer,
 ) -> None:
     """Write a round and its audit findings to the run's directory, and send its events."""
     for finding in recorder.add_findings(simulation.session):
-        caught = {"event": "caught", "device": finding.device, "reason": finding.sentence}
-        notices.report([event_notice(caught)])
+        notices.report([AuditFailed.of(finding).message()])
     recorder.add_round(record)
     notices.report_first(simulation.session.records.device_notices(record))
     if simulation.session.method.state.has_script:
@@ -465,10 +478,10 @@ def _publish_round(
 
     rollback = record.participation.rollback
     if rollback is not None:
-        event = {"event": "rollback", **to_json_values(rollback)}
-        notices.report([event_notice({**event, "reason": rollback.sentence})])
+        event = RollbackDecided.of(rollback)
+        notices.report([event.message()])
         watch(event)
-    watch({"event": "round", **record.progress()})
+    watch(RoundProgress.of(record))
 
 
 def _has_large_states(prepared: PreparedRun) -> bool:
@@ -480,10 +493,10 @@ def _has_large_states(prepared: PreparedRun) -> bool:
     return keeps_models and not state.has_script and total_bytes > _LARGE_STATES_BYTES
 
 
-def _serve_dashboard(stack: ExitStack, directory: Path, watch: Watch) -> None:
+def _serve_dashboard(stack: ExitStack, directory: Path, watch: Observer) -> None:
     dashboard = Dashboard(_DASHBOARD_ADDRESS)
     stack.enter_context(dashboard.served(directory))
-    watch({"event": "dashboard", "url": dashboard.url})
+    watch(DashboardServed(url=dashboard.url))
 
 
 def _drop_large_states(prepared: PreparedRun, directory: Path, summary: Summary) -> None:

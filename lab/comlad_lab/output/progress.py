@@ -3,14 +3,16 @@
 import logging
 import math
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from html import escape
 from importlib.util import find_spec
-from threading import Event, Thread
-from typing import Any
 
+from comlad_server.events import Event, Observer
+from comlad_server.events.defense import RollbackDecided
+from comlad_server.events.training import RoundProgress
 from comlad_server.records import describe_metrics, site_metrics
 
 # Updates the display with the number of finished steps and a description.
@@ -31,7 +33,7 @@ _MAX_SITE_METRICS = 3
 @contextmanager
 def progress(
     name: str, rounds: int, hidden: bool = False, is_slow: bool = False
-) -> Iterator[Callable[[dict[str, Any]], None]]:
+) -> Iterator[Observer]:
     """Show the progress of a run, and yield the callback that receives the run's events.
 
     Args:
@@ -51,12 +53,12 @@ def progress(
     discarded = 0  # the rounds that rollbacks have undone
     texts = {"name": name}
 
-    def watch(event: dict[str, Any]) -> None:
+    def watch(event: Event) -> None:
         nonlocal done, discarded
-        if event.get("event") == "rollback":
-            discarded += event["discarded"]
-        elif event.get("event") == "round":
-            done = event["round"] + 1 - discarded
+        if isinstance(event, RollbackDecided):
+            discarded += event.record.discarded
+        elif isinstance(event, RoundProgress):
+            done = event.round + 1 - discarded
             texts.update(metric_texts(event))
             show(done, ", ".join(texts.values()))
 
@@ -76,17 +78,18 @@ def progress(
             logger.setLevel(logging.NOTSET)
 
 
-def metric_texts(event: dict[str, Any]) -> dict[str, str]:
+def metric_texts(event: RoundProgress) -> dict[str, str]:
     """Format the metrics of a round's event, by name."""
-    values = {**event.get("metrics", {}), **event}
     texts = {}
     for metric, number_format in _METRIC_FORMATS.items():
-        if metric in values:
-            value = math.nan if values[metric] is None else values[metric]
+        if metric in event.metrics:
+            value = event.metrics[metric]
+            if value is None:
+                value = math.nan
             texts[metric] = f"{metric} {value:{number_format}}"
 
-    if event.get("sites"):
-        descriptions = describe_metrics(site_metrics(event["sites"]))
+    if event.sites:
+        descriptions = describe_metrics(site_metrics(event.sites))
         texts["sites"] = ", ".join(descriptions[:_MAX_SITE_METRICS])
     return texts
 
@@ -135,7 +138,7 @@ def _terminal_bar(total: int) -> Iterator[Show]:
 @contextmanager
 def _periodic_lines(rounds: int) -> Iterator[Show]:
     started = time.monotonic()
-    ended = Event()
+    ended = threading.Event()
     line = ""
 
     def show(done: int, text: str) -> None:
@@ -146,7 +149,7 @@ def _periodic_lines(rounds: int) -> Iterator[Show]:
         while not ended.wait(_LINE_INTERVAL_S):
             print(f"{time.monotonic() - started:.0f} s, {line}", file=sys.stderr)
 
-    Thread(target=repeat, daemon=True).start()
+    threading.Thread(target=repeat, daemon=True).start()
     try:
         yield show
     finally:

@@ -9,6 +9,8 @@ from tempfile import TemporaryDirectory
 
 from study import EXAMPLES, SEEDS
 
+from comlad_server.events import parse_event
+
 # The experiment of each task, and the name of its data.
 TASKS = {
     "digits": (EXAMPLES / "digits/low-bandwidth.toml", "digits"),
@@ -24,8 +26,7 @@ def setup_bytes(file, seed, *device_options):
         serve += [f"--set=seed={seed}", "--set=rounds=1"]
         with subprocess.Popen(serve, stdout=subprocess.PIPE) as server:
             try:
-                events = map(json.loads, server.stdout)
-                address = next(event["address"] for event in events if "address" in event)
+                address = parse_event(next(server.stdout)).address
                 join = [sys.executable, "-m", "comlad_device", "--server", address, "--device=0-9"]
                 subprocess.run([*join, "--log-level=error", *device_options], check=True)
                 server.communicate()

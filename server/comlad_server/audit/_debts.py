@@ -20,6 +20,7 @@ from comlad_server.audit._confirmation import Confirmation
 from comlad_server.audit._evidence import Case
 from comlad_server.audit._verifier import AuditVerdict
 from comlad_server.coordinator import Coordinator, events
+from comlad_server.events.defense import DeviceReinstated
 from comlad_server.records import Finding
 from comlad_server.rounds import Announce, Compute, FetchStates, Work
 
@@ -131,7 +132,7 @@ class Debts:
             self.open[device] = replace(debt, case=case, verdict=verdict)
         else:
             self.close(device)
-            yield Announce("reinstated", {"device": device, "round": debt.round})
+            yield Announce(DeviceReinstated(device=device, round=debt.round))
 
     def _overdue_rounds(self, device: int) -> list[int]:
         """The rounds after which a debt of this device was declared overdue."""

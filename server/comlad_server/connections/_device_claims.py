@@ -16,7 +16,7 @@ from comlad.problems.datasets import Scales
 from comlad.rounds import Arithmetic, ArithmeticProbe, MetricReport
 from comlad.system.printable import printable
 from comlad.wire import ReadyClaims
-from comlad_server.events import Event
+from comlad_server.events.devices import ArithmeticDiffered, ArithmeticMatched
 from comlad_server.setup import PreparedRun
 
 # From this number of parameters on, a fingerprint costs so much (one gradient) that computing one
@@ -145,7 +145,9 @@ class Fingerprints:
         self._lock = asyncio.Lock()  # each gradient needs the memory of a model
         self._last_seconds = math.inf
 
-    async def compare(self, devices: Sequence[int], claimed: Arithmetic) -> Event | None:
+    async def compare(
+        self, devices: Sequence[int], claimed: Arithmetic
+    ) -> ArithmeticMatched | ArithmeticDiffered | None:
         """Return the match or mismatch event for a process; None if it was not compared."""
         if not claimed.fingerprint:
             return None
@@ -164,10 +166,12 @@ class Fingerprints:
         if not expected:
             return None
 
-        fields = {"devices": list(devices), "build": printable(claimed.build) or "unknown build"}
+        build = printable(claimed.build) or "unknown build"
         if claimed.fingerprint == expected:
-            return {"event": "arithmetic_match", **fields}
-        return {"event": "arithmetic_mismatch", **fields, "effect": self._mismatch_effect()}
+            return ArithmeticMatched(devices=list(devices), build=build)
+        return ArithmeticDiffered(
+            devices=list(devices), build=build, effect=self._mismatch_effect()
+        )
 
     async def _second_fingerprint(self, subset: int) -> bytes:
         """Compute a fingerprint once more, so that one miscomputation cannot refuse every host."""

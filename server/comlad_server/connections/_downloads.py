@@ -14,7 +14,9 @@ from weakref import WeakValueDictionary
 from comlad.errors import MessageError, Notice, Status
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import ExponentialBackoff, ProgressTimer
-from comlad_server.events import Observer, format_devices, warning_event
+from comlad_server.events import Observer, format_devices
+from comlad_server.events.startup import DatasetDownloading
+from comlad_server.events.training import WarningIssued
 
 # The time that a device may take without progress, for example to load its model. It doubles after
 # each timeout, so that a slow host succeeds eventually.
@@ -92,7 +94,7 @@ class Downloads:
                 self._timeout_counts.update(stream.devices)
                 devices = format_devices(stream.devices)
                 notice = Notice("download-too-slow", f"{devices}: {reason}", tuple(stream.devices))
-                self._observe(warning_event(notice))
+                self._observe(WarningIssued(notice))
             raise MessageError(reason, Status.UNAVAILABLE, code="stopped") from error
         finally:
             progress.timeouts.discard(timeout)
@@ -179,14 +181,7 @@ class Downloads:
         if not total:
             return
 
-        self._observe(
-            {
-                "event": "downloading",
-                "devices": sorted(devices),
-                "mb": sent / 1e6,
-                "of_mb": total / 1e6,
-            }
-        )
+        self._observe(DatasetDownloading(devices=sorted(devices), mb=sent / 1e6, of_mb=total / 1e6))
         self._schedule_report(_REPORT_INTERVAL_S)
 
 

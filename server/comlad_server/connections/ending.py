@@ -26,6 +26,7 @@ from comlad.wire import (
 from comlad_server.connections._stream import Stream
 from comlad_server.coordinator import Coordinator, events
 from comlad_server.events import Observer, format_devices
+from comlad_server.events.shutdown import DevicesNotified, ServerStaying
 from comlad_server.records import FinalModelDelivery
 from comlad_server.setup import PreparedRun
 from comlad_server.storage.model_description import describe_model
@@ -248,7 +249,7 @@ class UnnotifiedDevices:
     def mark_notified(self, devices: Collection[int]) -> None:
         """Record that these devices have received Finished in answer to a Join."""
         if unnotified := sorted(self._devices.intersection(devices)):
-            self._observe({"event": "told", "devices": unnotified})
+            self._observe(DevicesNotified(devices=unnotified))
             self._devices.difference_update(unnotified)
         self._changed.set()
 
@@ -263,7 +264,7 @@ class UnnotifiedDevices:
         """
         unnotified = sorted(self._devices)
         if seconds and unnotified:
-            self._observe({"event": "staying", "devices": unnotified, "seconds": seconds})
+            self._observe(ServerStaying(devices=unnotified, seconds=seconds))
 
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):

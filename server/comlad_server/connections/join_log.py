@@ -18,6 +18,7 @@ from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._join_warnings import JoinReview
 from comlad_server.connections._stream import Stream
 from comlad_server.events import Observer
+from comlad_server.events.devices import DevicesJoined
 from comlad_server.records import JoinedDevices, JoinRecord, group_joins
 from comlad_server.records.notices import RunNotices
 from comlad_server.storage.join_file import JoinFile
@@ -63,13 +64,12 @@ class JoinLog:
             records[device] = record.with_join(stream.host, stream.claim, __version__)
         changed = self._update(records)  # first, so that a logged join survives a crash
 
-        event = {
-            "event": "joined",
-            "devices": list(stream.devices),
-            "address": stream.address,
-            "version": stream.claim.version,
-            "role": stream.claim.role,
-        }
+        event = DevicesJoined(
+            devices=list(stream.devices),
+            address=stream.address,
+            version=stream.claim.version,
+            role=stream.claim.role,
+        )
         self._observe(event)
         self._warn(changed)
 

@@ -37,6 +37,7 @@ from comlad_server.connections._device_claims import Fingerprints, check_data_di
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.connections import Connections
+from comlad_server.events.devices import ArithmeticMatched
 from comlad_server.ledger import Direction, MessagePart, OutgoingMessage, Purpose
 from comlad_server.messages import encode_scaled_problem, encode_welcome, shared_welcome
 from comlad_server.security.admission import Call, Peers, abort
@@ -407,8 +408,8 @@ class TrainingService:
         # First, because different data would also look like different arithmetic.
         check_data_digests(data_digests_for(self._prepared, devices), claims.data_digests)
         event = await self._fingerprints.compare(devices, claims.arithmetic)
-        is_match = event is not None and event["event"] == "arithmetic_match"
-        if event and connections.claims.set_build(devices, event["build"], differs=not is_match):
+        is_match = isinstance(event, ArithmeticMatched)
+        if event and connections.claims.set_build(devices, event.build, differs=not is_match):
             connections.observe(event)
 
         for hook in connections.hooks:

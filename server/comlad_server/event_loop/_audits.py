@@ -17,6 +17,7 @@ from comlad_server.audit import (
 )
 from comlad_server.connections.connections import Connections
 from comlad_server.connections.hooks import ServerHook
+from comlad_server.events.defense import AuditFailed
 from comlad_server.records import Finding, standing_bans
 from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
@@ -140,8 +141,7 @@ class AuditEnforcement(ServerHook):
                 self._peers.restore_caught(key.serial_number, finding)
 
     def _announce(self, finding: Finding) -> None:
-        fields = {"round": finding.round, "device": finding.device, "out": finding.is_ban}
-        self._connections.emit("caught", **fields, reason=finding.sentence)
+        self._connections.observe(AuditFailed.of(finding))
         if finding.is_ban:
             self._connections.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from comlad_server.connections.connections import Connections
 from comlad_server.event_loop._work import HookWorker
+from comlad_server.events.training import CheckpointFailed, CheckpointWritten, RoundRecorded
 from comlad_server.records import Metrics, RoundRecord
 from comlad_server.session import ClosedRound, Session
 from comlad_server.storage.checkpoints import Checkpoint
@@ -170,7 +171,7 @@ class RecordQueue:
             record = self._session.add(new_record)
             self._connections.traffic.forget_round(record.round)
             self._files.add_round(record)
-            self._connections.emit("round", record=record)
+            self._connections.observe(RoundRecorded(record=record))
             self._connections.notices.report_first(self._session.records.device_notices(record))
             if not self._session.is_resumable:
                 return
@@ -197,8 +198,9 @@ class RecordQueue:
         try:
             path = await asyncio.to_thread(self._files.save, checkpoint)
         except OSError as error:  # the run continues; the previous checkpoint is still there
-            event = {"event": "no_checkpoint", "round": rounds, "reason": str(error)}
+            self._connections.observe(CheckpointFailed(round=rounds, reason=str(error)))
         else:
             seconds = time.perf_counter() - started
-            event = {"event": "checkpoint", "round": rounds, "file": str(path), "seconds": seconds}
-        self._connections.observe(event)
+            self._connections.observe(
+                CheckpointWritten(round=rounds, file=str(path), seconds=seconds)
+            )

@@ -9,6 +9,9 @@ from comlad_server.connections.connections import Connections
 from comlad_server.coordinator import Action, events
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.event_loop._work import HookWorker
+from comlad_server.events.shutdown import FinalModelPending
+from comlad_server.events.startup import DevicesAwaited
+from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
 
 # The interval between measurements of the devices' progress.
 _MEASUREMENT_INTERVAL_S = 1.0
@@ -99,20 +102,21 @@ class Waiter:
         connections = self._connections
         match action:
             case events.Waiting(devices, advice):
-                fields = {"advice": advice} if advice else {}
-                connections.emit("waiting", devices=devices, **fields)
+                connections.observe(DevicesAwaited(devices=devices, advice=advice))
             case events.StillWaiting(round, devices, seconds):
-                connections.emit("long_round", round=round, seconds=seconds, devices=devices)
+                connections.observe(RoundStillOpen(round=round, seconds=seconds, devices=devices))
             case events.DeadlineMissed():
                 self._log_missed_deadline(action)
             case events.Extended(round, devices, reason, left):
-                connections.emit("repeated", round=round, devices=devices, reason=reason, left=left)
+                connections.observe(
+                    RoundExtended(round=round, devices=devices, reason=reason, left=left)
+                )
             case events.Paused(round, devices, reason, seconds):
-                connections.emit(
-                    "paused", round=round, devices=devices, reason=reason, seconds=seconds
+                connections.observe(
+                    RoundPaused(round=round, devices=devices, reason=reason, seconds=seconds)
                 )
             case events.Delivering(devices):
-                connections.emit("delivering", devices=devices)
+                connections.observe(FinalModelPending(devices=devices))
             case events.Delayed():
                 connections.notices.report([connections.slow.describe_delay(action)])
 
@@ -121,5 +125,7 @@ class Waiter:
         for process in missed.overdue:
             if (traffic := connections.dispatcher.owed_by(process)) is not None:
                 connections.slow.note_overdue(traffic)
-        fields = {} if self._coordinator.devices.deadline_s else {"waited_s": missed.seconds}
-        connections.emit("late", round=missed.round, devices=missed.devices, **fields)
+        waited_s = None if self._coordinator.devices.deadline_s else missed.seconds
+        connections.observe(
+            RepliesLate(round=missed.round, devices=missed.devices, waited_s=waited_s)
+        )

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from comlad.algorithms.aggregation import Aggregation, Weighting
 from comlad_server.coordinator import Coordinator
 from comlad_server.events import Observer
+from comlad_server.events.devices import SampleCountChanged
 from comlad_server.records.notices import RunNotices
 
 # The number of times that a change of one device's count is logged.
@@ -54,10 +55,12 @@ class WeightLog:
             if count == before or self._change_counts[device] == _MAX_CHANGES:
                 continue
             self._change_counts[device] += 1
-            event = {"event": "samples", "device": device, "samples": count, "before": before}
+            advice = ""
             if self._change_counts[device] == _MAX_CHANGES:
-                event["advice"] = "further changes appear only in rounds.jsonl"
-            self._observe(event)
+                advice = "further changes appear only in rounds.jsonl"
+            self._observe(
+                SampleCountChanged(device=device, samples=count, before=before, advice=advice)
+            )
 
     def _log_warnings(self, weighting: Weighting) -> None:
         """Warn only if a device is in a condition in which it has never been."""

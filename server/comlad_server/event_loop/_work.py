@@ -110,8 +110,8 @@ class HookWorker:
                     await self._fetch(item)
                 case Compute():
                     await self._compute(item, hook.workload)
-                case Announce(event, fields):
-                    self._connections.emit(event, **fields)
+                case Announce(event):
+                    self._connections.observe(event)
 
     async def _compute(self, computation: Compute, workload: Workload | None) -> None:
         def timed() -> int:

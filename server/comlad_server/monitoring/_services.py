@@ -18,7 +18,10 @@ from comlad.v1 import training_pb2
 from comlad.v1 import watch_pb2 as pb
 from comlad_server._options import ServerOptions
 from comlad_server.dashboard import Dashboard
-from comlad_server.events import Event, Observer, fan_out, log_table
+from comlad_server.event_log import log_table
+from comlad_server.events import Event, Observer, fan_out
+from comlad_server.events.shutdown import RunFinished, RunStopped, StopRequested
+from comlad_server.events.startup import DashboardServed, MetricsServed, ServerListening
 from comlad_server.monitoring._prometheus import serve_metrics
 from comlad_server.monitoring._tracker import StatusTracker
 from comlad_server.records import RunState
@@ -70,9 +73,9 @@ class Operations:
         """Start the gRPC server, and announce its address."""
         await server.start()
         self._is_healthy = True
-        self.observe({"event": "listening", "address": address})
+        self.observe(ServerListening(address=address))
         if self._metrics_address is not None:
-            self.observe({"event": "metrics", "address": self._metrics_address})
+            self.observe(MetricsServed(address=self._metrics_address))
 
     @asynccontextmanager
     async def serving(self, server: grpc.aio.Server) -> AsyncIterator[None]:
@@ -108,7 +111,7 @@ class Operations:
             status=lambda: self._tracker.status().to_json(),
             is_healthy=lambda: self._is_healthy,
         )
-        self.observe({"event": "dashboard", "url": dashboard.url})
+        self.observe(DashboardServed(url=dashboard.url))
         try:
             yield
         finally:
@@ -129,10 +132,10 @@ class Operations:
             log_table(self._tracker.status())
 
     def _observe_end(self, event: Event) -> None:
-        if event["event"] in ("stopping", "stopped", "finished"):
+        if isinstance(event, StopRequested | RunStopped | RunFinished):
             self._is_healthy = False
             self._health.end()
-        if event["event"] == "stopping" and self._dashboard is not None:
+        if isinstance(event, StopRequested) and self._dashboard is not None:
             self._dashboard.hurry()
 
 

@@ -12,10 +12,36 @@ from msgspec.structs import replace
 
 from comlad.errors import Notice
 from comlad.experiment import Experiment, write_experiment
-from comlad.rounds.stages import Failure, FailureReason
+from comlad.rounds.stages import Failure
 from comlad.system.printable import printable
 from comlad_server.coordinator import Membership
-from comlad_server.events import Event, event_notice, format_devices
+from comlad_server.events import Event, format_devices
+from comlad_server.events.defense import (
+    CertificateRevoked,
+    CertificatesChecked,
+    DevicesCutOff,
+    ReplyRejected,
+    StrangerRejected,
+    StrayReply,
+)
+from comlad_server.events.devices import (
+    DevicesDisconnected,
+    DevicesReady,
+    ScriptFailed,
+    ScriptVersionChanged,
+    ScriptVersionReported,
+)
+from comlad_server.events.shutdown import RunFinished, RunStopped, SummaryWritten
+from comlad_server.events.startup import DevicesAwaited, RunResumed, RunStarted
+from comlad_server.events.training import (
+    CheckpointWritten,
+    RepliesLate,
+    RoundExtended,
+    RoundPaused,
+    RoundRecorded,
+    TrafficCounted,
+    WarningIssued,
+)
 from comlad_server.ledger import ConfiguredAttackers
 from comlad_server.records import (
     DeviceRecord,
@@ -27,6 +53,7 @@ from comlad_server.records import (
     Totals,
     Verdict,
 )
+from comlad_server.records.restarts import Restart
 from comlad_server.storage.checkpoints import Checkpoint
 
 # The approximate window over which the speed is measured.
@@ -34,6 +61,8 @@ _SPEED_WINDOW_S = 10
 # Peers can cause warnings at will, so their number and their length in characters are limited.
 _MAX_WARNINGS = 10
 _MAX_WARNING_LENGTH = 1000
+# The status counts these events under their names.
+_COUNTED_FAULTS = (StrangerRejected, DevicesCutOff, RoundExtended)
 
 
 class _SpeedSample(NamedTuple):
@@ -67,13 +96,11 @@ class StatusTracker:
         # The tracker keeps its own totals, because the session changes its totals without this
         # lock.
         self._totals = Totals(experiment.devices.count)
-        # These events are counted by name. "stranger" is a rejected connection, and "repeated" is a
-        # round that stays open because it cannot be completed yet.
-        self._faults = {"stranger": 0, "cut_off": 0, "repeated": 0}
+        self._faults = {event_class.name(): 0 for event_class in _COUNTED_FAULTS}
         if resumed is not None:
             self._totals = resumed.snapshot.totals()
             self._totals.set_membership(Membership.of(experiment.devices))
-            self._faults["stranger"] = resumed.totals.get("strangers", 0)
+            self._faults[StrangerRejected.name()] = resumed.totals.get("strangers", 0)
         self._waits_for_all = False  # whether the last wait was for every device
         self._checkpoint_round: int | None = None
         self._certificates: Mapping[str, float] = {}
@@ -88,20 +115,20 @@ class StatusTracker:
 
     def observe(self, event: Event) -> None:
         with self._lock:
-            if event["event"] in self._faults:
-                self._faults[event["event"]] += 1
+            if isinstance(event, _COUNTED_FAULTS):
+                self._faults[event.name()] += 1
             self._update_run(event)
             self._update_devices(event)
             self._update_script_reports(event)
-            if event["event"] == "warning":
-                self._add_warning(event_notice(event))
+            if isinstance(event, WarningIssued):
+                self._add_warning(event.message())
             self.changes += 1
 
     def restore(self, records: Iterable[RoundRecord], summary: Summary) -> None:
         """Add the rounds and the summary of a finished run to the status."""
         for record in records:
-            self.observe({"event": "round", "record": record})
-        self.observe({"event": "summary", "summary": summary})
+            self.observe(RoundRecorded(record=record))
+        self.observe(SummaryWritten(summary=summary))
 
     def status(self) -> RunStatus:
         with self._lock:
@@ -125,10 +152,10 @@ class StatusTracker:
             )
 
     def _update_run(self, event: Event) -> None:
-        match event["event"]:
-            case "started" | "round":
-                if "record" in event:
-                    record = event["record"]
+        match event:
+            case RunStarted() | RoundRecorded():
+                if isinstance(event, RoundRecorded):
+                    record = event.record
                     attackers = self._attackers.in_round(record.round)
                     self._totals.add(record, attackers, self._devices.per_round)
                 # A round is recorded after it has closed, so its devices may have left since.
@@ -141,24 +168,24 @@ class StatusTracker:
                 now = self._clock()
                 if not self._speed_samples or now - self._speed_samples[-1].time_s >= 1:
                     self._speed_samples.append(_SpeedSample(now, self._totals.rounds))
-            case "traffic":
-                self._totals.ledger.set_unrecorded(event["unrecorded"])
-            case "repeated":
-                self._reason = f"{event['reason']}; the round stays open"
-            case "certificates":
-                self._certificates = event["expires"]
-            case "checkpoint" | "resumed" if event["round"] > 0:
-                self._checkpoint_round = event["round"]
-            case "waiting" | "paused":
+            case TrafficCounted():
+                self._totals.ledger.set_unrecorded(event.unrecorded)
+            case RoundExtended():
+                self._reason = f"{event.reason}; the round stays open"
+            case CertificatesChecked():
+                self._certificates = event.expires
+            case CheckpointWritten(round=round) | RunResumed(Restart(round=round)) if round > 0:
+                self._checkpoint_round = round
+            case DevicesAwaited() | RoundPaused():
                 self._state = RunState.WAITING
-                self._reason = f"waiting for {format_devices(event['devices'])}"
-                self._waits_for_all = len(event["devices"]) >= self._devices.member_count
-            case "summary":
-                self._verdict = event["summary"].verdict
-            case "stopped":
-                self._end(default=RunState.STOPPED if event["resumable"] else RunState.FAILED)
-                self._reason = event["reason"]
-            case "finished":
+                self._reason = f"waiting for {format_devices(event.devices)}"
+                self._waits_for_all = len(event.devices) >= self._devices.member_count
+            case SummaryWritten():
+                self._verdict = event.summary.verdict
+            case RunStopped():
+                self._end(default=RunState.STOPPED if event.resumable else RunState.FAILED)
+                self._reason = event.reason
+            case RunFinished():
                 self._end(default=RunState.FINISHED)
                 self._reason = ""
 
@@ -168,28 +195,27 @@ class StatusTracker:
         self._ended_s = self._clock()
 
     def _update_devices(self, event: Event) -> None:
-        ids = event.get("devices", ())
-        match event["event"]:
-            case "round":
-                record = event["record"]
+        match event:
+            case RoundRecorded():
+                record = event.record
                 # A device with a failure, such as a script that has skipped, is not late.
                 self._set_late(record.participation.missing.difference(record.failures))
-            case "late":
-                self._set_late(set(ids))
-            case "ready":
-                for device in self._records_of(ids):
+            case RepliesLate():
+                self._set_late(set(event.devices))
+            case DevicesReady():
+                for device in self._records_of(event.devices):
                     device.connected = True
-                    device.peer = printable(unquote(event["peer"]))
-            case "gone":
-                for device in self._records_of(ids):
+                    device.peer = printable(unquote(event.peer))
+            case DevicesDisconnected():
+                for device in self._records_of(event.devices):
                     device.connected = False
                     device.late = False
-            case "rejected" | "stray":
-                for device in self._records_of([event["device"]]):
-                    device.sums.live_reason = printable(event["reason"])
-            case "cut_off" | "revoked":
-                for device in self._records_of(ids):
-                    device.sums.live_reason = printable(event["reason"])
+            case ReplyRejected() | StrayReply():
+                for device in self._records_of([event.device]):
+                    device.sums.live_reason = printable(event.reason)
+            case DevicesCutOff() | CertificateRevoked():
+                for device in self._records_of(event.devices):
+                    device.sums.live_reason = printable(event.reason)
 
     def _records_of(self, ids: Iterable[int]) -> list[DeviceRecord]:
         """The records of these devices, without the ids that are not in the run."""
@@ -203,17 +229,17 @@ class StatusTracker:
     def _update_script_reports(self, event: Event) -> None:
         """Show the devices' reports at once. The record of their round will repeat them."""
         totals = self._totals
-        match event["event"]:
-            case "version" | "version_changed":
-                for device in event["devices"]:
-                    totals.by_device[device].set_version(event["version"], totals.rounds)
-            case "site_failed":
-                failure = Failure(FailureReason(event["reason"]), event["text"])
-                round = None if event["is_final"] else totals.rounds
-                for device in event["devices"]:
+        match event:
+            case ScriptVersionReported() | ScriptVersionChanged():
+                for device in event.devices:
+                    totals.by_device[device].set_version(event.version, totals.rounds)
+            case ScriptFailed():
+                failure = Failure(event.reason, event.text)
+                round = None if event.is_final else totals.rounds
+                for device in event.devices:
                     totals.by_device.add_failure(device, failure, round)
-            case "summary":
-                totals.add_final_results(event["summary"])
+            case SummaryWritten():
+                totals.add_final_results(event.summary)
 
     def _add_warning(self, notice: Notice) -> None:
         text = printable(notice.text, _MAX_WARNING_LENGTH)

@@ -29,6 +29,7 @@ from comlad.system.portability import sync_directory
 from comlad.system.tcp import Address, parse_peer
 from comlad.system.tls import SERVER_IDENTITY, PeerIdentity, parse_identity, read_keys
 from comlad_server.events import Observer
+from comlad_server.events.defense import CertificatesChecked
 from comlad_server.records import Finding
 from comlad_server.security.invitations import Guest, Invitations
 from comlad_server.security.key_files import (
@@ -222,7 +223,7 @@ class Peers:
             if self._should_report or now - reported_at >= _REPORT_INTERVAL_S:
                 self._should_report = False
                 reported_at = now
-                observe({"event": "certificates", "expires": self._expiry_dates(directory)})
+                observe(CertificatesChecked(expires=self._expiry_dates(directory)))
             await asyncio.sleep(_POLL_S)
 
     def _check_invitation(

@@ -25,7 +25,8 @@ from ipaddress import ip_network
 
 from comlad.errors import Notice
 from comlad.system.tcp import AcceptedConnection, AcceptedConnections, Address
-from comlad_server.events import Observer, warning_event
+from comlad_server.events import Observer
+from comlad_server.events.training import WarningIssued
 
 # The number of pending connections that may stay open once all devices have joined.
 _MAX_PENDING = 1024
@@ -145,7 +146,7 @@ class ConnectionSlots:
             f"{self._closed_count} have been closed so far to keep slots free for devices. "
             "If this continues, block the source in a firewall or in the proxy",
         )
-        self._observe(warning_event(notice))
+        self._observe(WarningIssued(notice))
 
 
 def _by_priority(pending: Sequence[AcceptedConnection], now: float) -> list[AcceptedConnection]:

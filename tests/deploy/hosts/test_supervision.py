@@ -6,6 +6,9 @@ import pytest
 
 from comlad.rounds import Devices
 from comlad_deploy.hosts._supervision import DeviceExitWait, HostStatus, Supervision
+from comlad_server.events import Event
+from comlad_server.events.startup import DatasetDownloading, DevicesAwaited, ServerListening
+from comlad_server.events.training import RoundExtended, RoundPaused, RoundProgress
 
 
 def statuses(*failed: int) -> list[HostStatus]:
@@ -18,9 +21,17 @@ def statuses(*failed: int) -> list[HostStatus]:
     return hosts
 
 
-def after(*events: dict[str, Any], **settings: Any) -> Supervision:
+def extended(*devices: int) -> Event:
+    return RoundExtended(round=0, devices=list(devices), reason="too few", left=1)
+
+
+def paused(*devices: int) -> Event:
+    return RoundPaused(round=0, devices=list(devices), reason="too few", seconds=1)
+
+
+def after(*events: Event, **settings: Any) -> Supervision:
     supervision = Supervision(Devices(count=6, tolerate=2, **settings))
-    for now, event in enumerate([{"event": "listening"}, *events]):
+    for now, event in enumerate([ServerListening(address="host:1"), *events]):
         supervision.observe(event, now)
     return supervision
 
@@ -42,48 +53,48 @@ def test_only_the_failure_of_all_devices_prevents_a_resume() -> None:
 
 
 def test_waits_ten_minutes_for_devices_to_connect() -> None:
-    supervision = after({"event": "waiting", "devices": [3]})
+    supervision = after(DevicesAwaited(devices=[3]))
 
     assert supervision.start_problems(statuses(), now=599) == {}
     assert list(supervision.start_problems(statuses(), now=600)) == ["b"]
 
 
 def test_only_the_progress_of_a_download_extends_the_wait() -> None:
-    download = {"event": "downloading", "mb": 1.0}
-    supervision = after(download, download, {"event": "waiting", "devices": [3]})
+    download = DatasetDownloading(devices=[3], mb=1.0, of_mb=2.0)
+    supervision = after(download, download, DevicesAwaited(devices=[3]))
 
     assert supervision.start_problems(statuses(), now=600) == {}
     assert supervision.start_problems(statuses(), now=601)  # 600 s after the first event
 
 
 def test_waits_without_limit_if_the_experiment_says_so() -> None:
-    supervision = after({"event": "waiting", "devices": [3]}, too_few="wait", quorum=6)
+    supervision = after(DevicesAwaited(devices=[3]), too_few="wait", quorum=6)
 
     assert supervision.start_problems(statuses(), now=1e9) == {}
 
 
 @pytest.mark.parametrize(
-    ("event", "awaited", "failed", "settings", "hosts"),
+    ("event", "failed", "settings", "hosts"),
     [
-        ("round", [], (0, 1, 2, 3, 4), {}, ""),  # the server is content
-        ("round", [], (0, 1, 2, 3, 4, 5), {}, "abc"),
-        ("repeated", [0, 1, 2], (0, 1, 2), {}, "ab"),
-        ("repeated", [0, 1, 2], (0, 1), {}, ""),  # device 2 may return
-        ("repeated", [0, 1], (0, 1), {}, ""),  # if a script declines, the round is skipped
-        ("repeated", [0, 1, 2], (0, 1, 2), {"per_round": 5}, ""),  # it is skipped in the end
-        ("paused", [0], (0, 4), {"too_few": "wait", "quorum": 6}, "a"),
+        (RoundProgress(0), (0, 1, 2, 3, 4), {}, ""),  # the server is content
+        (RoundProgress(0), (0, 1, 2, 3, 4, 5), {}, "abc"),
+        (extended(0, 1, 2), (0, 1, 2), {}, "ab"),
+        (extended(0, 1, 2), (0, 1), {}, ""),  # device 2 may return
+        (extended(0, 1), (0, 1), {}, ""),  # if a script declines, the round is skipped
+        (extended(0, 1, 2), (0, 1, 2), {"per_round": 5}, ""),  # it is skipped in the end
+        (paused(0), (0, 4), {"too_few": "wait", "quorum": 6}, "a"),
     ],
 )
 def test_reports_of_failures_end_only_a_run_that_cannot_continue(
-    event: str, awaited: list[int], failed: tuple[int, ...], settings: dict[str, Any], hosts: str
+    event: Event, failed: tuple[int, ...], settings: dict[str, Any], hosts: str
 ) -> None:
-    supervision = after({"event": event, "devices": awaited}, **settings)
+    supervision = after(event, **settings)
 
     assert "".join(supervision.hopeless_wait(statuses(*failed))) == hosts
 
 
 def test_a_finished_round_ends_the_wait_for_its_devices() -> None:
-    supervision = after({"event": "paused", "devices": [0]}, {"event": "round"})
+    supervision = after(paused(0), RoundProgress(0))
 
     assert supervision.hopeless_wait(statuses(0)) == {}
 

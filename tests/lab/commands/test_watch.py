@@ -1,5 +1,4 @@
 from io import StringIO
-from typing import Any
 
 import pytest
 from msgspec import structs
@@ -10,10 +9,15 @@ from support.viewing import watch
 
 from comlad.errors import Notice
 from comlad_lab.commands.watch import line_printer, status_line, status_table
+from comlad_server.events import Event
+from comlad_server.events.defense import ReplyRejected
+from comlad_server.events.shutdown import RunFinished
+from comlad_server.events.startup import DevicesAwaited
+from comlad_server.events.training import CheckpointWritten, RoundExtended
 from comlad_server.records import RunStatus
 
 
-def status_after(devices: int, *events: dict[str, Any]) -> RunStatus:
+def status_after(devices: int, *events: Event) -> RunStatus:
     return tracker_after(*events, devices=devices).status()
 
 
@@ -21,9 +25,9 @@ def test_describes_a_run_in_one_line() -> None:
     status = status_after(
         3,
         ready(0, 1),
-        {"event": "rejected", "round": 0, "device": 1, "reason": "too many bytes"},
+        ReplyRejected(round=0, device=1, reason="too many bytes"),
         round_event(0, 3, missing=[0, 2], rejected={"1": "bad"}, accuracy=0.5, claimed=CLAIMED),
-        {"event": "checkpoint", "round": 1, "file": "f", "seconds": 0.1},
+        CheckpointWritten(round=1, file="f", seconds=0.1),
     )
 
     # In `round_event`, each of the 3 devices sends 120 B and receives 1,200 B.
@@ -41,7 +45,7 @@ def test_does_not_count_the_rounds_of_an_evaluation() -> None:
 
 
 def test_says_why_a_run_is_waiting() -> None:
-    line = status_line(status_after(3, {"event": "waiting", "devices": [0, 2]}))
+    line = status_line(status_after(3, DevicesAwaited(devices=[0, 2])))
 
     assert line.endswith("0 of 3 devices connected; waiting for devices 0, 2")
 
@@ -55,7 +59,7 @@ def test_prints_a_line_for_each_new_state_but_not_for_each_round(
     for number in range(5):
         show(status_after(3, round_event(number, 3)))
     show(None)
-    show(status_after(3, {"event": "finished", "directory": "out"}))
+    show(status_after(3, RunFinished(directory="out")))
 
     shown = capsys.readouterr().out.splitlines()
     assert [line.split(",")[0] for line in shown] == [
@@ -71,9 +75,9 @@ def test_shows_the_faulty_of_many_devices_in_a_table_that_fits() -> None:
     status = status_after(
         n,
         ready(*range(n - 1)),
-        {"event": "waiting", "devices": [n - 1]},
+        DevicesAwaited(devices=[n - 1]),
         round_event(0, n, missing=[150, n - 1], rejected={"77": "[b]too many[/b] bytes"}),
-        {"event": "repeated", "round": 1, "reason": "too few", "left": 3},
+        RoundExtended(round=1, devices=[1], reason="too few", left=3),
     )
     console = Console(file=StringIO(), width=110, height=height, force_terminal=True)
 

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from comlad_lab.output.progress import progress
+from comlad_server.events.training import RoundProgress
 
 
 def test_prints_lines_during_an_evaluation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -15,7 +16,7 @@ def test_prints_lines_during_an_evaluation(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr("comlad_lab.output.progress._LINE_INTERVAL_S", 0.01)
 
     with progress("notes", 9, is_slow=True) as watch:
-        watch({"event": "round", "round": 1, "loss": 3.0, "metrics": {"perplexity": 20.5}})
+        watch(RoundProgress(round=1, metrics={"loss": 3.0, "perplexity": 20.5}))
         logging.getLogger("comlad.evaluation").info("evaluated 4 of 8 samples")
         line = next(text for text in iter(written.get, None) if "evaluated" in text)
 

@@ -27,7 +27,7 @@ def test_a_large_model_without_audits_takes_one_gradient_for_a_build_that_is_ali
 
     async def join() -> list[Any]:
         calls = (fingerprints.compare([device], claim) for device, claim in enumerate(claims))
-        return [event and event["event"] for event in await asyncio.gather(*calls)]
+        return [event and event.name() for event in await asyncio.gather(*calls)]
 
     assert asyncio.run(join()) == [
         "arithmetic_match",

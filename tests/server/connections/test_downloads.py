@@ -10,7 +10,9 @@ from support.simulated_clock import simulate
 from comlad.errors import MessageError, Status
 from comlad_server.connections._downloads import Downloads
 from comlad_server.connections._stream import Stream
-from comlad_server.events import Event, EventLog
+from comlad_server.event_log import EventLog
+from comlad_server.events import Event
+from comlad_server.events.startup import DevicesAwaited
 
 CHUNK = 10**4
 MIN_RATE = 1000
@@ -112,7 +114,7 @@ def test_the_log_tells_downloading_devices_from_absent_ones(
     log = EventLog(2)
 
     simulate(fetch(Downloads(MIN_RATE, log.observe), stream_of(1), 2 * CHUNK, MIN_RATE))
-    log.observe({"event": "waiting", "devices": [0, 1]})
+    log.observe(DevicesAwaited(devices=[0, 1]))
 
     lines = [vars(record) for record in caplog.records]
     assert [(line["event"], line["devices"], line.get("mb")) for line in lines] == [

@@ -48,7 +48,7 @@ def test_stays_until_the_peer_acknowledges(monkeypatch: pytest.MonkeyPatch) -> N
     ):
         asyncio.run(finish(own, peer))
 
-    assert [(each["event"], each["devices"]) for each in events] == [("staying", [3])]
+    assert [(each.name(), each.to_json()["devices"]) for each in events] == [("staying", [3])]
 
 
 @pytest.mark.parametrize(("best_round", "model_count"), [(3, 1), (2, 2)])

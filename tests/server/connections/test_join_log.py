@@ -14,7 +14,7 @@ from comlad.wire import ProgramClaim, Role
 from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._stream import Stream
 from comlad_server.connections.join_log import JoinLog
-from comlad_server.events import EventLog
+from comlad_server.event_log import EventLog
 from comlad_server.records import JoinedDevices, VersionMismatch
 from comlad_server.records.notices import RunNotices
 from comlad_server.storage.join_file import JoinFile

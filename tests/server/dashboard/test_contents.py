@@ -10,8 +10,10 @@ from support.run_events import tracker_after
 from support.run_files import RunFiles
 from support.samples import small
 
+from comlad.errors import Notice
 from comlad_server.advice import before_run
 from comlad_server.dashboard._contents import Curve, RunContents, find_runs
+from comlad_server.events.training import WarningIssued
 
 
 @pytest.fixture
@@ -158,9 +160,7 @@ def test_warns_about_skipped_rounds_during_the_run(run: RunFiles) -> None:
 
 
 def test_has_the_latest_warnings_of_a_live_server(run: RunFiles) -> None:
-    events = [
-        {"event": "warning", "code": "any", "reason": f"number {i // 2}\x1b"} for i in range(100)
-    ]
+    events = [WarningIssued(Notice("any", f"number {i // 2}\x1b")) for i in range(100)]
     status = tracker_after(*events).status().to_json()
 
     warnings = RunContents(run.directory).view(status)["warnings"]

@@ -23,6 +23,7 @@ from comlad_server.dashboard._access import Access
 from comlad_server.dashboard._contents import render
 from comlad_server.dashboard._http import DashboardServer
 from comlad_server.dashboard._views import RunViews
+from comlad_server.events.startup import DashboardServed
 from comlad_server.ledger import ByteCount, Layer, Purpose
 from comlad_server.records import to_json_values
 
@@ -503,7 +504,7 @@ def test_a_live_server_shows_rounds_setup_and_warnings(tmp_path: Path, browser: 
     prepared = small("rounds=1000000", "step.learning_rate=1e-9", aggregator={"kind": "mean"})
     with loopback_server(prepared, tmp_path, dashboard="127.0.0.1:0") as server:
         wait_until(lambda: server.count("dashboard") > 0, "the dashboard")
-        (url,) = [event["url"] for event in server.events if event["event"] == "dashboard"]
+        (url,) = [event.url for event in server.events if isinstance(event, DashboardServed)]
         browser.open(url)
         assert "the mean ignores f" in browser.texts("#warnings li")[0]
 

@@ -3,10 +3,11 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from support.run_events import Event
 from support.samples import small
 
 from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.events import Event
+from comlad_server.events.training import CheckpointWritten
 from comlad_server.records.restarts import Restart
 from comlad_server.session import Session
 from comlad_server.storage.checkpoints import Checkpoints, ServerTotals, find_checkpoint
@@ -42,7 +43,7 @@ async def run_rounds(
 
 
 def saved_rounds(events: list[Event]) -> list[int]:
-    return [event["round"] for event in events if event["event"] == "checkpoint"]
+    return [event.round for event in events if isinstance(event, CheckpointWritten)]
 
 
 def test_writes_a_checkpoint_every_k_rounds_and_at_the_end(tmp_path: Path) -> None:
@@ -65,7 +66,7 @@ def test_continues_the_run_if_a_checkpoint_cannot_be_written(tmp_path: Path) -> 
 
     asyncio.run(run_rounds(tmp_path, rounds=3, every=1, events=events))
 
-    rounds = [(event["event"], event["round"]) for event in events]
+    rounds = [(event.name(), event.to_json()["round"]) for event in events]
     assert rounds == [("no_checkpoint", round) for round in (1, 2, 3, 3)]
     assert "Not a directory" in events[0]["reason"]
     assert (tmp_path / "rounds.jsonl").read_text().count("\n") == 3

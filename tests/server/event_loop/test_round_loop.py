@@ -11,15 +11,16 @@ from typing import Any
 import numpy as np
 import pytest
 from support.reply_samples import reply_to
-from support.run_events import Event
 from support.samples import payloads_for, small
 from support.simulated_rounds import simulate
 
 from comlad.v1 import training_pb2 as pb
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.connections._stream import Stream
+from comlad_server.event_log import EventLog
 from comlad_server.event_loop.round_loop import TrainingRun
-from comlad_server.events import EventLog
+from comlad_server.events import Event
+from comlad_server.events.training import RepliesLate, RoundRecorded
 from comlad_server.records import RoundRecord
 from comlad_server.security.admission import Peers
 from comlad_server.setup import PreparedRun
@@ -57,8 +58,8 @@ class Run:
         self._streams = [self._stream(device) for device in range(5)]
 
     def observe(self, event: Event) -> None:
-        if event["event"] == "round":
-            self.records.append(event["record"])
+        if isinstance(event, RoundRecorded):
+            self.records.append(event.record)
 
     def reply(self, device: int) -> None:
         opened = self._connections._open_round
@@ -88,7 +89,7 @@ def test_aggregates_a_reply_that_arrives_while_the_round_closes(tmp_path: Path) 
     class LateReply(Run):
         def observe(self, event: Event) -> None:
             super().observe(event)
-            if event["event"] == "late" and event["round"] == 0:
+            if isinstance(event, RepliesLate) and event.round == 0:
                 self.reply(3)
 
     with Results(tmp_path, PREPARED.experiment) as results:

@@ -7,7 +7,9 @@ from support.coordinator_driver import Driver
 from comlad.algorithms.aggregation import Aggregation
 from comlad_server.coordinator import events
 from comlad_server.event_loop._weight_log import WeightLog
-from comlad_server.events import Event, warning_event
+from comlad_server.events import Event
+from comlad_server.events.devices import SampleCountChanged
+from comlad_server.events.training import WarningIssued
 from comlad_server.records.notices import RunNotices
 
 
@@ -15,7 +17,7 @@ def logged(counts_of_device_4: Iterable[int]) -> list[Event]:
     """The events of a run in which one device claims these counts in consecutive rounds."""
     driver = Driver(is_weighted=True, tolerate=1)
     log: list[Event] = []
-    notices = RunNotices(lambda notice: log.append(warning_event(notice)))
+    notices = RunNotices(lambda notice: log.append(WarningIssued(notice)))
     weight_log = WeightLog(
         driver.coordinator, Aggregation.from_table({"kind": "median"}), log.append, notices
     )
@@ -28,9 +30,10 @@ def logged(counts_of_device_4: Iterable[int]) -> list[Event]:
 def test_names_a_new_count_and_the_cap_that_it_reaches() -> None:
     change, warning = logged([10, 10, 9000, 9000])
 
-    assert change == {"event": "samples", "device": 4, "samples": 9000, "before": 10}
-    assert (warning["code"], warning["devices"]) == ("weight-capped", [4])
-    assert "9,000 samples" in warning["reason"]
+    assert change == SampleCountChanged(device=4, samples=9000, before=10)
+    assert isinstance(warning, WarningIssued)
+    assert (warning.notice.code, warning.notice.devices) == ("weight-capped", (4,))
+    assert "9,000 samples" in warning.notice.text
 
 
 def test_a_count_that_changes_in_every_round_does_not_flood_the_log() -> None:

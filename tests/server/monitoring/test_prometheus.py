@@ -8,6 +8,8 @@ import pytest
 from support.expected_errors import raises
 from support.run_events import CLAIMED, experiment_of, round_event, scraped
 
+from comlad_server.events.devices import DevicesReady
+from comlad_server.events.training import CheckpointWritten, TrafficCounted
 from comlad_server.ledger import ByteCount, Layer, Purpose
 from comlad_server.monitoring._http import MAX_CONNECTIONS, BoundedServer
 from comlad_server.monitoring._prometheus import serve_metrics
@@ -52,7 +54,7 @@ def test_have_the_bytes_outside_of_rounds() -> None:
     joins = ByteCount(2)
     for device in range(2):  # each event has the total so far
         joins.add_measured(Layer.TCP, (device,), up=700, down=0, purpose=Purpose.SETUP)
-        tracker.observe({"event": "traffic", "unrecorded": joins.accounts()})
+        tracker.observe(TrafficCounted(unrecorded=joins.accounts()))
 
     samples = samples_of(tracker)
 
@@ -63,10 +65,10 @@ def test_have_the_bytes_outside_of_rounds() -> None:
 
 def test_have_the_numbers_of_the_run() -> None:
     tracker = StatusTracker(experiment_of(2))
-    tracker.observe({"event": "ready", "devices": [0], "peer": "ipv4:127.0.0.1:1"})
+    tracker.observe(DevicesReady(devices=[0], peer="ipv4:127.0.0.1:1"))
     tracker.observe(round_event(0, 2))
     tracker.observe(round_event(1, 2, missing=[1], accuracy=0.25))
-    tracker.observe({"event": "checkpoint", "round": 2, "file": "f", "seconds": 0.1})
+    tracker.observe(CheckpointWritten(round=2, file="f", seconds=0.1))
 
     samples = samples_of(tracker)
 

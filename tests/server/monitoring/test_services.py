@@ -8,6 +8,7 @@ from support.http2 import Connection, framed
 from support.run_events import experiment_of, round_event
 
 from comlad.v1 import watch_pb2 as pb
+from comlad_server.events.shutdown import RunFinished
 from comlad_server.monitoring import _services
 from comlad_server.monitoring._services import WatchService
 from comlad_server.monitoring._tracker import StatusTracker
@@ -57,7 +58,7 @@ def test_sends_the_status_at_once_and_after_the_run() -> None:
         call = watcher.call(service)
         await run_other_tasks()
         tracker.observe(round_event(0, 2))
-        tracker.observe({"event": "finished", "directory": "out"})
+        tracker.observe(RunFinished(directory="out"))
         await service.end()
         await call
 

@@ -1,17 +1,23 @@
 from pathlib import Path
 
 import pytest
-from support.run_events import Event, ready, round_event, tracker_after
+from support.run_events import ready, round_event, tracker_after
 from support.run_files import RunFiles
 
+from comlad_server.events import Event
+from comlad_server.events.defense import CertificateRevoked, DevicesCutOff, StrangerRejected
+from comlad_server.events.devices import DevicesDisconnected
+from comlad_server.events.shutdown import RunFinished, RunStopped
+from comlad_server.events.startup import DevicesAwaited, RunStarted
+from comlad_server.events.training import RepliesLate, RoundExtended
 from comlad_server.records import RunReader, RunState, RunStatus, read_summary
 
-STARTED: Event = {"event": "started", "round": 0}
-WAITING_FOR_ALL: Event = {"event": "waiting", "devices": [0, 1, 2]}
+STARTED: Event = RunStarted(round=0)
+WAITING_FOR_ALL: Event = DevicesAwaited(devices=[0, 1, 2])
 
 
 def gone(*devices: int) -> Event:
-    return {"event": "gone", "devices": list(devices)}
+    return DevicesDisconnected(devices=list(devices))
 
 
 @pytest.mark.parametrize(
@@ -19,12 +25,12 @@ def gone(*devices: int) -> Event:
     [
         ([], RunState.WAITING),
         ([STARTED], RunState.TRAINING),
-        ([STARTED, {"event": "waiting", "devices": [0]}], RunState.WAITING),
-        ([STARTED, {"event": "waiting", "devices": [0]}, round_event(0, 3)], RunState.TRAINING),
+        ([STARTED, DevicesAwaited(devices=[0])], RunState.WAITING),
+        ([STARTED, DevicesAwaited(devices=[0]), round_event(0, 3)], RunState.TRAINING),
         ([STARTED, WAITING_FOR_ALL, round_event(0, 3)], RunState.WAITING),
-        ([STARTED, {"event": "finished", "directory": "out"}], RunState.FINISHED),
-        ([{"event": "stopped", "reason": "SIGTERM", "resumable": True}], RunState.STOPPED),
-        ([{"event": "stopped", "reason": "diverged", "resumable": False}], RunState.FAILED),
+        ([STARTED, RunFinished(directory="out")], RunState.FINISHED),
+        ([RunStopped(reason="SIGTERM", resumable=True)], RunState.STOPPED),
+        ([RunStopped(reason="diverged", resumable=False)], RunState.FAILED),
     ],
 )
 def test_knows_the_state_of_the_run(events: list[Event], state: RunState) -> None:
@@ -32,7 +38,7 @@ def test_knows_the_state_of_the_run(events: list[Event], state: RunState) -> Non
 
 
 def test_has_a_reason_while_a_round_stays_open() -> None:
-    repeated = {"event": "repeated", "round": 4, "reason": "round 4: 2 replies", "left": 9}
+    repeated = RoundExtended(round=4, devices=[1], reason="round 4: 2 replies", left=9)
     tracker = tracker_after(STARTED, repeated)
 
     assert tracker.status().reason == "round 4: 2 replies; the round stays open"
@@ -43,8 +49,8 @@ def test_has_a_reason_while_a_round_stays_open() -> None:
 
 
 def test_counts_rejected_and_closed_connections() -> None:
-    cut_off = {"event": "cut_off", "devices": [1], "reason": "too many stray messages"}
-    stranger = {"event": "stranger", "reason": "ipv4:10.0.0.9:1: no message"}
+    cut_off = DevicesCutOff(devices=[1], reason="too many stray messages")
+    stranger = StrangerRejected(reason="ipv4:10.0.0.9:1: no message")
 
     status = tracker_after(stranger, cut_off, stranger).status()
 
@@ -53,7 +59,7 @@ def test_counts_rejected_and_closed_connections() -> None:
 
 
 def test_says_which_devices_have_a_revoked_key() -> None:
-    revoked = {"event": "revoked", "devices": [1], "reason": "the key of device 1 was revoked"}
+    revoked = CertificateRevoked(devices=[1], reason="the key of device 1 was revoked")
 
     status = tracker_after(ready(0, 1), revoked, gone(1)).status()
 
@@ -61,7 +67,7 @@ def test_says_which_devices_have_a_revoked_key() -> None:
 
 
 def test_knows_which_devices_are_connected_or_late() -> None:
-    late = {"event": "late", "round": 1, "devices": [0, 2]}
+    late = RepliesLate(round=1, devices=[0, 2])
 
     tracker = tracker_after(ready(0, 1), round_event(0, 3, missing=[2]), late)
 

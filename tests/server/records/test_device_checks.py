@@ -27,7 +27,7 @@ def table_of(
 ) -> DeviceReview:
     totals = Totals(5)
     for number, line in enumerate(lines):
-        totals.add(round_event(number, 5, **line)["record"])
+        totals.add(round_event(number, 5, **line).record)
         if restarts:
             totals = Totals.from_json(totals.to_json())
     return DeviceReview(totals, Devices(count=5, **devices), seed=0, experiment=experiment or {})
@@ -238,7 +238,7 @@ class TestGroups:
         count = len(norms)
         totals = Totals(count)
         for number in range(3):
-            totals.add(round_event(number, count, **measured(norms))["record"])
+            totals.add(round_event(number, count, **measured(norms)).record)
         return DeviceReview(totals, Devices(count=count, tolerate=f), seed=0)
 
     @pytest.mark.parametrize(
@@ -279,7 +279,7 @@ class TestConfiguredAttackers:
         count = len(norms)
         totals = Totals(count)
         for number in range(3):
-            totals.add(round_event(number, count, **measured(norms))["record"])
+            totals.add(round_event(number, count, **measured(norms)).record)
         review = DeviceReview(totals, Devices(count=count, **devices), seed=0)
         return [(notice.code, notice.devices) for notice in review.warnings()]
 
@@ -326,7 +326,7 @@ def test_two_norms_must_stand_out_without_any_f_devices(
     lines = [unusual] + [usual] * 6 if updates == "first" else [usual] + [unusual] * 6
     totals = Totals(9)
     for number, line in enumerate(lines):
-        totals.add(round_event(number, 9, **line)["record"])
+        totals.add(round_event(number, 9, **line).record)
 
     review = DeviceReview(totals, Devices(count=9, tolerate=2), seed=0)
 

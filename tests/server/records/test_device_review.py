@@ -28,7 +28,7 @@ AUDITED = {"audited": [], "sha256": {"model": "", "replies": []}}
 def totals_of(*lines: Line, count: int = 3, restart_after: int | None = None) -> Totals:
     totals = Totals(count)
     for number, line in enumerate(lines):
-        record = round_event(number, count, **line)["record"]
+        record = round_event(number, count, **line).record
         totals.add(type(record).from_json(json.loads(json.dumps(record.to_json()))))
         if number == restart_after:
             totals = Totals.from_json(totals.to_json())

@@ -8,7 +8,9 @@ from support.notices import codes, notices_in, only_notice
 
 import comlad
 from comlad.errors import Notice
-from comlad_server.events import EventLog, warning_event
+from comlad_server.event_log import EventLog
+from comlad_server.events.devices import StateLost
+from comlad_server.events.training import WarningIssued
 from comlad_server.records import from_json_values, to_json_values
 from comlad_server.records.notices import RunNotices
 from comlad_server.setup import _prepared
@@ -49,8 +51,8 @@ def test_the_json_log_has_the_code_and_the_devices(caplog: pytest.LogCaptureFixt
     log = EventLog(4)
 
     with caplog.at_level(logging.WARNING):
-        log.observe(warning_event(SLOW))
-        log.observe({"event": "lost_state", "round": 1, "device": 2})
+        log.observe(WarningIssued(SLOW))
+        log.observe(StateLost(round=1, device=2))
 
     slow, lost = (json.loads(JsonFormatter().format(record)) for record in caplog.records)
     assert notices_in(caplog)[0] == SLOW

@@ -50,7 +50,7 @@ class TestRoundRecord:
         assert not line.keys() & {"skipped", "suspects", "stray", "recovered", "streams", "replies"}
 
     def test_is_read_back_as_it_was_written(self) -> None:
-        line = round_event(0, 5, claimed=CLAIMED)["record"].to_json()
+        line = round_event(0, 5, claimed=CLAIMED).record.to_json()
         line |= {"missing": [2, 4], "rejected": {"0": "a"}, "stray": [[2, "b"]], "recovered": [1]}
         line |= {"skipped": "no device replied", "suspects": [1, 3], "decode_failed": True}
         line |= {"accuracy": 0.5, "replies": {"distance": [None, 0.5, None, None, None]}}
@@ -182,7 +182,7 @@ class TestSummary:
         own = {"payload": 1, "message": 2, "tcp": 12, "link": 32}
         event = round_event(0, 5, own, framing=framing, streams=[stream])
 
-        summary = summary_of(small(), event["record"], event["record"])
+        summary = summary_of(small(), event.record, event.record)
 
         assert summary["streams"] == [stream | {"up": {"message": 20}}]
         keys = ("grpc_prefix", "http2_frames", "rest", "packets", "packet_headers")

@@ -9,7 +9,7 @@ from comlad_server.records import Column, RunStatus, _device_columns, device_tab
 
 def test_has_rows_for_each_device_for_shared_bytes_and_for_all() -> None:
     event = round_event(0, 3, missing=[2], rejected={"1": "bad"}, stray=[[0, "late"]])
-    event["record"].bytes["up"].update(message=390, tcp=500)
+    event.record.bytes["up"].update(message=390, tcp=500)
     status = tracker_after(ready(0, 1), event).status()
 
     assert device_table(status, ["replies", "layers"], marked=[1]) == [
@@ -25,7 +25,7 @@ def test_has_rows_for_each_device_for_shared_bytes_and_for_all() -> None:
 
 def test_shows_the_faulty_and_the_busy_of_many_devices() -> None:
     event = round_event(0, 100, missing=[60], stray=[[70, "late"]])
-    event["record"].device_bytes["up"]["message"][40:42] = [0, 240]
+    event.record.device_bytes["up"]["message"][40:42] = [0, 240]
     status = tracker_after(ready(*range(99)), event, devices=100).status()
 
     names = [line[:7].strip() for line in device_table(status, ["replies"], limit=4)[2:]]

@@ -2,8 +2,9 @@ import math
 
 import pytest
 from msgspec import structs
-from support.run_events import CLAIMED, Event, round_event
+from support.run_events import CLAIMED, round_event
 
+from comlad_server.events.training import RoundRecorded
 from comlad_server.records import AuditRecord, RollbackRecord, Totals
 
 FAULTY = [
@@ -16,11 +17,11 @@ NO_TCP = {"payload": 1, "message": 2}
 NO_DEVICE = {"payload": 0, "message": 0}
 
 
-def totals_of(*events: Event) -> Totals:
+def totals_of(*events: RoundRecorded) -> Totals:
     totals = Totals(3)
     for event in events:
         totals = Totals.from_json(totals.to_json())  # as if the run were resumed
-        totals.add(event["record"])
+        totals.add(event.record)
     return totals
 
 
@@ -45,7 +46,7 @@ def test_keeps_metrics_and_claims_until_there_are_newer_ones() -> None:
 
 
 def test_a_row_has_the_replies_of_its_round_and_the_bytes_since_the_start() -> None:
-    row = totals_of(*FAULTY[:2]).row(FAULTY[1]["record"])
+    row = totals_of(*FAULTY[:2]).row(FAULTY[1].record)
 
     assert math.isnan(row["loss"])
     assert (row["accepted"], row["missing"], row["rejected"], row["stray"]) == (2, 0, 0, 2)
@@ -80,15 +81,16 @@ def test_has_the_layers_that_were_counted_in_any_round(
 
 
 def test_keeps_the_range_of_each_metric_until_a_rollback_discards_its_models() -> None:
-    events = [round_event(round, 3) for round in range(4)]
-    for event, accuracy in zip(events, (0.5, 0.9, None, 0.7), strict=True):
-        event["record"] = structs.replace(event["record"], metrics={"accuracy": accuracy})
+    events = []
+    for round, accuracy in enumerate((0.5, 0.9, None, 0.7)):
+        record = round_event(round, 3).record
+        events.append(RoundRecorded(structs.replace(record, metrics={"accuracy": accuracy})))
     kept = totals_of(*events)
 
-    last = events[-1]["record"]
+    last = events[-1].record
     rollback = RollbackRecord(3, devices=[2], recomputed=5, found=True, restored=1, discarded=3)
     participation = structs.replace(last.participation, rollback=rollback)
-    events[-1]["record"] = structs.replace(last, participation=participation)
+    events[-1] = RoundRecorded(structs.replace(last, participation=participation))
 
     assert kept.metric_ranges == {"accuracy": (0.5, 0.9)}
     assert totals_of(*events).metric_ranges == {"accuracy": (0.7, 0.7)}
@@ -100,7 +102,7 @@ def test_sums_the_costs_of_audits_over_all_rounds() -> None:
         audited=(0, 1), findings=(), state_bytes=48, model_sha256="", replies_sha256=()
     )
     for round in range(2):
-        record = round_event(round, 3)["record"]
+        record = round_event(round, 3).record
         search = RollbackRecord(round, devices=[2], recomputed=5, found=False)
         participation = structs.replace(record.participation, audit=audit, rollback=search)
         totals.add(structs.replace(record, participation=participation))

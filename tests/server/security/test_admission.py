@@ -275,7 +275,7 @@ def test_reports_when_certificates_expire(own: Path) -> None:
             await until(lambda: len(events) == 2)
         await until(lambda: len(events) == 3)
 
-    first, during, after = (event["expires"] for event in follow(peers, test))
+    first, during, after = (event.expires for event in follow(peers, test))
 
     servers = {"server": end(own / "server" / "cert.pem"), "authority": end(own / "ca.pem")}
     assert first == after == servers

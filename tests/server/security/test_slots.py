@@ -104,4 +104,4 @@ def test_names_the_largest_source_once_a_minute() -> None:
         port.slots.poll(now)
 
     assert len(port.events) == 2
-    assert "132 of them from 10.6.6.6" in port.events[0]["reason"]
+    assert "132 of them from 10.6.6.6" in port.events[0].notice.text

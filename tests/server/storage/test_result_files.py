@@ -219,9 +219,9 @@ def test_a_ban_survives_a_crash_before_the_first_checkpoint(
 
 def test_a_resumed_run_keeps_its_totals_and_the_bytes_of_its_lost_rounds(tmp_path: Path) -> None:
     with Results(tmp_path, EXPERIMENT) as results:
-        results.add_round(round_event(0, 5, {"payload": 1, "message": 1})["record"])
+        results.add_round(round_event(0, 5, {"payload": 1, "message": 1}).record)
         saved = Checkpoint(Snapshot(1, {}), results.rounds_bytes(), {"strangers": 3})
-        results.add_round(round_event(1, 5, {"payload": 10, "message": 20})["record"])
+        results.add_round(round_event(1, 5, {"payload": 10, "message": 20}).record)
 
     with raises("mismatch"):  # the same number of rounds, but different ones
         Results(tmp_path, EXPERIMENT, replace(saved, rounds_bytes=saved.rounds_bytes - 1))
@@ -246,7 +246,7 @@ class TestTrafficFile:
         interrupted_run(tmp_path, *saved, rounds=sum(saved))
         resumed = find_checkpoint(tmp_path, PREPARED)
         with Results(tmp_path, EXPERIMENT, resumed, resume=True) as results:
-            lost = round_event(results.rounds, 5)["record"]
+            lost = round_event(results.rounds, 5).record
             results.save_unrecorded(handshake())
             results.add_round(lost)
 
@@ -285,7 +285,7 @@ class TestTrafficFile:
         interrupted_run(tmp_path, 3, rounds=3)
         resumed = find_checkpoint(tmp_path, PREPARED)
         assert resumed is not None
-        lost = round_event(3, 5)["record"]
+        lost = round_event(3, 5).record
         traffic = {
             "setup": {"up": {"tcp": 107, "retransmitted": 7}, "down": {"tcp": 200}},
             "unfinished": {"bytes": lost.bytes, "devices": lost.device_bytes},

@@ -1,0 +1,77 @@
+"""The base class of the events in `comlad_server.events`.
+
+It is outside that package because round hooks announce events, and must not depend on records.
+"""
+
+import logging
+from collections.abc import Hashable, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, Self
+
+import msgspec
+import numpy as np
+from msgspec import Struct, structs
+
+from comlad.errors import Notice, log_notice
+from comlad.system.printable import printable
+
+logger = logging.getLogger("comlad_server")
+
+
+class Event(Struct, frozen=True, tag_field="event", omit_defaults=True):
+    """A fact about a run. By default, it is neither logged nor printed.
+
+    The `tag` of a subclass is its name in JSON. Fields with their default value are omitted there.
+    """
+
+    level: ClassVar[int] = logging.INFO  # of a plain message; a notice is always a warning
+    in_json_output: ClassVar[bool] = False  # whether --json prints the event
+
+    @classmethod
+    def name(cls) -> str:
+        return str(cls.__struct_config__.tag)
+
+    def message(self) -> str | Notice | None:
+        """The line in the log; None if the event is not logged."""
+        return None
+
+    def stdout_text(self) -> str | None:
+        """The line on stdout without --json; None if the event is not printed."""
+        return None
+
+    def rate_limit_key(self) -> Hashable | None:
+        """Events of one class with the same key get only a few log lines per minute.
+
+        An event that a device can cause at will returns that device's ID. None means no limit.
+        """
+        return None
+
+    def sanitized(self) -> Self:
+        """A copy for the log. A field named `reason` may contain text from an untrusted peer."""
+        reason = structs.asdict(self).get("reason")
+        if reason is None:
+            return self
+        return structs.replace(self, reason=printable(reason))
+
+    def log(self, suffix: str = "") -> None:
+        """Log the message without a rate limit. The log record also gets the JSON fields."""
+        message = self.message()
+        if isinstance(message, Notice):
+            notice = replace(message, text=message.text + suffix)
+            log_notice(logger, notice, extra=self.to_json())
+        elif message is not None and logger.isEnabledFor(self.level):
+            logger.log(self.level, "%s%s", message, suffix, extra=self.to_json())
+
+    def to_json(self) -> dict[str, Any]:
+        """The name and the fields, for the JSON log and for --json."""
+        fields: dict[str, Any] = msgspec.to_builtins(self, enc_hook=_plain_number)
+        return fields
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Self:
+        """The inverse of `to_json`, for the events that --json prints."""
+        return msgspec.convert(fields, cls)
+
+
+def _plain_number(number: np.generic) -> object:
+    return number.item()

@@ -1,0 +1,18 @@
+"""Phrases and limits that the messages of several events share."""
+
+from collections.abc import Sequence
+
+from comlad.errors import join_names
+
+# In characters. A warning is the server's own text and ends with the fix, so it may be much longer
+# than text from a peer.
+MAX_WARNING_LENGTH = 1000
+
+
+def format_devices(devices: Sequence[int]) -> str:
+    noun = "device" if len(devices) == 1 else "devices"
+    return f"{noun} {join_names(devices)}"
+
+
+def with_advice(text: str, advice: str) -> str:
+    return f"{text}; {advice}" if advice else text

@@ -1,0 +1,255 @@
+"""Events of the defenses: rejected messages and peers, certificates, and audits."""
+
+from collections.abc import Collection, Hashable, Mapping
+from typing import Any, ClassVar, Self
+
+from comlad.errors import Notice, join_names
+from comlad_server._event_base import Event
+from comlad_server.events._text import format_devices
+from comlad_server.records import Finding, RollbackRecord, from_json_values, to_json_values
+
+
+class ReplyRejected(Event, frozen=True, tag="rejected"):
+    """A reply to the open round is invalid.
+
+    Warns:
+        reply-rejected: A reply was invalid, so its round does not use it.
+            Fix: Nothing is needed if the device is an attacker. Otherwise, check its log and its
+            version.
+    """
+
+    round: int
+    device: int
+    reason: str
+
+    def message(self) -> Notice:
+        text = f"rejected reply of device {self.device}: {self.reason}"
+        return Notice("reply-rejected", text, (self.device,))
+
+
+class StrayReply(Event, frozen=True, tag="stray"):
+    """A device has sent a reply that the open round does not expect.
+
+    Warns:
+        stray-reply: The server ignored an unexpected reply, such as one to an earlier round.
+            Fix: If the device is only slow, raise `devices.deadline_s`.
+    """
+
+    round: int
+    device: int
+    reason: str
+
+    def message(self) -> Notice:
+        text = f"stray reply of device {self.device}: {self.reason}"
+        return Notice("stray-reply", text, (self.device,))
+
+    def rate_limit_key(self) -> Hashable:
+        return self.device  # a straggler sends a stray reply in every round
+
+
+class StrayRepliesCounted(Event, frozen=True, tag="stray"):
+    """The log's total of a device's stray replies in a round, of which it shows only the first.
+
+    Warns:
+        repeated-stray-replies: A device sent several unexpected replies in one round, which the
+            server ignored.
+            Fix: Check the device's program. The server cuts off a device that sends too many.
+    """
+
+    round: int
+    device: int
+    times: int
+
+    def message(self) -> Notice:
+        text = f"{self.times} stray replies of device {self.device} in round {self.round}"
+        return Notice("repeated-stray-replies", text, (self.device,))
+
+
+class DevicesCutOff(Event, frozen=True, tag="cut_off"):
+    """The server has ended a stream that violated the protocol.
+
+    Warns:
+        device-cut-off: A device violated the protocol. It may rejoin after a delay.
+            Fix: Nothing is needed if the device is an attacker. Otherwise, correct the stated fault
+            in its program.
+    """
+
+    devices: list[int]
+    reason: str
+
+    def message(self) -> Notice:
+        text = f"cut off {format_devices(self.devices)}: {self.reason}"
+        return Notice("device-cut-off", text, tuple(self.devices))
+
+
+class StrangerRejected(Event, frozen=True, tag="stranger"):
+    """A connection was rejected before it joined the run.
+
+    Warns:
+        connection-rejected: The server refused a peer, for example because of its device IDs or its
+            certificate.
+            Fix: If the peer is one of your devices, check its --device and --keys.
+    """
+
+    reason: str
+    times: int = 0  # set by the log: the number of rejections since its last line
+
+    log_interval_s: ClassVar[float] = 1.0
+
+    def message(self) -> Notice:
+        text = f"rejected connection: {self.reason}"
+        if self.times > 1:
+            text += f" ({self.times} since the last report)"
+        return Notice("connection-rejected", text)
+
+
+class CertificateRevoked(Event, frozen=True, tag="revoked"):
+    """The server has ended a stream because its certificate was revoked.
+
+    Warns:
+        revoked-device-disconnected: A connected device's certificate was revoked, so the server
+            closed its connection.
+            Fix: Nothing is needed if the revocation was intended. Otherwise, issue a new
+            certificate with `comlad keys`.
+    """
+
+    devices: list[int]
+    reason: str
+
+    def message(self) -> Notice:
+        text = f"closed the connection of {format_devices(self.devices)}: {self.reason}"
+        return Notice("revoked-device-disconnected", text, tuple(self.devices))
+
+
+class CertificatesChecked(Event, frozen=True, tag="certificates"):
+    """The expiry dates of all certificates in use have been read."""
+
+    expires: Mapping[str, float]  # Unix times, by the name of the certificate
+
+
+class CertificatesExpiring(Event, frozen=True, tag="certificates"):
+    """The log's selection of the certificates that expire soon, on the same date.
+
+    Warns:
+        certificates-expiring: Certificates expire soon. Their owners cannot connect afterward.
+            Fix: Renew them with `comlad keys`, using the options in the warning.
+    """
+
+    expires: Mapping[str, float]
+    date: str
+
+    log_interval_s: ClassVar[float] = 86400.0  # for each certificate
+
+    def message(self) -> Notice:
+        names = join_names(list(self.expires))
+        text = f"certificates expire on {self.date}: {names}; {_renewal_advice(self.expires)}"
+        return Notice("certificates-expiring", text)
+
+    def to_json(self) -> dict[str, Any]:
+        return dict(event=self.name(), expires=self.expires)
+
+
+class AuditFailed(Event, frozen=True, tag="caught"):
+    """An audit has produced a finding about a device.
+
+    Warns:
+        audit-failed: A device's update differs from the recomputed one, or the device did not send
+            the state that an audit needs.
+            Fix: Nothing is needed if the device is an attacker. Otherwise, compare its data, code
+            and hardware with the server's.
+    """
+
+    round: int
+    device: int
+    out: bool  # whether the device is banned
+    reason: str
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        return Notice("audit-failed", self.reason, (self.device,))
+
+    @classmethod
+    def of(cls, finding: Finding) -> Self:
+        return cls(
+            round=finding.round, device=finding.device, out=finding.is_ban, reason=finding.sentence
+        )
+
+
+class DeviceReinstated(Event, frozen=True, tag="reinstated"):
+    """A suspended device has passed its overdue audit.
+
+    Warns:
+        device-reinstated: A suspended device sent the state that it owed, and passed the audit.
+            Fix: Nothing is needed, because its updates count again.
+    """
+
+    device: int
+    round: int
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        text = (
+            f"device {self.device} is reinstated: it sent the state that it owed since round "
+            f"{self.round}, and passed the audit"
+        )
+        return Notice("device-reinstated", text, (self.device,))
+
+
+class SearchStarted(Event, frozen=True, tag="searching"):
+    """The search for earlier wrong updates of newly excluded devices has begun.
+
+    Warns:
+        auditing-earlier-updates: Training pauses while the server recomputes the earlier updates of
+            excluded devices.
+            Fix: Wait for the search to end. `audit.search_rounds` limits its length.
+    """
+
+    devices: list[int]
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        text = f"recomputing the earlier updates of {format_devices(self.devices)}"
+        return Notice("auditing-earlier-updates", text, tuple(self.devices))
+
+
+class RollbackDecided(Event, frozen=True, tag="rollback"):
+    """The search for wrong updates has ended, with or without a rollback.
+
+    Warns:
+        rollback: The server has searched the updates of excluded devices, and has undone any rounds
+            that it cannot trust.
+            Fix: Nothing is needed, because the run repeats the discarded rounds.
+    """
+
+    record: RollbackRecord
+    reason: str
+
+    in_json_output = True
+
+    @classmethod
+    def of(cls, record: RollbackRecord) -> Self:
+        return cls(record=record, reason=record.sentence)
+
+    def message(self) -> Notice:
+        return Notice("rollback", self.reason, tuple(self.record.devices))
+
+    def to_json(self) -> dict[str, Any]:
+        return dict(event=self.name(), **to_json_values(self.record), reason=self.reason)
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Self:
+        return cls.of(from_json_values(fields, RollbackRecord))
+
+
+def _renewal_advice(names: Collection[str]) -> str:
+    """Say how to renew certificates, which are named as in `CertificatesChecked`."""
+    operator_names = [name for name in names if not name.startswith("device")]
+    fixes = []
+    if operator_names:
+        fixes.append(f"{join_names(operator_names)} with comlad keys DIR --renew or --sign")
+    if len(operator_names) < len(names):
+        fixes.append("devices with comlad keys DIR --invite --replace, --sign or --devices --renew")
+    return f"renew {', and '.join(fixes)}"

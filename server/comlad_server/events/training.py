@@ -1,0 +1,286 @@
+"""Events of the rounds: their progress, replies, checkpoints and warnings."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, Final, Self
+
+from msgspec import field, structs
+
+from comlad.errors import Notice
+from comlad.system.printable import printable
+from comlad_server._event_base import Event
+from comlad_server.events._text import MAX_WARNING_LENGTH, format_devices
+from comlad_server.ledger import Accounts
+from comlad_server.records import (
+    Metrics,
+    RoundRecord,
+    RunStatus,
+    describe_covered,
+    describe_metrics,
+    device_table,
+    from_json_values,
+    metrics_from_json,
+    metrics_to_json,
+    reporters_of,
+    site_metrics,
+)
+
+# The precision of the metrics in a round's log line.
+_METRIC_DIGITS = 6
+
+
+class RoundRecorded(Event, frozen=True, tag="round"):
+    """A round has closed, and its record is written."""
+
+    record: RoundRecord
+
+    def describe(self, device_count: int) -> str:
+        """The line in the log of a run with this many devices."""
+        record = self.record
+        metrics = {**record.metrics, **site_metrics(record.sites)}
+        texts = describe_metrics(metrics, _METRIC_DIGITS)
+        if not texts:
+            return f"round {record.round} closed"
+        coverage = self._describe_partial_coverage(device_count)
+        return f"round {record.round}: {', '.join(texts)}{coverage}"
+
+    def to_json(self) -> dict[str, Any]:
+        record = self.record
+        return {
+            **RoundProgress.of(record).to_json(),
+            "update_norm": record.update_norm,
+            "missing": sorted(record.participation.missing),
+            "seconds": record.seconds,
+            "phases": record.phases,
+        }
+
+    def _describe_partial_coverage(self, device_count: int) -> str:
+        """Say how many devices a round's site metrics cover; empty if they cover all devices."""
+        record = self.record
+        participation = record.participation
+        reporters = reporters_of(
+            record.sites, participation.reports, record.round, participation.excluded
+        )
+        fewest = min(map(len, reporters.values()), default=device_count)
+        if fewest >= device_count:
+            return ""
+        most = max(map(len, reporters.values()))
+        count = str(most) if most == fewest else f"{fewest} to {most}"
+        return f" ({count} of {device_count} devices)"
+
+
+class RoundProgress(Event, frozen=True, tag="round"):
+    """The short form of `RoundRecorded`, for --json and progress displays."""
+
+    round: int
+    metrics: Metrics = field(default_factory=dict)  # the server's; possibly from an earlier round
+    sites: Mapping[str, float] = field(default_factory=dict)  # the combined metrics of the devices
+
+    in_json_output = True
+
+    @classmethod
+    def of(cls, record: RoundRecord) -> Self:
+        return cls(round=record.round, metrics=record.metrics, sites=record.sites)
+
+    def to_json(self) -> dict[str, Any]:
+        fields = dict(event=self.name(), round=self.round, **metrics_to_json(self.metrics))
+        if self.sites:
+            fields["sites"] = self.sites
+        return fields
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Self:
+        metrics = metrics_from_json(fields)
+        return cls(round=fields["round"], metrics=metrics, sites=fields.get("sites", {}))
+
+
+class RoundSkipped(Event, frozen=True, tag="skipped"):
+    """A round has closed without a step.
+
+    Warns:
+        round-skipped: A round left the model unchanged, for example because it had too few valid
+            replies.
+            Fix: If this recurs, restart the missing devices, or raise `devices.deadline_s`.
+    """
+
+    round: int
+    reason: str
+
+    def message(self) -> Notice:
+        text = f"round {self.round} skipped: {self.reason}"
+        return Notice("round-skipped", text)
+
+
+class RoundStillOpen(Event, frozen=True, tag="long_round"):
+    """A round has been waiting for these devices for a long time."""
+
+    round: int
+    seconds: float
+    devices: list[int]
+
+    in_json_output = True
+
+    def message(self) -> str:
+        return (
+            f"round {self.round}: still waiting for {format_devices(self.devices)} after "
+            f"{self.seconds:.0f} s"
+        )
+
+
+class RepliesLate(Event, frozen=True, tag="late"):
+    """Devices have not replied by a round's deadline.
+
+    Warns:
+        deadline-missed: Devices did not reply in time. The round continues without them if it has
+            enough replies.
+            Fix: To wait longer, raise `devices.deadline_s`, or list the devices in
+            `devices.always_await`.
+    """
+
+    round: int
+    devices: list[int]
+    waited_s: float | None = None  # only if the experiment sets no deadline
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        devices = format_devices(self.devices)
+        if self.waited_s is None:
+            text = f"round {self.round}: {devices} missed the deadline"
+        else:
+            text = (
+                f"round {self.round}: no reply from {devices} after {self.waited_s:.0f} s. "
+                "Without [devices] deadline_s, a round stops waiting for a device that is "
+                "disconnected, makes no progress for about a minute, or computes much longer than "
+                "the median. If enough others reply, training continues without it until it "
+                "replies or reconnects; set always_await or deadline_s to wait longer"
+            )
+        return Notice("deadline-missed", text, tuple(self.devices))
+
+
+class RoundExtended(Event, frozen=True, tag="repeated"):
+    """A round cannot be completed with its replies, and gets another deadline.
+
+    Warns:
+        round-extended: A round had too few replies at its deadline, so it stays open.
+            Fix: Restart the missing devices, or raise `devices.deadline_s` if they are only slow.
+    """
+
+    round: int
+    devices: list[int]
+    reason: str
+    left: int  # the number of remaining extensions
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        text = f"{self.reason}; the round stays open for {format_devices(self.devices)}"
+        return Notice("round-extended", text, tuple(self.devices))
+
+
+class RoundPaused(Event, frozen=True, tag="paused"):
+    """A round has too few replies, and waits without a limit.
+
+    Warns:
+        round-paused: Training cannot continue until more devices reply.
+            Fix: Restart the missing devices. The run then continues by itself.
+    """
+
+    round: int
+    devices: list[int]
+    reason: str
+    seconds: float
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        text = (
+            f"round {self.round} is paused, and has waited {self.seconds:,.0f} s for "
+            f"{format_devices(self.devices)}: {self.reason}"
+        )
+        return Notice("round-paused", text, tuple(self.devices))
+
+
+class CheckpointWritten(Event, frozen=True, tag="checkpoint"):
+    """A checkpoint is complete."""
+
+    round: int
+    file: str
+    seconds: float
+
+    def message(self) -> str:
+        return f"wrote the checkpoint after {self.round} rounds in {self.seconds:.3f} s"
+
+
+class CheckpointFailed(Event, frozen=True, tag="no_checkpoint"):
+    """A checkpoint could not be written. The run continues."""
+
+    round: int
+    reason: str
+
+    level = logging.ERROR
+
+    def message(self) -> str:
+        return f"could not write the checkpoint after {self.round} rounds: {self.reason}"
+
+
+class TrafficCounted(Event, frozen=True, tag="traffic"):
+    """The bytes that are in no round record have been counted again."""
+
+    unrecorded: Accounts
+
+
+class WarningIssued(Event, frozen=True, tag="warning"):
+    """A warning that has no event of its own, such as advice on a setting."""
+
+    notice: Notice
+
+    in_json_output = True
+
+    def message(self) -> Notice:
+        return replace(self.notice, devices=tuple(map(int, self.notice.devices)))  # not numpy's
+
+    def sanitized(self) -> Self:
+        text = printable(self.notice.text, MAX_WARNING_LENGTH)
+        return structs.replace(self, notice=replace(self.notice, text=text))
+
+    def to_json(self) -> dict[str, Any]:
+        notice = self.message()
+        fields: dict[str, Any] = dict(event=self.name(), code=notice.code, reason=notice.text)
+        if notice.devices:
+            fields["devices"] = list(notice.devices)
+        return fields
+
+    @classmethod
+    def from_json(cls, fields: Mapping[str, Any]) -> Self:
+        return cls(from_json_values({**fields, "text": fields["reason"]}, Notice))
+
+
+class StatusTabulated(Event, frozen=True, tag="table"):
+    """The device table is due; see --table."""
+
+    status: RunStatus
+
+    def message(self) -> str:
+        status = self.status
+        parts = [f"{status.closed_rounds} of {status.rounds} rounds"]
+        parts += describe_covered(status.metrics, status.coverage)
+        if status.rounds_per_second is not None:
+            parts.append(f"{status.rounds_per_second:.1f} rounds/s")
+        parts.append(f"{status.connected} of {len(status.devices)} connected")
+
+        columns: Final = (
+            "state",
+            "contribution",
+            "updates",
+            "replies",
+            "layers",
+            "reported",
+            "failure",
+        )
+        table = "\n".join(device_table(status, columns))
+        return f"{', '.join(parts)}:\n{table}"
+
+    def to_json(self) -> dict[str, Any]:
+        return dict(event=self.name())
