@@ -1,6 +1,7 @@
 import logging
 
 import pytest
+from msgspec import structs
 from support.notices import codes, notices_in, only_notice
 
 from comlad.errors import Notice
@@ -119,7 +120,7 @@ def test_gives_advice_only_if_the_start_keeps_waiting(caplog: pytest.LogCaptureF
 
 
 def test_escapes_control_characters(caplog: pytest.LogCaptureFixture) -> None:
-    WaitLog(participants=4).observe({**extended(), "reason": "a\x1b[2J\nb"}, now=0)
+    WaitLog(participants=4).observe(structs.replace(extended(), reason="a\x1b[2J\nb"), now=0)
 
     assert notices_in(caplog)[0].text.isprintable()
 

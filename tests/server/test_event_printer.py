@@ -7,7 +7,6 @@ from support.run_events import round_event
 
 from comlad_server.event_printer import event_printer
 from comlad_server.events.startup import ServerListening
-from comlad_server.events.training import RoundRecorded
 
 
 def test_prints_the_metrics_of_the_last_evaluation(
@@ -20,7 +19,9 @@ def test_prints_the_metrics_of_the_last_evaluation(
         observe(event)
 
     printed = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert printed == [RoundRecorded(round=round, loss=1.0, accuracy=0.5) for round in range(2)]
+    assert printed == [
+        {"event": "round", "round": round, "loss": 1.0, "accuracy": 0.5} for round in range(2)
+    ]
 
 
 @pytest.mark.parametrize(

@@ -53,7 +53,7 @@ def test_writes_a_checkpoint_every_k_rounds_and_at_the_end(tmp_path: Path) -> No
 
     assert saved_rounds(events) == [3, 6, 7]
     assert announced == [set(), {3}, {3, 6}, {3, 6, 7}]
-    assert Path(events[-1]["file"]).name == "round-0000000007.npz"
+    assert Path(events[-1].to_json()["file"]).name == "round-0000000007.npz"
     checkpoint = find_checkpoint(tmp_path, PREPARED)
     assert checkpoint is not None
     assert checkpoint.totals["strangers"] == 7
@@ -68,7 +68,7 @@ def test_continues_the_run_if_a_checkpoint_cannot_be_written(tmp_path: Path) -> 
 
     rounds = [(event.name(), event.to_json()["round"]) for event in events]
     assert rounds == [("no_checkpoint", round) for round in (1, 2, 3, 3)]
-    assert "Not a directory" in events[0]["reason"]
+    assert "Not a directory" in events[0].to_json()["reason"]
     assert (tmp_path / "rounds.jsonl").read_text().count("\n") == 3
 
 
