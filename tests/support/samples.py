@@ -24,7 +24,7 @@ from comlad_server.ledger import ByteCount
 from comlad_server.messages import Inbox
 from comlad_server.rounds import Replies, RoundOutcome, close_round, plan_round
 from comlad_server.setup import PreparedRun, prepare
-from comlad_server.stages import RoundAggregator
+from comlad_server.stages import LazyVectors, MaskedVectors, RoundAggregator, SparseVectors
 from support.overrides import with_assignments
 
 # The same examples in every run, without time limits.
@@ -233,10 +233,11 @@ def accepted_vectors(replies: Replies) -> dict[int, NDArray[Any]]:
     """The vectors for the aggregator by device id; they are taken from the replies."""
     devices = sorted(replies.cohort.accepted)
     method = replies.method
-    vectors = replies.collector.take(devices)
-    if isinstance(vectors, list):
-        vectors = Rows(vectors, method.width, method.dtype)[:, :]
-    return dict(zip(devices, vectors, strict=True))
+    vectors = replies.updates.collector.take(devices)
+    assert not isinstance(vectors, MaskedVectors)
+    if isinstance(vectors, SparseVectors):
+        vectors = LazyVectors(Rows(vectors.rows, method.width, method.dtype))
+    return dict(zip(devices, vectors.rows[:, :], strict=True))
 
 
 def close_with(

@@ -44,6 +44,7 @@ from comlad_server.ledger import ByteCount
 from comlad_server.messages import Broadcast, Inbox
 from comlad_server.rounds import Replies, plan_round
 from comlad_server.setup import PreparedRun
+from comlad_server.stages import MaskedVectors, SparseVectors
 
 __all__ = ["STREAMS", "Fuzz", "Outcomes", "Server", "setups"]
 
@@ -322,10 +323,12 @@ class _Side:
 
 def _are_finite(replies: Replies) -> bool:
     """Return True if the accepted vectors are finite, in whichever form they were collected."""
-    vectors = replies.collector.take(sorted(replies.cohort.accepted))
-    if isinstance(vectors, list):
-        return all(np.isfinite(payload.values).all() for payload in vectors)
-    return bool(np.isfinite(vectors[0] if isinstance(vectors, tuple) else vectors).all())
+    vectors = replies.updates.collector.take(sorted(replies.cohort.accepted))
+    if isinstance(vectors, MaskedVectors):
+        vectors = vectors.values
+    if isinstance(vectors, SparseVectors):
+        return all(np.isfinite(row.values).all() for row in vectors.rows)
+    return bool(np.isfinite(vectors.rows[:, :]).all())
 
 
 def _experiment(compressor: Any, dimension: int = SHORT, **changes: Any) -> PreparedRun:

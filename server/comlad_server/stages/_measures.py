@@ -9,7 +9,7 @@ huge value, so the sample also suffices for their norms and distances.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from comlad.algorithms.aggregation import (
     Aggregation,
     Context,
+    Matrix,
     Rows,
     influences,
     norms,
@@ -26,6 +27,7 @@ from comlad.algorithms.aggregation import (
 )
 from comlad.algorithms.estimators import Vector
 from comlad_server.stages import _sparse
+from comlad_server.stages._sparse import Columns
 
 # Long vectors are examined in a sample of their columns: this many evenly spread runs.
 _SAMPLED_RUNS = 64
@@ -69,7 +71,7 @@ class _Sample(NamedTuple):
 
 
 def measure_matrix(
-    aggregation: Aggregation, vectors: Any, aggregate: Vector, context: Context
+    aggregation: Aggregation, vectors: Matrix, aggregate: Vector, context: Context
 ) -> Measures:
     """Measure an array or a lazy matrix that `aggregation` has combined with this context."""
     if aggregation.is_plain_vote:
@@ -88,7 +90,7 @@ def measure_sparse(
     aggregate: Vector,
     context: Context,
     *,
-    columns: NDArray[Any] | None,
+    columns: Columns | None,
     width: int,
 ) -> Measures:
     """Measure sparse vectors of dimension `width`. `columns` are those of `aggregate`, if any."""
@@ -108,7 +110,7 @@ def measure_sparse(
 
 
 def _measure_votes(
-    aggregation: Aggregation, vectors: Any, aggregate: Vector, context: Context
+    aggregation: Aggregation, vectors: Matrix, aggregate: Vector, context: Context
 ) -> Measures:
     """Measure the signs of the vectors in a sample of their columns."""
     columns, block, fraction = _sample_columns(vectors, context)
@@ -129,7 +131,7 @@ def _measure_votes(
 
 def _measure_sample(
     aggregation: Aggregation,
-    vectors: Any,
+    vectors: Matrix,
     aggregate_at: Callable[[NDArray[np.intp]], Vector],
     row_norms: Vector,
     context: Context,
@@ -170,7 +172,7 @@ def _directions(rows: Vector) -> Vector:
     return np.asarray(rows / np.where(row_norms > 0, row_norms, 1)[:, None])
 
 
-def _sample_columns(vectors: Any, context: Context) -> _Sample:
+def _sample_columns(vectors: Matrix, context: Context) -> _Sample:
     dimension = vectors.shape[1]
     width = min(max(_SAMPLED_VALUES // (_SAMPLED_RUNS * len(vectors)), 1), _RUN_COLUMNS)
     if dimension <= _SAMPLED_RUNS * width:

@@ -2,17 +2,17 @@
 
 from dataclasses import dataclass
 from math import inf, isfinite, sqrt
-from typing import Any, NamedTuple
+from typing import NamedTuple, cast
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import Vector
-from comlad.algorithms.optimizers import Step, StepCapabilities, StepState
+from comlad.algorithms.optimizers import InPlaceStep, Step, StepCapabilities, StepState
 from comlad.arrays.blocks import blocks
 from comlad.arrays.memory import patched
 from comlad.arrays.patches import Patch
 from comlad_server.stages._aggregator import Skipped
+from comlad_server.stages._sparse import Columns
 
 # If a sum of float32 squares is below this value, some terms may have underflowed to zero.
 _MIN_EXACT_SQUARE = 1e-25
@@ -46,7 +46,7 @@ class ServerOptimizer:
         self,
         model: Vector,
         aggregate: Vector,
-        columns: NDArray[Any] | None,
+        columns: Columns | None,
         *,
         round: int,
         state: StepState,
@@ -70,7 +70,7 @@ class ServerOptimizer:
         rounded = aggregate.astype(model.dtype, copy=False)
         is_copy = rounded is not aggregate
         if (may_overwrite or is_copy) and StepCapabilities.of(step).in_place:
-            in_place_step: Any = step
+            in_place_step = cast("InPlaceStep", step)
             new_values, new_state = in_place_step(old_values, rounded, round, state, out=rounded)
         else:
             new_values, new_state = step(old_values, rounded, round, state)
@@ -91,7 +91,7 @@ class ServerOptimizer:
         self,
         model: Vector,
         aggregate: Vector,
-        columns: NDArray[Any] | None,
+        columns: Columns | None,
         *,
         round: int,
         state: StepState,

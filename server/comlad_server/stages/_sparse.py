@@ -3,12 +3,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from comlad.algorithms.aggregation import Context, SparseAggregator
+from comlad.algorithms.estimators import Vector
 from comlad.arrays.blocks import blocks
 
 # The approximate number of values, and of coordinates, per block. Aggregating in blocks keeps
@@ -18,12 +19,14 @@ _BLOCK_WIDTH = 2**18
 # An aggregate is kept in sparse form if at most this fraction of its coordinates can be nonzero.
 _MAX_NONZERO_FRACTION = 1 / 8
 
+Columns = NDArray[np.integer]  # ascending coordinates of a vector
+
 
 class SparseVector(NamedTuple):
     """Ascending indices and their values, both of shape (k,)."""
 
-    indices: NDArray[Any]
-    values: NDArray[Any]
+    indices: Columns
+    values: Vector
 
 
 def aggregate_blocks(
@@ -72,7 +75,7 @@ def is_mostly_zero(vectors: Sequence[SparseVector], dimension: int) -> bool:
     return value_count <= _MAX_NONZERO_FRACTION * dimension
 
 
-def join_nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
+def join_nonzero(parts: Iterable[tuple[int, Vector]]) -> SparseVector:
     """Join the nonzero values of the dense blocks from `aggregate_blocks` into a sparse vector."""
     indices = []
     values = []
@@ -84,7 +87,7 @@ def join_nonzero(parts: Iterable[tuple[int, NDArray[Any]]]) -> SparseVector:
 
 
 def distances(
-    vectors: Sequence[SparseVector], aggregate: NDArray[Any], columns: NDArray[Any] | None = None
+    vectors: Sequence[SparseVector], aggregate: Vector, columns: Columns | None = None
 ) -> list[float]:
     """Return the distance ‖v − g‖ of each sparse vector v from the aggregate g.
 
@@ -106,9 +109,7 @@ def distances(
     return list(np.sqrt(squared_distances).tolist())
 
 
-def values_at(
-    indices: NDArray[Any], aggregate: NDArray[Any], columns: NDArray[Any] | None
-) -> NDArray[np.float64]:
+def values_at(indices: Columns, aggregate: Vector, columns: Columns | None) -> NDArray[np.float64]:
     """A copy of the aggregate's values at these coordinates."""
     if columns is None:
         return np.asarray(aggregate[indices], np.float64)

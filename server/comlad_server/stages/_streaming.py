@@ -1,16 +1,15 @@
 """The server optimizer stage of `streaming-sgd`, which steps one fragment at a time."""
 
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import Vector
 from comlad.algorithms.optimizers import StepState
 from comlad.arrays.memory import patched
 from comlad_server.stages._aggregator import Skipped
 from comlad_server.stages._server_optimizer import ServerOptimizer, Stepped
+from comlad_server.stages._sparse import Columns
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +24,7 @@ class StreamingOptimizer(ServerOptimizer):
         self,
         model: Vector,
         aggregate: Vector,
-        columns: NDArray[Any] | None,
+        columns: Columns | None,
         *,
         round: int,
         state: StepState,

@@ -3,17 +3,16 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from comlad.algorithms.estimators import Vector
+from comlad_server.stages._sparse import Columns
 
 # Maps a model, shape (Q,), and its buffers, shape (B,), to the loss on the validation samples.
 ValidationLoss = Callable[[Vector, Vector], float]
 # Maps an aggregate and its columns (None for all) to the next model; None if it is not finite.
-Preview = Callable[[Vector, NDArray[Any] | None], Vector | None]
+Preview = Callable[[Vector, Columns | None], Vector | None]
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,7 +32,7 @@ class CandidateLoss:
     preview: Preview
     buffers: Vector
     width: int
-    columns: NDArray[Any] | None = None
+    columns: Columns | None = None
     results: list[float] = field(default_factory=list)
 
     def __call__(self, aggregate: Vector) -> float:
@@ -47,7 +46,7 @@ class CandidateLoss:
         self.results.append(loss if math.isfinite(loss) else math.inf)
         return self.results[-1]
 
-    def restricted_to(self, columns: NDArray[Any]) -> "CandidateLoss":
+    def restricted_to(self, columns: Columns) -> "CandidateLoss":
         """The same loss, for aggregates that have only these coordinates. It shares `results`."""
         return replace(self, columns=columns, width=len(columns))
 

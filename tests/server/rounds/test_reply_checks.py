@@ -27,6 +27,7 @@ from comlad.rounds import LastAccepted, ServerState
 from comlad_server.coordinator import events
 from comlad_server.rounds import Replies, RoundHook, plan_round
 from comlad_server.setup import PreparedRun
+from comlad_server.stages import DenseVectors, SparseVectors
 
 
 def first_replies(prepared: PreparedRun) -> Replies:
@@ -52,7 +53,9 @@ def test_rows_are_in_the_order_of_ids(
     for device in arrived:
         replies.accept(device, np.full(6, float(device)).tobytes(), b"")
 
-    assert replies.collector.take(sorted(arrived)).tolist() == [[i] * 6 for i in sorted(arrived)]
+    vectors = replies.updates.collector.take(sorted(arrived))
+    assert isinstance(vectors, DenseVectors)
+    assert vectors.rows.tolist() == [[i] * 6 for i in sorted(arrived)]
 
 
 @pytest.mark.parametrize("indices", [[0, 0, 0], [2, 1, 3], [-1, 0, 1], [0, 1, 6], [0, 1], None])
@@ -96,7 +99,9 @@ def test_sparse_replies_are_stored_with_short_indices() -> None:
 
     replies.accept(3, sent.value_bytes, sent.index_bytes)
 
-    (stored,) = replies.collector.take([3])
+    vectors = replies.updates.collector.take([3])
+    assert isinstance(vectors, SparseVectors)
+    (stored,) = vectors.rows
     assert stored.indices.dtype == np.int32
     assert (stored.indices == sent.indices).all()
 

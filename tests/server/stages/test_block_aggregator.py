@@ -101,7 +101,7 @@ def test_a_run_is_bit_identical_to_one_with_a_matrix(
     def run(prepared: PreparedRun) -> list[Any]:
         return [(state.model.tobytes(), outcome) for state, outcome in simulate(prepared)]
 
-    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 100)
     prepared = experiment(1000, **tables)
 
     assert run(prepared) == run(with_dense_aggregator(prepared))
@@ -193,7 +193,7 @@ def test_compressed_replies_give_the_model_of_decoded_ones(
         return prepared.method.aggregator.accepts_encoded_values, models
 
     was_encoded, expected = run()
-    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 100)
     monkeypatch.setattr("comlad.arrays.memory.MAX_KEPT_BYTES", 8000)
 
     assert not was_encoded

@@ -47,7 +47,7 @@ def test_equal_those_of_a_matrix(  # noqa: PLR0917
     tolerance: float,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad_server.stages._aggregator._MIN_LONG_WIDTH", 100)
+    monkeypatch.setattr("comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH", 100)
     monkeypatch.setattr("comlad_server.stages._sparse._BLOCK_WIDTH", 2000)
     prepared = experiment(dimension, aggregator=aggregator, compressor=compressor)
 

@@ -19,7 +19,7 @@ from comlad.errors import MessageError
 from comlad.experiment import read_experiment
 from comlad_server.setup import PreparedRun, prepare
 
-MIN_LONG_WIDTH = "comlad_server.stages._aggregator._MIN_LONG_WIDTH"
+MIN_LONG_WIDTH = "comlad_server.stages._aggregator_variants._MIN_LONG_WIDTH"
 # Half of these values fill neither their last chunk nor their last byte.
 DIMENSION = 20_006
 # Scales as bfloat16 codes.

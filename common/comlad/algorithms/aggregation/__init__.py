@@ -11,7 +11,7 @@ of f. κ is the robustness coefficient, which `CertifiedAggregator` defines.
 """
 
 from comlad.algorithms.aggregation._api import aggregate, aggregate_buffers, trimmed_averages
-from comlad.algorithms.aggregation._blocks import Rows
+from comlad.algorithms.aggregation._blocks import Matrix, Rows, Vectors
 from comlad.algorithms.aggregation._coordinate_wise import (
     Mean,
     MeanAroundMedian,
@@ -81,6 +81,7 @@ __all__ = [
     "ColumnReducer",
     "Context",
     "MajorityVote",
+    "Matrix",
     "Mean",
     "MeanOfSenders",
     "NearestNeighborMixing",
@@ -92,6 +93,7 @@ __all__ = [
     "SparseAggregator",
     "TrimmedMean",
     "UsesTrustedDevice",
+    "Vectors",
     "Weighting",
     "aggregate",
     "aggregate_buffers",

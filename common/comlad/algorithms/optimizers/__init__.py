@@ -8,6 +8,7 @@ FedAdam and FedYogi.
 from comlad.algorithms.optimizers._fedopt import FedAdam, FedYogi
 from comlad.algorithms.optimizers._interface import (
     DependsOnRounds,
+    InPlaceStep,
     Step,
     StepCapabilities,
     StepState,
@@ -38,6 +39,7 @@ __all__ = [
     "DependsOnRounds",
     "FedAdam",
     "FedYogi",
+    "InPlaceStep",
     "LocalAdamW",
     "LocalStep",
     "Optimizer",

@@ -65,6 +65,15 @@ class Step(Protocol):
         """
 
 
+class InPlaceStep(Protocol):
+    """A step that declares `in_place`."""
+
+    def __call__(
+        self, model: Vector, aggregate: Vector, round: int, state: StepState, *, out: Vector
+    ) -> tuple[Vector, StepState]:
+        """Take a step like `Step`, but write x_{t+1} into `out`."""
+
+
 @runtime_checkable
 class DependsOnRounds(Protocol):
     """A step with a parameter whose default is derived from the number of rounds."""

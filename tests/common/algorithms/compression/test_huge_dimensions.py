@@ -13,7 +13,7 @@ from comlad.algorithms.compression import (
 )
 from comlad.algorithms.compression._interface import scaled_floor
 from comlad.rng import keyed_numbers
-from comlad_server.stages._collectors import Payloads
+from comlad_server.stages._vectors import SparseCollector
 
 KEY = bytes(range(16))
 KEPT = 1000
@@ -30,11 +30,11 @@ def test_rice_codes_keep_all_bits(dimension: int) -> None:
 
 def test_the_server_keeps_all_bits_of_a_reply(dimension: int) -> None:
     indices = np.array([0, dimension - 1])
-    collector = Payloads(shares_indices=False)
+    collector = SparseCollector(shares_indices=False)
 
     collector.add([0], [Payload(np.ones(2, np.float32), b"", indices)])
 
-    assert collector.take([0])[0].indices.tolist() == indices.tolist()
+    assert collector.take([0]).rows[0].indices.tolist() == indices.tolist()
 
 
 def test_a_random_mask_follows_the_protocol(dimension: int) -> None:
