@@ -10,8 +10,8 @@ Three more hooks limit the damage. `Rollback` removes a banned device's wrong up
 model, `Lookback` recomputes all replies of a suspicious device, and `Reassignment` gives the
 subsets of silent and banned devices to the others.
 
-Read `_auditor.py` first, then `_verifier.py`. The idea of audits is due to Gupta and Vaidya,
-arXiv 1912.09528. See docs/guides/audits.md.
+Read `_auditor.py` first, then `_verifier.py` and `_sanctions.py`. The idea of audits is due to
+Gupta and Vaidya, arXiv 1912.09528. See docs/guides/audits.md.
 """
 
 from comlad_server.audit._auditor import Auditor

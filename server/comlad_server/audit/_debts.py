@@ -52,7 +52,7 @@ class Debts:
     Args:
         confirmation: Completes the audits.
         coordinator: The run's coordinator.
-        findings: The auditor's list of findings, which the auditor keeps up to date.
+        findings: The run's list of findings, which `Sanctions` keeps up to date.
 
     Attributes:
         open: The debts, by device id.

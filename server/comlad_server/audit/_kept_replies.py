@@ -20,7 +20,7 @@ class KeptReplies:
         self._auditor = auditor
         self._verifier = auditor.verifier
         self._scale = auditor.scale
-        self._has_commitments = auditor.has_commitments
+        self._has_commitments = auditor.known_states.has_commitments
         # For each device id, maps each committed digest to the correct state.
         self._states: dict[int, dict[bytes, StateVectors]] = defaultdict(dict)
 
@@ -45,7 +45,7 @@ class KeptReplies:
 
         reasons = {}
         for device in sorted(replies.cohort.accepted):
-            case = self._auditor.case_of(device, sent[device])
+            case = self._auditor.known_states.case_of(replies, device, sent[device])
             if self._has_commitments:
                 case = self._advance_state(case)
             if not is_drawn:
@@ -67,7 +67,7 @@ class KeptReplies:
         before = states[case.sent.before] if replies.has_state(device) else {}
 
         if device not in replies.cohort.recovered:
-            for outdated in states.keys() - self._auditor.committed.get(device, ()):
+            for outdated in states.keys() - self._auditor.known_states.committed.get(device, ()):
                 del states[outdated]
         states[case.sent.after] = self._verifier.state_after(replace(case, before=before))
 

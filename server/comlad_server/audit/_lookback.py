@@ -96,7 +96,7 @@ class Lookback(RoundHook):
             suspects = {device for device, distance in distances.items() if not distance < limit}
 
         closed_round = auditor.audit.plan.round
-        for finding in auditor.findings:
+        for finding in auditor.sanctions.findings:
             if finding.round == closed_round - 1 and not finding.is_ban:
                 suspects.add(finding.device)
 

@@ -56,11 +56,11 @@ class AuditEnforcement(ServerHook):
         auditor.resume(findings, self._debt_files.read())
         # The server may have died right after writing a finding.
         self._restore_certificates(findings)
-        for finding in standing_bans(auditor.findings):
+        for finding in standing_bans(auditor.sanctions.findings):
             if finding in findings and (key := read_key(directory, finding)):
-                auditor.ban_with(finding, key.devices)
+                auditor.sanctions.ban_with(finding, key.devices)
                 self._revoke(finding, key)
-        for device, debt in auditor.debts.open.items():
+        for device, debt in auditor.sanctions.debts.open.items():
             owed = f"it has owed an audit its estimator state since round {debt.round}"
             connections.notices.report(
                 [
@@ -90,7 +90,7 @@ class AuditEnforcement(ServerHook):
             if device in self._keys:
                 banned_together = self._keys[device].devices & in_certificate
             self._keys[device] = DeviceKey(call.serial_number, banned_together)
-            self._auditor.shared_certificates[device] = banned_together
+            self._auditor.sanctions.shared_certificates[device] = banned_together
 
     def admit(self, devices: Sequence[int], claims: ReadyClaims, is_match: bool) -> None:
         """Refuse a process whose honest replies could fail an audit."""
@@ -118,14 +118,14 @@ class AuditEnforcement(ServerHook):
             raise MessageError(reason, status, key="arithmetic", code="mismatch")
 
     def work_while_waiting(self) -> Iterable[Work]:
-        self._debt_files.update(self._auditor.debts.open)
+        self._debt_files.update(self._auditor.sanctions.debts.open)
         return ()
 
     def work_after_close(self) -> Iterable[Work]:
         """Save and enforce the results of the round's audit; raises OSError if the disk is full."""
         # Write first, so that a server that dies from here on finds the bans when it resumes.
         findings = write_audit(self._directory, self._auditor, self._keys)
-        self._debt_files.update(self._auditor.debts.open)
+        self._debt_files.update(self._auditor.sanctions.debts.open)
         for finding in findings:
             self._announce(finding)
         if any(finding.kind == "cleared" for finding in findings):
@@ -134,7 +134,7 @@ class AuditEnforcement(ServerHook):
 
     def _restore_certificates(self, saved_findings: Iterable[Finding]) -> None:
         """Undo the revocations for the bans that have been lifted."""
-        standing = standing_bans(self._auditor.findings)
+        standing = standing_bans(self._auditor.sanctions.findings)
         for finding in saved_findings:
             is_lifted = finding.is_ban and finding not in standing
             if is_lifted and (key := read_key(self._directory, finding)):

@@ -2,8 +2,6 @@
 
 from collections.abc import Mapping, Sequence
 
-from msgspec import structs
-
 from comlad.errors import Notice
 from comlad.rounds import RoundPlan
 from comlad.rounds.stages import Failure, FailureReason, compares_updates
@@ -19,6 +17,7 @@ from comlad_server.records import (
     hook_numbers,
     lasting_warnings,
     measure_replies,
+    replayable,
 )
 from comlad_server.rounds import RoundHook
 from comlad_server.session._device_evaluations import round_evaluation
@@ -177,6 +176,6 @@ def _participation(opened: OpenRound, hooks: Sequence[RoundHook]) -> Participati
         too_late=cohort.too_late,
         reports=opened.reports,
     )
-    for hook in hooks:
-        participation = structs.replace(participation, **hook.participation())
+    for hook in replayable(hooks):
+        participation = hook.add_to(participation)
     return participation

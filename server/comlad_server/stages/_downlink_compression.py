@@ -31,7 +31,6 @@ from comlad.errors import ConfigError
 from comlad.rng import RandomStream, server_generator
 from comlad.rounds.stages import Downlink, ModelUpdate, SentModel, model_checksum
 from comlad_server.stages._server_optimizer import Stepped
-from comlad_server.stages._sparse import Columns
 
 # Differences are clipped to this magnitude, so that w stays finite even if x diverges.
 _MAX_DIFFERENCE = 1e30
@@ -163,7 +162,7 @@ class DownlinkStage:
         return count, PayloadSize(self.settings.quantizer.max_bytes(count), index_bytes)
 
     def _quantize(
-        self, sent: Vector, indices: Columns | None, targets: Vector, draws: Draws
+        self, sent: Vector, indices: NDArray[np.int64] | None, targets: Vector, draws: Draws
     ) -> tuple[bytes, Vector | Patch]:
         """Encode the change from w to the `targets` at these indices, one block at a time.
 
@@ -184,7 +183,9 @@ class DownlinkStage:
             new_values[block] += change
         return bytes(data), new_values if indices is None else Patch(sent, indices, new_values)
 
-    def _changes(self, model: Vector, new_model: Vector | Patch) -> tuple[Columns | None, Vector]:
+    def _changes(
+        self, model: Vector, new_model: Vector | Patch
+    ) -> tuple[NDArray[np.int64] | None, Vector]:
         """The changed coordinates and their values, or None and all values if that is shorter."""
         if isinstance(new_model, Patch):
             columns, values = new_model.changes
@@ -208,8 +209,8 @@ class DownlinkStage:
         return sparse_bytes < quantizer.max_bytes(dimension)
 
     def disclose_tasks(
-        self, coding: Coding, tasks: Columns, permutation: Columns
-    ) -> tuple[Columns | None, Columns | None]:
+        self, coding: Coding, tasks: NDArray[np.intp], permutation: NDArray[np.intp]
+    ) -> tuple[NDArray[np.intp] | None, NDArray[np.intp] | None]:
         """Return the part of the data assignment that devices are told.
 
         Returns:

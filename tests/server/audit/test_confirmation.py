@@ -199,7 +199,7 @@ def test_the_history_does_not_acquit_a_correct_reply_with_a_false_commitment() -
     run_rounds(simulation, 2)
     auditor = next(hook for hook in simulation.session.hooks if isinstance(hook, Auditor))
     case, _ = auditor.audit.verdicts[3]
-    forged = auditor.case_of(3, case.sent._replace(after=bytes(32)))
+    forged = auditor.known_states.case_of(auditor.replies, 3, case.sent._replace(after=bytes(32)))
     forged = forged.with_next_state(case.before or {})
 
     history = auditor.confirmation.history

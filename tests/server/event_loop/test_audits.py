@@ -55,7 +55,7 @@ class Server:
         self.enforcement.work_after_close()
 
     def banned(self) -> set[int]:
-        return {finding.device for finding in standing_bans(self.auditor.findings)}
+        return {finding.device for finding in standing_bans(self.auditor.sanctions.findings)}
 
     def revoked(self) -> set[int]:
         return set(read_audit_revocations(self._keys))
@@ -144,13 +144,13 @@ def test_a_missing_state_is_a_durable_debt_but_not_a_ban(
     assert "audits/debts/0.npz" in disk.durable()
     assert not restarted.banned()
     assert not restarted.revoked()
-    saved = server.auditor.debts.open[0]
-    restored = restarted.auditor.debts.open[0]
+    saved = server.auditor.sanctions.debts.open[0]
+    restored = restarted.auditor.sanctions.debts.open[0]
     assert (restored.round, restored.scale) == (saved.round, saved.scale)
     assert restored.case.sent == saved.case.sent
     np.testing.assert_equal(restored.case.assignment.model, saved.case.assignment.model)
 
-    restarted.auditor.debts.open.clear()
+    restarted.auditor.sanctions.debts.open.clear()
     restarted.enforcement.work_while_waiting()
 
     assert not disk.flushed_names(tmp_path / "audits/debts")

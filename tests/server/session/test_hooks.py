@@ -34,7 +34,10 @@ class Watchdog(RoundHook):
 
     def ban(self, device: int) -> None:
         self.coordinator.handle(events.Banned(device, "too far", first_round=3))
-        self.rounds = 5
+
+    @property
+    def rounds(self) -> int:
+        return 5 if self.coordinator.roster.banned else 0
 
     def opened(self, plan: RoundPlan, state: ServerState, cohort: Cohort) -> RoundPlan:
         self.calls.append("opened")

@@ -124,24 +124,24 @@ class DracoRepetition(Draco):
             majorities.append(vote.majority)
             agreeing_rows.update(members[vote.agrees].tolist())
 
-        mean: NDArray[np.float64] = np.sum(majorities, axis=0) / len(majorities)
+        mean: NDArray[np.floating] = np.sum(majorities, axis=0) / len(majorities)
         suspects = tuple(
             device for row, device in enumerate(received.devices) if row not in agreeing_rows
         )
         return DecodingResult(mean, suspects, state={"largest": np.array(largest_magnitude)})
 
-    def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
+    def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.floating]:
         return received.vectors
 
 
 class _GroupVote(NamedTuple):
     """The result of the majority vote in one group."""
 
-    majority: NDArray[np.float64]  # the winning vector, shape (Q,)
+    majority: NDArray[np.floating]  # the winning vector, shape (Q,)
     agrees: NDArray[np.bool_]  # for each vector of the group, whether it matches the winner
 
 
-def _vote(vectors: NDArray[np.float64], max_byzantine: int, bound: float) -> _GroupVote | None:
+def _vote(vectors: NDArray[np.floating], max_byzantine: int, bound: float) -> _GroupVote | None:
     """Find a group's majority vector; None if there is none, or if it is not unique.
 
     Args:
@@ -150,7 +150,7 @@ def _vote(vectors: NDArray[np.float64], max_byzantine: int, bound: float) -> _Gr
         bound: τ, the largest difference between two honest vectors in any coordinate.
     """
 
-    def max_differences(vector: NDArray[np.float64]) -> NDArray[np.float64]:
+    def max_differences(vector: NDArray[np.floating]) -> NDArray[np.floating]:
         return np.asarray(np.abs(vectors - vector).max(axis=1))
 
     # First count only identical vectors as votes. If there are more than s copies, an honest device
@@ -298,7 +298,7 @@ class DracoCyclic(Draco):
         }
         return DecodingResult(mean, tuple(suspects.tolist()), state)
 
-    def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
+    def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.floating]:
         # The real parts are unbiased, because the real parts of the weights sum to 1.
         if self.values == "real":
             return received.vectors

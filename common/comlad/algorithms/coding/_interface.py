@@ -107,7 +107,7 @@ class ReceivedVectors:
             `comlad.problems.rounding_bound`.
     """
 
-    vectors: NDArray[np.float64]
+    vectors: NDArray[np.floating]
     devices: tuple[int, ...]
     tasks: Indices
     device_count: int
@@ -126,7 +126,7 @@ class DecodingResult:
         state: The decoder's state for the next round.
     """
 
-    mean: NDArray[np.float64] | None
+    mean: NDArray[np.floating] | None
     suspects: tuple[int, ...]
     state: Mapping[str, NDArray[np.generic]]
 
@@ -162,7 +162,7 @@ class DecodableCoding(Protocol):
     def decode(self, received: ReceivedVectors) -> DecodingResult:
         """Decode the mean of all gradients. A failure gives `mean=None` instead of an exception."""
 
-    def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.float64]:
+    def unbiased_estimates(self, received: ReceivedVectors) -> NDArray[np.floating]:
         """Convert each received vector to an estimate of the mean gradient, shape (n, Q).
 
         The estimates of honest devices are unbiased. The server aggregates them if decoding fails

@@ -12,13 +12,7 @@ from comlad.experiment import Experiment
 from comlad.problems import PROBLEMS, rounding_bound
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import COMMITMENT_BYTES, ArithmeticProbe, Audit, ServerState, needs_commitments
-from comlad_server.audit import (
-    Auditor,
-    Lookback,
-    Reassignment,
-    Rollback,
-    why_tolerance_is_unsafe,
-)
+from comlad_server.audit import Auditor, Lookback, Reassignment, Rollback, why_tolerance_is_unsafe
 from comlad_server.coordinator import Coordinator
 from comlad_server.records import JobSummary
 from comlad_server.setup._loaded import Feature, Hooks, HookStates, RunOutcome
@@ -80,7 +74,7 @@ class Audits(Feature):
         if self.settings.rollback:
             rollback = Rollback(auditor, saved.get(Rollback.name))
             yield rollback
-            if auditor.has_commitments:
+            if auditor.known_states.has_commitments:
                 yield Lookback(auditor, rollback, saved.get(Lookback.name))
 
     def _ban_hint(self) -> str:

@@ -1,14 +1,10 @@
 """Set up a run whose devices bring their own data, and can therefore be added and retired."""
 
-from collections.abc import Mapping
-from typing import Any
-
 from msgspec import structs
 
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, Membership
-from comlad_server.records import JobSummary
-from comlad_server.rounds import RoundHook
+from comlad_server.records import JobSummary, Participation, ReplayableHook
 from comlad_server.setup._loaded import Feature, Hooks, HookStates, RunOutcome
 from comlad_server.stages import Method
 
@@ -23,11 +19,11 @@ class ChangingMembership(Feature):
         return structs.replace(summary, membership_changes=run.totals.membership_changes)
 
 
-class _MembershipRecorder(RoundHook):
+class _MembershipRecorder(ReplayableHook):
     """Adds the coordinator's membership to the record of each round."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
 
-    def participation(self) -> Mapping[str, Any]:
-        return {"membership": Membership.of(self._coordinator.devices)}
+    def add_to(self, participation: Participation) -> Participation:
+        return structs.replace(participation, membership=Membership.of(self._coordinator.devices))

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, cast
+from typing import cast
+
+from msgspec import structs
 
 from comlad.algorithms.aggregation import SAMPLE_COUNT_REQUIREMENT, is_sample_count
 from comlad.algorithms.compression import SAMPLES_BYTES, Attachments, Buffer, is_identity
@@ -11,8 +13,7 @@ from comlad.problems import ScriptObjective
 from comlad.problems.datasets import weights_by_samples
 from comlad.rounds import ServerState
 from comlad_server.coordinator import Coordinator, events
-from comlad_server.records import Participation
-from comlad_server.rounds import RoundHook
+from comlad_server.records import Participation, ReplayableHook
 from comlad_server.setup._loaded import Feature, Hooks, HookStates
 from comlad_server.stages import Method
 
@@ -54,7 +55,7 @@ class TrainingScripts(Feature):
         return [_SampleCounts(coordinator)] if weights_by_samples(self.experiment.problem) else []
 
 
-class _SampleCounts(RoundHook):
+class _SampleCounts(ReplayableHook):
     """Reads the sample count of each reply. A device's latest count sets its weight.
 
     Other devices report their count when they join, but a script knows its count only once it has
@@ -81,5 +82,5 @@ class _SampleCounts(RoundHook):
     def closed(self, state: ServerState, distances: Mapping[int, float]) -> None:
         self._recorded = self._coordinator.roster.samples
 
-    def participation(self) -> Mapping[str, Any]:
-        return {"samples": self._recorded}
+    def add_to(self, participation: Participation) -> Participation:
+        return structs.replace(participation, samples=self._recorded)

@@ -189,7 +189,7 @@ def test_a_false_claim_fails_the_audit_and_never_changes_the_model() -> None:
         auditor: Any = next(hook for hook in session.hooks if hook.name == "audit")
         for computation in auditor.work_after_close():
             computation.function()
-        results.append((model_sha256(model), [each.device for each in auditor.findings]))
+        results.append((model_sha256(model), [each.device for each in auditor.sanctions.findings]))
 
     assert results == [(results[0][0], []), (results[0][0], [2])]
 

@@ -1,0 +1,215 @@
+"""Sanctions: turn the results of audits into findings, bans and suspensions.
+
+Each failed or unfinished audit is recorded as a `Finding`. A wrong reply bans the device. A state
+that does not arrive only suspends the device (see `_debts`).
+
+A mismatch is a finding only if `Confirmation` confirms it. If most devices fail nevertheless, the
+auditor suspects the server: it bans nobody, *clears* the banned devices, and stops the run.
+"""
+
+from collections.abc import Collection, Iterable
+
+from comlad.errors import RoundError
+from comlad_server.audit._confirmation import Confirmation, blames_server, suspected_server
+from comlad_server.audit._debts import Debt, Debts
+from comlad_server.audit._round_audit import RoundAudit
+from comlad_server.coordinator import Coordinator, events
+from comlad_server.records import Finding, standing_bans
+
+_OWES_STATE = "it owes an audit its estimator state"
+
+
+class Sanctions:
+    """Keeps the findings of a run, and applies them to its devices and its length.
+
+    Args:
+        coordinator: The run's coordinator, which is told about bans and suspensions.
+        confirmation: Completes the audits of suspended devices.
+        planned_rounds: T, the length of the run without any finding.
+        added_rounds: The minimum number of rounds that follow a failed audit.
+        hint: A possible innocent cause of a wrong reply, which is added to the reason for a ban.
+        recorded: The findings from a checkpoint.
+
+    Attributes:
+        findings: All findings of the run, in the order in which they were applied.
+        rounds: The length of the run, which failed audits and rollbacks extend.
+        debts: The audits that wait for the state of a suspended device.
+        shared_certificates: Maps a device id to all devices that its TLS certificate names, which
+            are banned together. Only a networked run has entries.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        confirmation: Confirmation,
+        *,
+        planned_rounds: int,
+        added_rounds: int,
+        hint: str,
+        recorded: Iterable[Finding],
+    ) -> None:
+        self.findings: list[Finding] = []
+        self.rounds = planned_rounds
+        self.debts = Debts(confirmation, coordinator, self.findings)
+        self.shared_certificates: dict[int, Collection[int]] = {}
+        self._coordinator = coordinator
+        self._planned_rounds = planned_rounds
+        self._added_rounds = added_rounds
+        self._hint = f"; {hint}" if hint else ""
+
+        self.apply_findings(recorded)
+        self._recorded_count = len(self.findings)
+
+    def impose(self, audit: RoundAudit) -> RoundError | None:
+        """Ban and suspend devices after a completed audit.
+
+        Returns:
+            The error that stops the run after this round, if the server is suspected.
+
+        Raises:
+            RoundError: The server is suspected, and the round must not be recorded.
+        """
+        for device, debt in list(self.debts.open.items()):
+            if debt.verdict is not None:
+                audit.verdicts[device] = debt.case, debt.verdict
+                self.debts.close(device)
+
+        failure = self._suspect_server(audit)
+        if failure is None:
+            self._add_wrong_replies(audit)
+        for finding in standing_bans(self.findings[self._recorded_count :]):
+            self.ban_with(finding, self.shared_certificates.get(finding.device, ()))
+        self._add_debts(audit)
+        return failure
+
+    def apply_findings(self, findings: Iterable[Finding]) -> None:
+        """Ban devices and extend the run, as the findings require.
+
+        The findings may come from an earlier process or a replayed run. The new ones are included
+        in the next `AuditRecord`.
+        """
+        for finding in findings:
+            if finding not in self.findings:
+                self.findings.append(finding)
+
+            device = finding.device
+            next_round = finding.round + 1
+            if finding.is_ban:
+                self._coordinator.handle(events.Banned(device, finding.description, next_round))
+                self.debts.close(device)
+            elif finding.kind == "cleared":
+                self._coordinator.handle(events.Cleared(device))
+            # A device can be suspended any number of times, so that must not extend the run.
+            if finding.kind != "unanswered" or finding.is_ban:
+                self.rounds = max(self.rounds, next_round + self._added_rounds)
+
+    def ban_with(self, finding: Finding, devices: Iterable[int]) -> None:
+        """Ban the devices that share the TLS certificate of a banned device."""
+        reason = f"it has the same certificate as device {finding.device}"
+        others = [device for device in devices if device not in self._coordinator.roster.banned]
+        self.apply_findings(
+            Finding(device, finding.round, kind="key", reason=reason) for device in others
+        )
+
+    def resume(self, findings: Iterable[Finding], debts: Iterable[Debt]) -> None:
+        """Continue with a server's findings and debts, which may be newer than its checkpoint."""
+        new_findings = [finding for finding in findings if finding not in self.findings]
+        for finding in new_findings:
+            if finding.kind == "cleared":  # the server may have died before it had saved them all
+                self._clear_all(finding.round)
+            else:
+                self.apply_findings([finding])
+        for debt in debts:
+            self.debts.add(debt)
+
+    def take_unrecorded(self) -> tuple[Finding, ...]:
+        """Return the findings that are not yet in a record, and mark them as recorded."""
+        unrecorded = tuple(self.findings[self._recorded_count :])
+        self._recorded_count = len(self.findings)
+        return unrecorded
+
+    def repeat_rounds(self, discarded: int) -> None:
+        """Extend the run to make up for the total number of rounds that rollbacks discarded."""
+        self.rounds = max(self.rounds, self._planned_rounds + discarded)
+
+    def is_last_round(self, round: int) -> bool:
+        """Return True if the run ends with this round, unless a new finding extends it."""
+        return round + 1 >= self.rounds
+
+    def _suspect_server(self, audit: RoundAudit) -> RoundError | None:
+        """If too many devices have failed, lift all bans and return the error that stops the run.
+
+        Raises:
+            RoundError: The same error, if no ban has to be lifted. The round is then not recorded,
+                so that a resumed run repeats it.
+        """
+        failed = {device for device, (_, verdict) in audit.verdicts.items() if verdict.reason}
+        failed.update(audit.first_wrong_round, audit.failed_witnesses)
+        if not failed:
+            return None
+
+        devices = self._coordinator.devices
+        bans = standing_bans(self.findings)
+        banned = {ban.device for ban in bans}
+        failed.update(ban.device for ban in bans if ban.kind != "key")
+        lost = banned.union(failed, *(self.shared_certificates.get(each, ()) for each in failed))
+        if not blames_server(failed, lost, devices):
+            return None
+
+        error = suspected_server(failed, banned, devices)
+        if not banned:
+            raise error
+        self._clear_all(audit.plan.round)
+        return error
+
+    def _clear_all(self, round: int) -> None:
+        reason = "most devices failed audits, so the server may have been at fault"
+        self.apply_findings(
+            Finding(device, round, kind="cleared", reason=reason, out=False)
+            for device in sorted(self._coordinator.roster.banned)
+        )
+
+    def _add_wrong_replies(self, audit: RoundAudit) -> None:
+        round = audit.plan.round
+        for device, (_, verdict) in audit.verdicts.items():
+            if verdict.reason:
+                self._ban(device, round, verdict.reason + self._hint)
+
+        for device, wrong_round in audit.first_wrong_round.items():
+            if device not in self._coordinator.roster.banned:
+                reason = (
+                    f"its reply in round {wrong_round} was wrong, or followed from a forged state"
+                )
+                reason += self._hint
+                self.apply_findings([Finding(device, round, kind="earlier", reason=reason)])
+
+    def _ban(self, device: int, round: int, reason: str) -> None:
+        """Ban the device for its wrong reply in this round."""
+        # A round that is repeated after a restart must not get a second finding.
+        for finding in self.findings:
+            if (finding.device, finding.round, finding.kind) == (device, round, "wrong"):
+                return
+        self.apply_findings([Finding(device, round, kind="wrong", reason=reason)])
+
+    def _add_debts(self, audit: RoundAudit) -> None:
+        """Suspend the devices whose states are missing. After the last round, debts are overdue."""
+        round = audit.plan.round
+        for case, cause in audit.undelivered:
+            if case.device not in self._coordinator.roster.banned:
+                self.debts.add(Debt(case, round, scale=audit.scale))
+                self._note_suspension(case.device, round, cause)
+
+        if self.is_last_round(round):
+            reason = f"{_OWES_STATE} at the end of the run"
+            self.apply_findings(
+                Finding(device, round, kind="overdue", reason=reason, out=False)
+                for device in self.debts.not_yet_overdue()
+            )
+
+    def _note_suspension(self, device: int, round: int, cause: str) -> None:
+        # A round that is repeated after a restart must not get a second finding.
+        for finding in self.findings:
+            if (finding.device, finding.round, finding.kind) == (device, round, "unanswered"):
+                return
+        reason = f"{_OWES_STATE} ({cause})"
+        self.apply_findings([Finding(device, round, kind="unanswered", reason=reason, out=False)])
