@@ -3,37 +3,28 @@
 import asyncio
 import logging
 import signal
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
-from pathlib import Path
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import NamedTuple
 
-import numpy as np
+import grpc
 
-from comlad.arrays.memory import load_mapped
 from comlad.config import split_address
 from comlad.errors import ConfigError, Notice
-from comlad.problems import NO_BUFFERS
-from comlad.problems.model_files import BEST
-from comlad.rounds.stages import TrainedModel
 from comlad.system.signals import exit_in_time, handle_signals
 from comlad.system.tcp import AcceptedConnections, CongestionControl
-from comlad.wire import encode_finished
 from comlad_server._options import ServerOptions
 from comlad_server.advice import before_run
-from comlad_server.connections.connections import Connections
 from comlad_server.connections.ending import UnnotifiedDevices
-from comlad_server.connections.service import TrainingService
-from comlad_server.coordinator import events
 from comlad_server.dashboard import Dashboard
 from comlad_server.event_log import EventLog
-from comlad_server.event_loop.round_loop import TrainingRun
+from comlad_server.event_loop.finished_run import FinishedRunResponder
+from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.events import Observer
-from comlad_server.events.shutdown import RunFinished, VerdictReached
-from comlad_server.events.startup import RunAlreadyFinished
+from comlad_server.events.shutdown import RunFinished
 from comlad_server.ledger.interfaces import LinkCounter
 from comlad_server.monitoring import Operations, StatusTracker
-from comlad_server.records import RunReader, Summary, standing_bans
+from comlad_server.records import RunReader, Summary
 from comlad_server.security.admission import Peers
 from comlad_server.security.listener import (
     choose_transport,
@@ -42,20 +33,15 @@ from comlad_server.security.listener import (
     server_credentials,
 )
 from comlad_server.security.slots import ConnectionSlots
-from comlad_server.session import Session
 from comlad_server.setup import PreparedRun, with_earlier_scales
-from comlad_server.storage.audit_files import read_findings
-from comlad_server.storage.checkpoint_files import last_accepted_in
 from comlad_server.storage.checkpoints import (
     Checkpoint,
     Checkpoints,
-    ServerTotals,
     find_checkpoint,
     with_checkpoint_scales,
 )
 from comlad_server.storage.output_directory import finished_summary
 from comlad_server.storage.result_files import Results
-from comlad_server.storage.run_file import RunInfo
 from comlad_server.storage.unused_changes import check_changes_are_used
 
 logger = logging.getLogger(__name__)
@@ -128,39 +114,22 @@ async def serve(
     if scaled is not prepared and earlier_summary is None:
         start_notices = before_run(scaled)  # some warnings depend on the feature scales
     prepared = scaled
+
     experiment = prepared.experiment
-    max_connections = connection_limit(prepared)
-    server, address = listen(prepared, options, credentials, max_connections)
     tracker = StatusTracker(experiment, resumed)
     log = EventLog(experiment.devices.member_count)
     operations = Operations(options, tracker, peers, dashboard, observers=[log.observe, observer])
-    _, port = split_address(address)
-    slots = ConnectionSlots(
-        AcceptedConnections(port=port),
-        limit=max_connections,
-        devices=experiment.devices.count,
-        protected=peers.protected,
-        observe=operations.observe,
-    )
+    observe = operations.observe
+    endpoint = _Endpoint(prepared, options, credentials, peers, operations)
 
-    async with AsyncExitStack() as stack:
-        stack.push_async_callback(server.stop, _GRACE_S)
-        await stack.enter_async_context(operations.serving(server))
-        slot_monitor = asyncio.create_task(slots.monitor())
-        stack.callback(slot_monitor.cancel)
-
+    async with endpoint.serving(), AsyncExitStack() as stack:
         if earlier_summary is not None:
-            connections = _connections_for_finished_run(
-                prepared, options.out, earlier_summary, operations.observe
-            )
-            finished_run = RunInfo.of_summary(earlier_summary)
-            TrainingService(prepared, connections, peers, finished_run.id).add_to(server)
-            stop.add_done_callback(lambda _: connections.stop(stop.result()))
+            responder = FinishedRunResponder(prepared, options.out, earlier_summary, observe, peers)
             with suppress(ConfigError):  # rounds.jsonl is needed only for the status
                 tracker.restore(RunReader(options.out).read(), earlier_summary)
-            await operations.start(server, address)
-            _announce_finished_run(connections, earlier_summary, options.out)
-            await _stay_for_absent_devices(connections.unnotified, options.stay_s, operations)
+            await endpoint.start(responder, stop)
+            responder.announce()
+            await endpoint.stay_for(responder.unnotified)
             return earlier_summary
 
         results = Results(
@@ -175,25 +144,84 @@ async def serve(
                 prepared,
                 results,
                 checkpoints,
-                operations.observe,
+                observe,
                 peers,
                 start_notices=start_notices,
                 congestion=congestion,
                 links=links,
             )
-            unnotified = run.connections.unnotified
-            run.service.add_to(server)
-            stop.add_done_callback(lambda _: run.stop(stop.result()))
-            stack.callback(unnotified.close)
-            stack.push_async_callback(
-                _stay_for_absent_devices, unnotified, options.stay_s, operations
-            )
+            stack.callback(run.unnotified.close)
+            stack.push_async_callback(endpoint.stay_for, run.unnotified)
 
-            await operations.start(server, address)
+            await endpoint.start(run, stop)
             async with operations.serving_dashboard():
-                summary = await run.run(transport, max_connections)
-                run.connections.observe(RunFinished(directory=str(options.out)))
+                summary = await run.run(transport, endpoint.max_connections)
+                observe(RunFinished(directory=str(options.out)))
     return summary
+
+
+class _Endpoint:
+    """The gRPC server at the address of --listen, and the tasks that guard its connections.
+
+    Attributes:
+        max_connections: The number of connections that the limit on open files allows.
+    """
+
+    def __init__(
+        self,
+        prepared: PreparedRun,
+        options: ServerOptions,
+        credentials: grpc.ServerCredentials | None,
+        peers: Peers,
+        operations: Operations,
+    ) -> None:
+        self._peers = peers
+        self._operations = operations
+        self._stay_s = options.stay_s
+        self._monitors: list[asyncio.Task[None]] = []
+
+        self.max_connections = connection_limit(prepared)
+        self._server, self._address = listen(prepared, options, credentials, self.max_connections)
+        _, port = split_address(self._address)
+        self._slots = ConnectionSlots(
+            AcceptedConnections(port=port),
+            limit=self.max_connections,
+            devices=prepared.experiment.devices.count,
+            protected=peers.protected,
+            observe=operations.observe,
+        )
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
+        """Run the monitoring services during the block, and stop the server after it."""
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._server.stop, _GRACE_S)
+            await stack.enter_async_context(self._operations.serving(self._server))
+            stack.callback(self._cancel_monitors)
+            yield
+
+    async def start(
+        self, run: TrainingRun | FinishedRunResponder, stop: asyncio.Future[str]
+    ) -> None:
+        """Accept connections, and pass calls, revocations and the stop signal to a run."""
+        run.service.add_to(self._server)
+        certificate_monitor = self._peers.monitor(
+            self._operations.observe, on_revoked=run.membership.exclude_revoked
+        )
+        self._monitors.append(asyncio.create_task(certificate_monitor))
+        self._monitors.append(asyncio.create_task(self._slots.monitor()))
+        stop.add_done_callback(lambda _: run.stop(stop.result()))
+        await self._operations.start(self._server, self._address)
+
+    async def stay_for(self, unnotified: UnnotifiedDevices) -> None:
+        """Keep answering reconnecting devices after the final results are written."""
+        if unnotified.finished is not None and self._stay_s != 0:
+            await self._operations.end()
+            await unnotified.wait(self._stay_s)
+
+    def _cancel_monitors(self) -> None:
+        for monitor in reversed(self._monitors):
+            monitor.cancel()
 
 
 def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _EarlierRun:
@@ -211,54 +239,6 @@ def _find_earlier_run(prepared: PreparedRun, options: ServerOptions) -> _Earlier
     checkpoint = find_checkpoint(options.out, prepared, options.resume_from)
     check_changes_are_used(checkpoint, prepared.experiment)
     return _EarlierRun(prepared, checkpoint=checkpoint)
-
-
-def _connections_for_finished_run(
-    prepared: PreparedRun, out: Path, summary: Summary, observe: Observer
-) -> Connections:
-    """Connections that only send the final model and Finished, for a run that is already over."""
-    devices = prepared.experiment.devices
-    connections = Connections(Session(prepared).coordinator, ServerTotals(), observe)
-    for ban in standing_bans(read_findings(out)):
-        connections.coordinator.handle(events.Banned(ban.device, ban.description, ban.round))
-    rounds = summary.rounds
-    best_rounds = None if summary.best is None else summary.best.rounds
-    connections.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
-    connections.run_is_over = True
-    connections.traffic.close()  # the summary is final
-
-    final = _saved_model(out, rounds) if summary.stopped is None else None
-    best = None if best_rounds is None else _saved_model(out / BEST, best_rounds)
-    if final is not None:  # otherwise, devices are only told that the run is over
-        connections.final.publish(prepared, final, best, last_accepted_in(out, rounds))
-    return connections
-
-
-def _announce_finished_run(connections: Connections, summary: Summary, out: Path) -> None:
-    connections.observe(RunAlreadyFinished(directory=str(out)))
-    if summary.verdict is not None:
-        connections.observe(VerdictReached.of(summary))
-    connections.observe(RunFinished(directory=str(out)))
-
-
-def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:
-    """The model in a directory of results; None if it cannot be read."""
-    try:
-        model = load_mapped(directory / "model.npy")
-        path = directory / "buffers.npy"
-        buffers = np.load(path) if path.exists() else NO_BUFFERS
-    except (OSError, ValueError):
-        return None
-    return TrainedModel(rounds, model, buffers)
-
-
-async def _stay_for_absent_devices(
-    unnotified: UnnotifiedDevices, seconds: float | None, operations: Operations
-) -> None:
-    """Keep answering reconnecting devices after the final results are written."""
-    if unnotified.finished is not None and seconds != 0:
-        await operations.end()
-        await unnotified.wait(seconds)
 
 
 async def _wait_for_calls() -> None:

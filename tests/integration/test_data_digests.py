@@ -17,7 +17,7 @@ from comlad.errors import MessageError
 from comlad.experiment import read_experiment
 from comlad_device.connection.reconnect import ServerRefusedError
 from comlad_lab.engines.run import RunSettings, run_prepared
-from comlad_server.connections._device_claims import check_data_digests
+from comlad_server.connections.device_claims import check_data_digests
 from comlad_server.setup import data_digests_for, prepare
 
 pytestmark = pytest.mark.integration

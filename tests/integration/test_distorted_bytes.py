@@ -20,7 +20,7 @@ from support.retransmissions import pin_retransmissions
 from comlad.v1 import training_pb2 as pb
 from comlad.v1.training_pb2_grpc import TrainingServiceStub
 from comlad_deploy.emulation import emulate
-from comlad_server.connections import connections
+from comlad_server.connections import _join_gate
 from comlad_server.security import limits
 
 pytestmark = [
@@ -127,7 +127,7 @@ def test_a_refused_join_belongs_to_no_device(tmp_path: Path) -> None:
 def test_refuses_a_fifth_copy_of_the_model_in_a_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "_FIRST_BACKOFF_S", PATIENCE_S)
+    monkeypatch.setattr(_join_gate, "_FIRST_BACKOFF_S", PATIENCE_S)
     with (
         loopback_server(TABLES, tmp_path) as server,
         server.devices(HONEST),

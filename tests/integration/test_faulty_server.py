@@ -128,7 +128,7 @@ def test_a_miscomputed_fingerprint_refuses_nobody(
         def fingerprint(self, subset: int) -> bytes:
             return faults.pop() if faults else super().fingerprint(subset)
 
-    monkeypatch.setattr("comlad_server.connections._device_claims.ArithmeticProbe", Probe)
+    monkeypatch.setattr("comlad_server.connections.device_claims.ArithmeticProbe", Probe)
 
     with loopback_server(FLIPPING, tmp_path) as server:
         assert server.connect(range(5)).result(PATIENCE_S) == FLIPPING["rounds"]

@@ -158,7 +158,7 @@ def test_a_computing_device_tells_the_server(
     working = Event()
     monkeypatch.setattr(pending_reply, "_WORKING_INTERVAL_S", 0.01)
     monkeypatch.setattr(
-        "comlad_server.connections._dispatch.Dispatcher.working", lambda *_: working.set()
+        "comlad_server.connections.dispatch.Dispatcher.working", lambda *_: working.set()
     )
     with loopback_server(SMALL, tmp_path) as server, server.devices((0,), (1, 2)):
         assert working.wait(PATIENCE_S)

@@ -28,7 +28,7 @@ from comlad_device.byzantine import main as byzantine
 from comlad_device.cli import main as device
 from comlad_lab.cli import main as deploy
 from comlad_server.cli import main as server
-from comlad_server.event_loop.round_loop import TrainingRun
+from comlad_server.event_loop.training_run import TrainingRun
 
 pytestmark = pytest.mark.integration
 

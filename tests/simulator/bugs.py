@@ -13,7 +13,7 @@ from comlad_device.script import ScriptNotes
 from comlad_device.script._facts import FactReader
 from comlad_server.audit._confirmation import Confirmation
 from comlad_server.connections._duplicates import Duplicate, ProcessHistory
-from comlad_server.connections.service import TrainingService
+from comlad_server.connections._refusals import Refusals
 from comlad_server.coordinator import Coordinator, TallyPolicy, events
 from comlad_server.coordinator._final import FinalWait
 from comlad_server.coordinator._roster import MutableRoster
@@ -93,7 +93,7 @@ def _count_in_ready() -> Iterator[None]:
         options["is_script"] = False
         return parse_ready(*arguments, **options)
 
-    with patch("comlad_server.connections.service.parse_ready", parse), _uncapped_counts():
+    with patch("comlad_server.connections._handshake.parse_ready", parse), _uncapped_counts():
         yield
 
 
@@ -234,7 +234,7 @@ def _refetch_counts_as_round() -> _Patch:
 
 
 def _padding_counts_as_round() -> _Patch:
-    return patch.object(TrainingService, "_count_unrequested", lambda *_: None)
+    return patch.object(Refusals, "count_unrequested", lambda *_: None)
 
 
 def _unlimited_downloads() -> _Patch:

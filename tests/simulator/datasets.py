@@ -38,7 +38,7 @@ def changing_datasets(seed: int) -> Iterator[None]:
             return DatasetCache(prepared)
 
         stack.enter_context(patch("comlad_server.connections._datasets._MAX_INLINE_BYTES", 0))
-        stack.enter_context(patch("comlad_server.connections.service.DatasetCache", start_cache))
+        stack.enter_context(patch("comlad_server.connections.assembly.DatasetCache", start_cache))
         yield
 
 

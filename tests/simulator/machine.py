@@ -19,8 +19,8 @@ from unittest.mock import patch
 from threadpoolctl import threadpool_info, threadpool_limits
 
 from comlad.rounds import describe_build
-from comlad_server.connections._dispatch import Dispatcher
 from comlad_server.connections._stream import Stream
+from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.storage.result_files import versions
 
 _Arguments = TypeVarTuple("_Arguments")

@@ -1,6 +1,8 @@
 """The gRPC service for devices, and the stream of each connected device process.
 
-Read `service.py` first: it receives the calls. `connections.py` keeps the processes that have
-joined, and `_dispatch.py` passes their events to the coordinator. `join_log.py` records who took
-part, for the results.
+A process calls Train (`_train_call.py`), completes the handshake (`_handshake.py`), and joins the
+run (`membership.py`). `round_channel.py` then sends it each round and receives its reply, and
+`dispatch.py` passes these events to the coordinator. `ending.py` delivers the final model.
+
+`service.py` lists all calls, and `assembly.py` shows which class depends on which.
 """

@@ -4,16 +4,19 @@ import asyncio
 import secrets
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
+import grpc
 import grpc.aio
 
 from comlad.errors import MessageError
 from comlad.system.tcp import TcpCounter, parse_peer
-from comlad.wire import UNKNOWN, ChunkSizer, ProgramClaim
+from comlad.system.tls import PeerIdentity
+from comlad.wire import UNKNOWN, ChunkSizer, ProgramClaim, ReadyClaims
 from comlad_server.ledger import OutgoingMessage, Purpose
+from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.messages import Broadcast
 from comlad_server.security.limits import RejectionBudget
 
@@ -41,6 +44,9 @@ class Stream:
         peer: The address of the process, as gRPC reports it.
         process_key: The secret that identifies the process when it reconnects. It is empty if the
             `Join` message did not contain one.
+        identity: The devices that the process's certificate names; None without TLS.
+        claim: The version and the role that the process has stated.
+        wants_model: True if the process has asked for the final model, until it confirms it.
 
     Attributes:
         message_bytes: The total size of all complete messages so far, in both directions.
@@ -52,14 +58,11 @@ class Stream:
         recovered: The ids of the devices that have fetched their estimator state.
         state_chunks_left: The number of `StateChunk` messages that the process may still send.
             Each request for a private state raises it.
-        claim: The version and the role that the process has stated.
-        wants_model: True if the process has asked for the final model, and has not confirmed it.
         wants_unused: True if the process has asked to be told when its update is not used.
         last_reported_round: The round of the last `Report` message; -1 before the first one.
         join_purpose: The purpose of the stream's handshake and of its dataset.
         fetched: The furthest position that was sent of each download, by its digest.
         end_reason: The error that was passed to `abort`, if any.
-        on_end: Called when the server ends the stream.
         tcp: Reads the kernel's byte counters of the connection; None if they are unavailable.
     """
 
@@ -69,6 +72,10 @@ class Stream:
         write: Callable[[bytes], Awaitable[None]],
         peer: str = "",
         process_key: bytes = b"",
+        *,
+        identity: PeerIdentity | None = None,
+        claim: ProgramClaim | None = None,
+        wants_model: bool = False,
     ) -> None:
         self.devices = devices
         self.peer = peer
@@ -77,17 +84,18 @@ class Stream:
         self.chunk_sizer = ChunkSizer(time.monotonic)
         self.token = secrets.token_bytes(16)
         self.backoff_keys: tuple[Hashable, ...] = devices
+        if identity is not None:  # a suspended certificate must not rejoin with different ids
+            self.backoff_keys = (*devices, identity)
         self.rejections = RejectionBudget(len(devices))
         self.recovered: set[int] = set()
         self.state_chunks_left = 0
-        self.claim = ProgramClaim()
-        self.wants_model = False
+        self.claim = claim or ProgramClaim()
+        self.wants_model = wants_model
         self.wants_unused = False
         self.last_reported_round = -1
         self.join_purpose = Purpose.SETUP
         self.fetched: Counter[bytes] = Counter()
         self.end_reason: MessageError | None = None
-        self.on_end: Callable[[], object] = lambda: None
         self.tcp: TcpCounter | None = None
 
         self._write = write
@@ -96,6 +104,7 @@ class Stream:
         self._round: _QueuedRound | None = None
         self._model_id: int | None = None  # of the last model that was sent completely
         self._supports_compression = False
+        self._reader: asyncio.Task[None] | None = None
         self._writer: asyncio.Task[None] | None = None
 
     @property
@@ -113,13 +122,24 @@ class Stream:
         host, port = endpoint
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
-    def set_model(self, model_id: int | None) -> None:
-        """Record the model id from the `Ready` message, which names the model that the process has.
+    def start_counting(self, traffic: TrafficCounter) -> None:
+        """Charge the connection to the stream's devices, once their join has been accepted."""
+        self.join_purpose = traffic.join_purpose(self)
+        self.tcp = traffic.add(self)
 
-        By sending an id, the process also declares that it supports a compressed downlink.
+    def start_reading(self, read_all: Coroutine[None, None, None]) -> asyncio.Task[None]:
+        """Run `read_all` in a task, which is cancelled if the server ends the stream."""
+        self._reader = asyncio.create_task(read_all)
+        return self._reader
+
+    def receive_ready(self, claims: ReadyClaims) -> None:
+        """Apply the `Ready` message, which names the model that the process already has.
+
+        By sending a model id, the process also declares that it supports a compressed downlink.
         """
-        self._model_id = model_id
-        self._supports_compression = model_id is not None
+        self.wants_unused = claims.wants_unused
+        self._model_id = claims.model_id
+        self._supports_compression = claims.model_id is not None
 
     def base_id_for(self, broadcast: Broadcast) -> int | None:
         """Return the id of the base model for a delta; None if the process needs the full model."""
@@ -157,6 +177,9 @@ class Stream:
         self.message_bytes += size
         self.chunk_sizer.record(size)
 
+    def count_received(self, size: int) -> None:
+        self.message_bytes += size
+
     def transferred(self) -> int:
         """Return the number of bytes that were sent and received so far.
 
@@ -188,18 +211,22 @@ class Stream:
             self.send(message)
         if self._writer is not None:
             await asyncio.wait([self._writer])
-        self.on_end()
+        self._stop_reading()
 
     def abort(self, reason: MessageError) -> None:
         """End the stream with an error, without sending the queued messages."""
         self.end_reason = reason
-        self.on_end()
+        self._stop_reading()
 
     def discard_unsent(self) -> None:
         """Drop unsent messages, after the stream has ended."""
         self._round = None  # frees the model
         if self._writer is not None:
             self._writer.cancel()
+
+    def _stop_reading(self) -> None:
+        if self._reader is not None:
+            self._reader.cancel()
 
     def _wake_writer(self) -> None:
         if self._writer is None or self._writer.done():

@@ -8,9 +8,10 @@ from comlad_server.security.admission import Call
 
 
 class ServerHook(RoundHook):
-    """A hook in `Session.hooks` with further methods for the events of a server.
+    """A hook with further methods for the events of a server.
 
-    Unlike other round hooks, it may write files. This base class does nothing.
+    The server performs its work after that of `Session.hooks`; the session never calls it. Unlike
+    other round hooks, it may write files. This base class does nothing.
     """
 
     def joined(self, devices: Iterable[int], call: Call) -> None:

@@ -51,11 +51,15 @@ class JoinLog:
         self._observe = observe
         self._notices = notices
         self._has_started = has_trained
+        self._is_closed = False
         self._records = file.read()
         self._warned: set[tuple[str, int]] = set()  # the codes and device IDs of logged warnings
 
     def add(self, stream: Stream) -> None:
         """Record a stream that has joined."""
+        if self._is_closed:
+            return
+
         records = {}
         for device in stream.devices:
             record = self._records.get(device, JoinRecord())
@@ -75,6 +79,9 @@ class JoinLog:
 
     def add_duplicate(self, duplicate: Duplicate) -> None:
         """Record two processes that run the same devices. Both have already joined."""
+        if self._is_closed:
+            return
+
         addresses = (duplicate.returning_address, duplicate.other_address)
         records = {}
         for device in duplicate.devices:
@@ -88,6 +95,10 @@ class JoinLog:
         self._has_started = True
         self._save(self._file.rewrite, self._records)
         self._notices.report_once(self.warnings())
+
+    def close(self) -> None:
+        """Ignore all later joins, because the results are final."""
+        self._is_closed = True
 
     def summary(self) -> list[JoinedDevices]:
         """The entry "joined" of summary.json."""

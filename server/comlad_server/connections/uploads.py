@@ -52,9 +52,7 @@ class StateUploads:
         devices: The [devices] table.
         stream_of: Returns the stream of a device; None unless it is ready.
         traffic: Counts the messages, by default for the open round.
-
-    Attributes:
-        charged_to: The count of a closed round, while that round waits for its states.
+        wake: Called after each chunk, so that a wait for its state can end.
     """
 
     def __init__(
@@ -63,13 +61,17 @@ class StateUploads:
         devices: Devices,
         stream_of: Callable[[int], Stream | None],
         traffic: TrafficCounter,
+        *,
+        wake: Callable[[], None],
     ) -> None:
-        self.charged_to: ByteCount | None = None
         self._method = method
         self._min_bytes_per_s = devices.min_bytes_per_s
         self._stream_of = stream_of
         self._traffic = traffic
+        self._wake = wake
         self._uploads: dict[StateRequest, _Upload] = {}
+        self._charged_to: ByteCount | None = None
+        self._is_closed = False
 
         vectors = method.state.vector_count
         if method.state.has_optimizer:  # an optimizer also keeps a counter
@@ -81,6 +83,14 @@ class StateUploads:
         for request in requests:
             self._uploads.setdefault(request, _Upload())
         self.send_requests()
+
+    def charge_to(self, byte_count: ByteCount | None) -> None:
+        """Count messages for a closed round that waits for its states; None for the open round."""
+        self._charged_to = byte_count
+
+    def close(self) -> None:
+        """Ignore all further chunks."""
+        self._is_closed = True
 
     def keep_only(self, requests: Collection[StateRequest]) -> None:
         """Abandon all other uploads."""
@@ -100,6 +110,11 @@ class StateUploads:
         Raises:
             MessageError: The chunk is malformed, was never requested, or exceeds a state's size.
         """
+        if not self._is_closed:
+            self._add_chunk(stream, data)
+            self._wake()
+
+    def _add_chunk(self, stream: Stream, data: bytes) -> None:
         chunk = parse_state_chunk(data)
         status = Status.RESOURCE_EXHAUSTED
         stream.state_chunks_left -= 1
@@ -198,5 +213,5 @@ class StateUploads:
             upload.failure = "it no longer has that state"
 
     def _count(self, direction: Direction, stream: Stream, device: int, message: bytes) -> None:
-        counter = self._traffic.counter(stream, self.charged_to)
+        counter = self._traffic.counter(stream, self._charged_to)
         count_state_message(counter, direction, stream.devices, device, message)

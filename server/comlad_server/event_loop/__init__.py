@@ -1,5 +1,6 @@
 """Drive a session with real devices and real time, on the server's event loop.
 
-Read `round_loop.py` first: it broadcasts, waits for replies, and closes each round. `_features.py`
-creates the hooks that only a networked run needs.
+`training_run.py` waits for the devices, runs the rounds, and writes the results. `round_loop.py`
+has the rounds: it broadcasts, waits for replies, and steps. `_features.py` creates the hooks that
+only a networked run needs.
 """

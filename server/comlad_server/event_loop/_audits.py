@@ -15,10 +15,12 @@ from comlad_server.audit import (
     has_same_arithmetic,
     why_tolerance_is_unsafe,
 )
-from comlad_server.connections.connections import Connections
 from comlad_server.connections.hooks import ServerHook
+from comlad_server.connections.membership import Membership
+from comlad_server.events import Observer
 from comlad_server.events.defense import AuditFailed
 from comlad_server.records import Finding, standing_bans
+from comlad_server.records.notices import RunNotices
 from comlad_server.rounds import Work
 from comlad_server.security.admission import Call, Peers
 from comlad_server.storage.audit_files import (
@@ -38,11 +40,19 @@ class AuditEnforcement(ServerHook):
     """
 
     def __init__(
-        self, auditor: Auditor, connections: Connections, directory: Path, peers: Peers
+        self,
+        auditor: Auditor,
+        directory: Path,
+        *,
+        membership: Membership,
+        peers: Peers,
+        notices: RunNotices,
+        observe: Observer,
     ) -> None:
         self._auditor = auditor
         self._method = auditor.method
-        self._connections = connections
+        self._membership = membership
+        self._observe = observe
         self._peers = peers
         self._directory = directory
         self._keys: dict[int, DeviceKey] = {}  # by device id
@@ -62,7 +72,7 @@ class AuditEnforcement(ServerHook):
                 self._revoke(finding, key)
         for device, debt in auditor.sanctions.debts.open.items():
             owed = f"it has owed an audit its estimator state since round {debt.round}"
-            connections.notices.report(
+            notices.report(
                 [
                     Notice(
                         "device-still-suspended",
@@ -141,9 +151,9 @@ class AuditEnforcement(ServerHook):
                 self._peers.restore_caught(key.serial_number, finding)
 
     def _announce(self, finding: Finding) -> None:
-        self._connections.observe(AuditFailed.of(finding))
+        self._observe(AuditFailed.of(finding))
         if finding.is_ban:
-            self._connections.drop_if_banned(finding.device)
+            self._membership.drop_if_banned(finding.device)
             if key := self._keys.get(finding.device):
                 self._revoke(finding, key)
 

@@ -8,12 +8,16 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from comlad_server.connections.connections import Connections
+from comlad_server.connections.device_claims import Claims
+from comlad_server.connections.device_feedback import CheckpointList
 from comlad_server.event_loop._work import HookWorker
+from comlad_server.events import Observer
 from comlad_server.events.training import CheckpointFailed, CheckpointWritten, RoundRecorded
+from comlad_server.ledger.traffic_counter import TrafficCounter
 from comlad_server.records import Metrics, RoundRecord
+from comlad_server.records.notices import RunNotices
 from comlad_server.session import ClosedRound, Session
-from comlad_server.storage.checkpoints import Checkpoint
+from comlad_server.storage.checkpoints import Checkpoint, ServerTotals
 from comlad_server.storage.recorder import RunRecorder
 
 # Evaluations that take longer than this run in a thread.
@@ -39,36 +43,53 @@ class RecordQueue:
         self,
         session: Session,
         files: RunRecorder,
-        connections: Connections,
+        *,
         worker: HookWorker,
+        checkpoints: CheckpointList,
+        claims: Claims,
+        traffic: TrafficCounter,
+        totals: ServerTotals,
+        wake: Callable[[], None],
+        notices: RunNotices,
+        observe: Observer,
     ) -> None:
-        self._worker = worker
         self._session = session
         self._files = files
-        self._connections = connections
-        self.unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
+        self._worker = worker
+        self._checkpoints = checkpoints
+        self._claims = claims
+        self._traffic = traffic
+        self._totals = totals
+        self._wake = wake
+        self._notices = notices
+        self._observe = observe
+        self._unrecorded: TimedRound | None = None  # the last closed round, until it is recorded
         self._evaluation_task: asyncio.Task[RoundRecord] | None = None  # in a thread
         self._held_back_records: list[RoundRecord] = []  # until the evaluation has finished
         self._evaluation_seconds = math.inf  # duration of the last evaluation
         self._save_task: asyncio.Task[None] | None = None
-        connections.send_checkpoints(files.saved_rounds())
+        self._checkpoints.announce(files.saved_rounds())
+
+    def add(self, timed_round: TimedRound) -> None:
+        """Queue a round that has just closed. The previous round must have been recorded."""
+        self._unrecorded = timed_round
 
     async def finish_hook_work(self) -> None:
         """Let the hooks finish their work on the last closed round, such as its audit."""
-        if self.unrecorded is None:
+        if self._unrecorded is None:
             return
-        timed_round = self.unrecorded
-        self.unrecorded = None  # if a hook fails, the round is not recorded
+        timed_round = self._unrecorded
+        self._unrecorded = None  # if a hook fails, the round is not recorded
         await self._worker.after_close()
-        self.unrecorded = timed_round
+        self._unrecorded = timed_round
 
     async def record(self) -> None:
         """Record the last closed round, if there is one; only one evaluation runs at a time."""
         await self.finish_hook_work()
-        if self.unrecorded is None:
+        if self._unrecorded is None:
             return
-        closed, reply_seconds, close_seconds = self.unrecorded
-        self.unrecorded = None
+        closed, reply_seconds, close_seconds = self._unrecorded
+        self._unrecorded = None
 
         is_evaluation_due = self._session.is_evaluation_due(closed)
         if self._evaluation_task is not None and (
@@ -82,7 +103,7 @@ class RecordQueue:
         record = self._session.new_record(closed, reply_seconds + close_seconds)
         record_seconds = time.perf_counter() - started
         phases = {"replies": reply_seconds, "close": close_seconds, "record": record_seconds}
-        mismatched_builds = self._connections.claims.take_mismatched()
+        mismatched_builds = self._claims.take_mismatched()
         record = replace(record, phases=phases, mismatched_builds=mismatched_builds)
 
         if self._evaluation_task is not None:
@@ -93,7 +114,7 @@ class RecordQueue:
         elif self._evaluation_seconds > _LONG_EVALUATION_S:
             in_thread = asyncio.to_thread(self._evaluate, record, self._session.evaluation(closed))
             self._evaluation_task = asyncio.create_task(in_thread)
-            self._evaluation_task.add_done_callback(lambda _: self._connections.notify())
+            self._evaluation_task.add_done_callback(lambda _: self._wake())
         else:
             self._write([self._evaluate(record, self._session.evaluation(closed))])
 
@@ -169,10 +190,10 @@ class RecordQueue:
     def _write(self, records: list[RoundRecord]) -> None:
         for new_record in records:
             record = self._session.add(new_record)
-            self._connections.traffic.forget_round(record.round)
+            self._traffic.forget_round(record.round)
             self._files.add_round(record)
-            self._connections.observe(RoundRecorded(record=record))
-            self._connections.notices.report_first(self._session.records.device_notices(record))
+            self._observe(RoundRecorded(record=record))
+            self._notices.report_first(self._session.records.device_notices(record))
             if not self._session.is_resumable:
                 return
         self._save_if_due()
@@ -180,16 +201,15 @@ class RecordQueue:
     def _save_if_due(self, *, at_the_end: bool = False) -> None:
         if self._save_task is not None and not self._save_task.done():
             return
-        connections = self._connections
         if not self._session.is_resumable:
             return
         if not self._files.is_checkpoint_due(self._session, at_the_end=at_the_end):
-            connections.notices.report(self._files.take_warnings())
+            self._notices.report(self._files.take_warnings())
             return
 
         snapshot = self._session.snapshot()
-        connections.send_checkpoints({*self._files.saved_rounds(), snapshot.round})
-        checkpoint = self._files.checkpoint(snapshot, connections.totals.to_table())
+        self._checkpoints.announce({*self._files.saved_rounds(), snapshot.round})
+        checkpoint = self._files.checkpoint(snapshot, self._totals.to_table())
         self._save_task = asyncio.create_task(self._save(checkpoint))
 
     async def _save(self, checkpoint: Checkpoint) -> None:
@@ -198,9 +218,7 @@ class RecordQueue:
         try:
             path = await asyncio.to_thread(self._files.save, checkpoint)
         except OSError as error:  # the run continues; the previous checkpoint is still there
-            self._connections.observe(CheckpointFailed(round=rounds, reason=str(error)))
+            self._observe(CheckpointFailed(round=rounds, reason=str(error)))
         else:
             seconds = time.perf_counter() - started
-            self._connections.observe(
-                CheckpointWritten(round=rounds, file=str(path), seconds=seconds)
-            )
+            self._observe(CheckpointWritten(round=rounds, file=str(path), seconds=seconds))

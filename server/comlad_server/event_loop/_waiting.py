@@ -5,13 +5,19 @@ import time
 from contextlib import suppress
 
 from comlad.errors import RoundError
-from comlad_server.connections.connections import Connections
-from comlad_server.coordinator import Action, events
+from comlad_server.connections._slow_device_warnings import SlowDevices
+from comlad_server.connections.control import RunControl
+from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.connections.ending import FinalModelSender
+from comlad_server.connections.stream_table import StreamTable
+from comlad_server.coordinator import Action, Coordinator, events
 from comlad_server.event_loop._record_queue import RecordQueue
 from comlad_server.event_loop._work import HookWorker
+from comlad_server.events import Observer
 from comlad_server.events.shutdown import FinalModelPending
 from comlad_server.events.startup import DevicesAwaited
 from comlad_server.events.training import RepliesLate, RoundExtended, RoundPaused, RoundStillOpen
+from comlad_server.records.notices import RunNotices
 
 # The interval between measurements of the devices' progress.
 _MEASUREMENT_INTERVAL_S = 1.0
@@ -24,16 +30,31 @@ class Waiter:
     """
 
     def __init__(
-        self, connections: Connections, record_queue: RecordQueue, worker: HookWorker
+        self,
+        *,
+        coordinator: Coordinator,
+        dispatcher: Dispatcher,
+        streams: StreamTable,
+        control: RunControl,
+        record_queue: RecordQueue,
+        worker: HookWorker,
+        slow: SlowDevices,
+        notices: RunNotices,
+        observe: Observer,
     ) -> None:
-        self._worker = worker
-        self._connections = connections
-        self._coordinator = connections.coordinator
+        self._coordinator = coordinator
+        self._dispatcher = dispatcher
+        self._streams = streams
+        self._control = control
         self._record_queue = record_queue
+        self._worker = worker
+        self._slow = slow
+        self._notices = notices
+        self._observe = observe
 
     def may_proceed(self) -> bool:
         """Send a `Tick`; return True if a round may now open or close, or the run may finish."""
-        actions = self._connections.dispatcher.handle(events.Tick())
+        actions = self._dispatcher.handle(events.Tick())
         for action in actions:
             if isinstance(action, events.Stop):
                 raise action.error
@@ -52,7 +73,7 @@ class Waiter:
                 return False
             if time.monotonic() >= next_measurement:
                 self._record_queue.save_while_waiting()
-                self._connections.dispatcher.measure_progress()
+                self._dispatcher.measure_progress()
                 next_measurement = time.monotonic() + interval_s
         return True
 
@@ -62,16 +83,15 @@ class Waiter:
             self._check_capacity(max_connections)
             await self._wait_and_run_hooks()
 
-    async def wait_for_final_model(self) -> None:
+    async def wait_for_final_model(self, final: FinalModelSender) -> None:
         """Wait for devices to confirm the final model. Stopping the server only ends this wait."""
-        connections = self._connections
         next_measurement = time.monotonic()
         with suppress(RoundError):
-            while not connections.is_stopped and not self.may_proceed():
+            while not self._control.is_stopped and not self.may_proceed():
                 await self._wait_and_run_hooks(until=next_measurement)
                 if time.monotonic() >= next_measurement:
-                    measured = connections.final.measure_progress(connections.streams.values())
-                    connections.dispatcher.handle(measured)
+                    measured = final.measure_progress(self._streams.joined)
+                    self._dispatcher.handle(measured)
                     next_measurement = time.monotonic() + _MEASUREMENT_INTERVAL_S
 
     async def _wait_and_run_hooks(self, until: float = math.inf) -> None:
@@ -81,13 +101,13 @@ class Waiter:
         """
         wakeup = min(self._coordinator.next_wakeup(), until)
         timeout_s = None if wakeup == math.inf else wakeup - time.monotonic()
-        await self._connections.wait_for_change(timeout_s)
+        await self._control.wait_for_change(timeout_s)
         await self._worker.while_waiting()
 
     def _check_capacity(self, max_connections: int) -> None:
         """Raise RoundError if the limit on open files keeps too many devices from joining."""
         devices = self._coordinator.devices
-        ready = self._connections.ready
+        ready = self._streams.ready
         has_quorum = len(self._coordinator.connected) >= (devices.quorum or devices.member_count)
         if has_quorum or len(ready) < max_connections:
             return
@@ -99,33 +119,27 @@ class Waiter:
             )
 
     def _log_notice(self, action: Action) -> None:
-        connections = self._connections
         match action:
             case events.Waiting(devices, advice):
-                connections.observe(DevicesAwaited(devices=devices, advice=advice))
+                self._observe(DevicesAwaited(devices=devices, advice=advice))
             case events.StillWaiting(round, devices, seconds):
-                connections.observe(RoundStillOpen(round=round, seconds=seconds, devices=devices))
+                self._observe(RoundStillOpen(round=round, seconds=seconds, devices=devices))
             case events.DeadlineMissed():
                 self._log_missed_deadline(action)
             case events.Extended(round, devices, reason, left):
-                connections.observe(
-                    RoundExtended(round=round, devices=devices, reason=reason, left=left)
-                )
+                self._observe(RoundExtended(round=round, devices=devices, reason=reason, left=left))
             case events.Paused(round, devices, reason, seconds):
-                connections.observe(
+                self._observe(
                     RoundPaused(round=round, devices=devices, reason=reason, seconds=seconds)
                 )
             case events.Delivering(devices):
-                connections.observe(FinalModelPending(devices=devices))
+                self._observe(FinalModelPending(devices=devices))
             case events.Delayed():
-                connections.notices.report([connections.slow.describe_delay(action)])
+                self._notices.report([self._slow.describe_delay(action)])
 
     def _log_missed_deadline(self, missed: events.DeadlineMissed) -> None:
-        connections = self._connections
         for process in missed.overdue:
-            if (traffic := connections.dispatcher.owed_by(process)) is not None:
-                connections.slow.note_overdue(traffic)
+            if (traffic := self._dispatcher.owed_by(process)) is not None:
+                self._slow.note_overdue(traffic)
         waited_s = None if self._coordinator.devices.deadline_s else missed.seconds
-        connections.observe(
-            RepliesLate(round=missed.round, devices=missed.devices, waited_s=waited_s)
-        )
+        self._observe(RepliesLate(round=missed.round, devices=missed.devices, waited_s=waited_s))

@@ -3,15 +3,17 @@
 import asyncio
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from comlad.errors import RoundError
 from comlad.rounds import StateRequest
-from comlad_server.connections.connections import Connections
+from comlad_server.connections.control import RunControl
+from comlad_server.connections.round_channel import RoundChannel
 from comlad_server.connections.uploads import StateUploads
 from comlad_server.coordinator import SILENCE_S
 from comlad_server.event_loop.emulated_speed import EmulatedSpeed
+from comlad_server.events import Observer
 from comlad_server.rounds import Announce, Compute, FetchStates, RoundHook, Work, Workload
 from comlad_server.session import ClosedRound, Session
 
@@ -23,19 +25,24 @@ class HookWorker:
     """Performs the `Work` items of hooks. Only the round loop calls it, so work never overlaps."""
 
     def __init__(
-        self, session: Session, connections: Connections, speed: EmulatedSpeed | None = None
+        self,
+        session: Session,
+        hooks: Sequence[RoundHook],
+        *,
+        uploads: StateUploads,
+        channel: RoundChannel,
+        control: RunControl,
+        speed: EmulatedSpeed,
+        observe: Observer,
     ) -> None:
-        self._speed = speed or EmulatedSpeed()
         self._session = session
-        self._connections = connections
-        self._uploads = StateUploads(
-            session.method,
-            session.coordinator.devices,
-            stream_of=connections.stream_of,
-            traffic=connections.traffic,
-        )
-        connections.uploads = self._uploads
-        self._unfinished: ClosedRound | None = None  # from `closed` until `after_close`
+        self._hooks = hooks
+        self._uploads = uploads
+        self._channel = channel
+        self._control = control
+        self._speed = speed
+        self._observe = observe
+        self._unfinished: ClosedRound | None = None  # from `round_closed` until `after_close`
         self._computation_s = math.inf  # the duration of the last computation
         self._is_stopped = False
 
@@ -48,13 +55,13 @@ class HookWorker:
     def has_work_after_close(self) -> bool:
         """True if any hook, such as an audit, works on rounds that have closed."""
         default = RoundHook.work_after_close
-        return any(type(hook).work_after_close is not default for hook in self._session.hooks)
+        return any(type(hook).work_after_close is not default for hook in self._hooks)
 
     async def while_waiting(self) -> None:
         """Let the hooks react to a change, such as a state that has arrived late."""
         if self._is_stopped:
             return
-        for hook in self._session.hooks:
+        for hook in self._hooks:
             await self._perform(hook, hook.work_while_waiting())
 
     async def before_close(self) -> None:
@@ -63,19 +70,19 @@ class HookWorker:
         Raises:
             RoundError: The run was stopped. A resumed run repeats the round and its work.
         """
-        for hook in self._session.hooks:
+        for hook in self._hooks:
             for item in hook.work_before_close():
                 await self._perform(hook, [item])
-                self._connections.raise_if_stopped()
+                self._control.raise_if_stopped()
 
-    def closed(self, closed: ClosedRound) -> None:
+    def round_closed(self, closed: ClosedRound, open_seconds: float) -> None:
         """Request the states that hooks need, before the devices start the next round."""
         since_work_s = time.monotonic() - self._finished_at
-        round_s = min(self._connections.dispatcher.elapsed, since_work_s)
+        round_s = min(open_seconds, since_work_s)
         self._longest_round_s = max(self._longest_round_s, round_s)
 
         self._unfinished = closed
-        self._uploads.charged_to = closed.opened.byte_count
+        self._uploads.charge_to(closed.opened.byte_count)
         self._uploads.request(self._wanted_states())
 
     async def after_close(self) -> None:
@@ -87,13 +94,13 @@ class HookWorker:
 
         is_last_round = closed.state.round == self._session.rounds
         may_upload = bool(self._wanted_states())
-        for hook in self._session.hooks:
+        for hook in self._hooks:
             await self._perform(hook, hook.work_after_close())
         if may_upload and is_last_round:  # no open round would count this traffic
-            self._connections.count_traffic(closed.opened.byte_count)
+            self._channel.count_traffic(closed.opened.byte_count)
 
         self._finished_at = time.monotonic()
-        self._uploads.charged_to = None
+        self._uploads.charge_to(None)
         self._uploads.keep_only(self._wanted_states())
 
     def stop(self) -> None:
@@ -101,7 +108,7 @@ class HookWorker:
         self._is_stopped = True
 
     def _wanted_states(self) -> list[StateRequest]:
-        return [request for hook in self._session.hooks for request in hook.wanted_states()]
+        return [request for hook in self._hooks for request in hook.wanted_states()]
 
     async def _perform(self, hook: RoundHook, work: Iterable[Work]) -> None:
         for item in work:
@@ -111,7 +118,7 @@ class HookWorker:
                 case Compute():
                     await self._compute(item, hook.workload)
                 case Announce(event):
-                    self._connections.observe(event)
+                    self._observe(event)
 
     async def _compute(self, computation: Compute, workload: Workload | None) -> None:
         def timed() -> int:
@@ -145,7 +152,6 @@ class HookWorker:
 
     async def _wait_for_uploads(self, requests: Iterable[StateRequest]) -> None:
         """Wait until every upload has ended or stopped making progress, or the run is stopped."""
-        connections = self._connections
         # An honest device may first have to finish its next reply.
         deadline_s = self._session.coordinator.devices.deadline_s
         round_s = deadline_s or max(SILENCE_S / 2, self._longest_round_s)
@@ -156,5 +162,5 @@ class HookWorker:
                 seconds = self._uploads.seconds_left(requests)
                 if seconds <= 0:
                     break
-                await connections.wait_for_change(seconds)
-        connections.notify()  # the round loop must see the changes too
+                await self._control.wait_for_change(seconds)
+        self._control.wake()  # the round loop must see the changes too

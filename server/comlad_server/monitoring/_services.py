@@ -60,7 +60,6 @@ class Operations:
     ) -> None:
         self._options = options
         self._tracker = tracker
-        self._peers = peers
         self._watch = WatchService(tracker, peers)
         self._health = HealthService()
         self._dashboard = dashboard
@@ -94,8 +93,6 @@ class Operations:
 
             if self._options.table_s is not None:
                 self._table_task = asyncio.create_task(self._log_tables(self._options.table_s))
-            monitor = asyncio.create_task(self._peers.monitor(self.observe))
-            stack.callback(monitor.cancel)
             yield
 
     @asynccontextmanager
@@ -186,8 +183,7 @@ class WatchService:
         assert task is not None  # gRPC runs each call in one
         self._watchers.add(task)
         task.add_done_callback(self._watchers.discard)
-        self._peers.watching.add(call)
-        task.add_done_callback(lambda _: self._peers.watching.discard(call))
+        self._peers.add_watcher(call, task)
 
         sent_changes = -1
         while True:

@@ -12,7 +12,7 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -52,6 +52,7 @@ _REPORT_INTERVAL_S = 3600.0
 # download of its dataset, and a download of its estimator state.
 _MAX_CALLS = 4
 _Context = grpc.aio.ServicerContext[Any, Any]
+_OnRevoked = Callable[[int, str], object]
 _STATUS_CODES_BY_NUMBER = {code.value[0]: code for code in grpc.StatusCode}
 
 
@@ -83,10 +84,8 @@ class Peers:
         # The reasons for revocations by audits, keyed by certificate serial number.
         self._revoked_by_audit: dict[int, str] = {}
         self._calls: defaultdict[PeerIdentity, set[Call]] = defaultdict(set)  # the open calls
-        self.joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
-        self.watching: set[Call] = set()  # the calls of the current watchers
-        # Called with the device id and the reason when a device's certificate is revoked.
-        self.on_revoked: Callable[[int, str], object] = lambda *_: None
+        self._joined: dict[int, Call] = {}  # each device's latest stream, even if it has ended
+        self._watching: set[Call] = set()  # the calls of the current watchers
         self._should_report = False  # set when the expiry dates may have changed
 
         if self._directory is not None:
@@ -151,12 +150,24 @@ class Peers:
             calls.discard(call)
             self._should_report = True
 
+    def add_stream(
+        self, devices: Sequence[int], call: Call, *, end: Callable[[MessageError], object]
+    ) -> None:
+        """Record that these devices have joined on a call. Its revocation now calls `end`."""
+        self._joined |= dict.fromkeys(devices, call)
+        call.end = end
+
+    def add_watcher(self, call: Call, task: asyncio.Task[Any]) -> None:
+        """Protect the connection of a watcher until the task of its call ends."""
+        self._watching.add(call)
+        task.add_done_callback(lambda _: self._watching.discard(call))
+
     def protected(self) -> set[Address | None]:
         """Return the addresses of the connections that must not be dropped to make room.
 
         These are the connections of each device's latest stream and of the current watchers.
         """
-        return {call.peer for call in (*self.joined.values(), *self.watching)}
+        return {call.peer for call in (*self._joined.values(), *self._watching)}
 
     def revoke_caught(self, serial_number: int, finding: Finding) -> None:
         """Refuse the certificate of a device that an audit excluded, in this and all later runs.
@@ -204,8 +215,11 @@ class Peers:
             _caught_file(self._directory, serial_number).unlink()
         logger.info("lifted the revocation of the certificate of device %d", finding.device)
 
-    async def monitor(self, observe: Observer) -> None:
-        """Until cancelled, end the calls of revoked certificates, and report expiry dates."""
+    async def monitor(self, observe: Observer, on_revoked: _OnRevoked) -> None:
+        """Until cancelled, end the calls of revoked certificates, and report expiry dates.
+
+        `on_revoked` receives the id of each device whose certificate is revoked, and the reason.
+        """
         directory = self._directory
         if directory is None:
             return
@@ -217,7 +231,7 @@ class Peers:
             if times != last_times:
                 last_times = times
                 self._should_report = True
-                self._update_revocations(directory)
+                self._update_revocations(directory, on_revoked)
 
             now = time.monotonic()
             if self._should_report or now - reported_at >= _REPORT_INTERVAL_S:
@@ -261,7 +275,7 @@ class Peers:
             raise ConfigError(message, key="--keys", code="mismatch")
         self._revocation_list = newer
 
-    def _update_revocations(self, directory: Path) -> None:
+    def _update_revocations(self, directory: Path, on_revoked: _OnRevoked) -> None:
         """Reload the revocation list, and end the calls of newly revoked certificates.
 
         Warns:
@@ -285,11 +299,11 @@ class Peers:
             return
 
         logger.info("the revocation list now has %d entries", len(after.dates_by_serial))
-        for device, call in self.joined.items():
+        for device, call in self._joined.items():
             date = after.dates_by_serial.get(call.serial_number)
             # An excluded device lowers f. A device that awaits a new key is merely missing.
             if date is not None and call.serial_number not in after.superseded:
-                self.on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
+                on_revoked(device, f"its certificate was revoked on {date:%Y-%m-%d}")
         for calls in self._calls.values():
             for call in list(calls):
                 if refusal := self._revocation_error(call):

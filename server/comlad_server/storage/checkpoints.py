@@ -58,6 +58,9 @@ class ServerTotals:
         self._seconds_before = 0.0
         self._started_at: float | None = None
 
+    def add_stranger(self) -> None:
+        self.strangers += 1
+
     def start_clock(self) -> None:
         self._started_at = time.perf_counter()
 

@@ -11,8 +11,8 @@ from support.samples import small
 
 from comlad.errors import MessageError
 from comlad.v1 import training_pb2 as pb
-from comlad_server.connections._dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.connections._stream import Stream
+from comlad_server.connections.dispatch import Dispatcher, ExchangeTraffic
 from comlad_server.coordinator import events
 from comlad_server.messages import Broadcast
 from comlad_server.rounds import RoundOutcome

@@ -7,15 +7,15 @@ from unittest.mock import patch
 
 import pytest
 from support.cluster import SMALL
+from support.connection_parts import parts_of
 
 from comlad.errors import MessageError, Status
 from comlad.experiment import read_experiment
 from comlad_server.connections._stream import Stream
-from comlad_server.connections.connections import Connections
 from comlad_server.connections.join_log import JoinLog
+from comlad_server.records.notices import RunNotices
 from comlad_server.session import Session
 from comlad_server.setup import prepare
-from comlad_server.storage.checkpoints import ServerTotals
 from comlad_server.storage.join_file import JoinFile
 
 
@@ -27,16 +27,14 @@ class Server:
 
     def __init__(self, directory: Path) -> None:
         experiment = read_experiment(SMALL)
-        coordinator = Session(prepare(experiment)).coordinator
-        self.connections = Connections(coordinator, ServerTotals(), lambda _: None)
         self._log = JoinLog(
             experiment,
             JoinFile(directory),
             lambda _: None,
-            self.connections.notices,
+            RunNotices(lambda _: None),
             has_trained=False,
         )
-        self.connections.join_log = self._log
+        self.connections = parts_of(Session(prepare(experiment)), self._log)
         self._ports = count(1)
 
     def join(
@@ -44,7 +42,7 @@ class Server:
     ) -> Stream:
         peer = f"ipv4:{host}:{next(self._ports)}"
         stream = Stream(devices or (0,), write, peer, process_key=key.encode())
-        self.connections.join(stream, replace=has_certificate)
+        self.connections.membership.join(stream, replace=has_certificate)
         return stream
 
     def duplicates(self) -> dict[tuple[int, ...], tuple[str, ...]]:
@@ -53,7 +51,7 @@ class Server:
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[Server]:
-    with patch("comlad_server.connections.connections._MAX_JOINS", 1000):
+    with patch("comlad_server.connections._join_gate._MAX_JOINS", 1000):
         yield Server(tmp_path)
 
 
@@ -65,7 +63,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 def test_a_new_address_replaces_a_dead_connection(server: Server, keys: list[str]) -> None:
     streams = [server.join(key, host=f"10.0.0.{index}") for index, key in enumerate(keys)]
 
-    assert list(server.connections.streams.values()) == streams[-1:]
+    assert list(server.connections.streams.joined) == streams[-1:]
     assert server.duplicates() == {}
 
 
@@ -87,7 +85,7 @@ def test_an_evicted_process_cannot_evict_its_successor(server: Server, host: str
 
 def test_the_older_process_stands_in_only_while_the_newer_one_is_away(server: Server) -> None:
     server.join("a")
-    server.connections.leave(server.join("b"))
+    server.connections.membership.leave(server.join("b"))
 
     stand_in = server.join("a")
     server.join("b")
@@ -126,7 +124,7 @@ def test_a_copied_process_key_does_not_affect_other_devices(server: Server) -> N
 
 
 def test_without_certificates_the_connected_process_stays(server: Server) -> None:
-    server.connections.leave(server.join("a", has_certificate=False))
+    server.connections.membership.leave(server.join("a", has_certificate=False))
     server.join("b", has_certificate=False)
 
     with pytest.raises(MessageError) as refusal:

@@ -48,8 +48,12 @@ class Server:
     def join(
         self, *devices: int, role: Role = "honest", version: str = __version__, host: int = 1
     ) -> None:
-        stream = Stream(devices, write, f"ipv4:10.0.{host // 256}.{host % 256}:4000")
-        stream.claim = ProgramClaim(version, role)
+        stream = Stream(
+            devices,
+            write,
+            f"ipv4:10.0.{host // 256}.{host % 256}:4000",
+            claim=ProgramClaim(version, role),
+        )
         self.log.add(stream)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from bench.simulated_time import Outcome, Schedule, random_schedule, simulate
 from comlad.experiment import read_experiment
-from comlad_server.connections._dispatch import Dispatcher
+from comlad_server.connections.dispatch import Dispatcher
 from comlad_server.coordinator import events
 from comlad_server.records import RoundRecord
 from comlad_server.session import Session

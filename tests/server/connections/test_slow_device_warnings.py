@@ -6,8 +6,8 @@ from support.notices import codes
 from comlad.errors import Notice
 from comlad.rounds import Devices
 from comlad_server.connections import _slow_device_warnings
-from comlad_server.connections._dispatch import ExchangeTraffic
 from comlad_server.connections._slow_device_warnings import SlowDevices
+from comlad_server.connections.dispatch import ExchangeTraffic
 from comlad_server.coordinator import Exchange
 from comlad_server.coordinator._exchanges import Progress
 from comlad_server.records import Totals

@@ -28,7 +28,11 @@ class Devices:
     def __init__(self) -> None:
         self.streams = {device: Stream((device,), write) for device in range(3)}
         self.uploads = StateUploads(
-            PREPARED.method, PREPARED.experiment.devices, self.streams.get, TrafficCounter(5)
+            PREPARED.method,
+            PREPARED.experiment.devices,
+            self.streams.get,
+            TrafficCounter(5),
+            wake=lambda: None,
         )
         self.uploads.request([StateRequest(0, DIGEST), StateRequest(1, DIGEST)])
 

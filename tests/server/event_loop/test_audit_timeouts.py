@@ -12,6 +12,7 @@ from comlad.rounds import StateRequest
 from comlad.v1 import training_pb2 as pb
 from comlad_server.connections import uploads
 from comlad_server.event_loop import _work
+from comlad_server.event_loop.emulated_speed import EmulatedSpeed
 from comlad_server.rounds import FetchStates, RoundHook
 
 
@@ -35,7 +36,7 @@ def test_waits_while_the_state_makes_progress(
     fetch = FetchStates([StateRequest(0, bytes(32))])
     hook = RoundHook()
     monkeypatch.setattr(hook, "work_after_close", lambda: [fetch])
-    session = MagicMock(hooks=[hook])
+    session = MagicMock()
     session.method.width = 10**6
     session.method.dtype = "float64"
     session.method.state = SimpleNamespace(vector_count=1, has_optimizer=False)
@@ -48,23 +49,35 @@ def test_waits_while_the_state_makes_progress(
             await asyncio.wait_for(changed.wait(), timeout_s)
 
     stream = MagicMock(devices=(0,), state_chunks_left=0)
-    connections = MagicMock(wait_for_change=wait_for_change)
-    connections.stream_of.return_value = stream
-    connections.dispatcher.elapsed = round_s
+    states = uploads.StateUploads(
+        session.method,
+        session.coordinator.devices,
+        stream_of=lambda _: stream,
+        traffic=MagicMock(),
+        wake=lambda: None,
+    )
     clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
     monkeypatch.setattr(_work, "time", clock)
     monkeypatch.setattr(uploads, "time", clock)
-    worker = _work.HookWorker(session, connections)
+    worker = _work.HookWorker(
+        session,
+        [hook],
+        uploads=states,
+        channel=MagicMock(),
+        control=MagicMock(wait_for_change=wait_for_change),
+        speed=EmulatedSpeed(),
+        observe=lambda _: None,
+    )
 
     def send(last: bool) -> None:
         chunk = pb.StateChunk(sha256=bytes(32), data=bytes(chunk_bytes), last=last)
-        connections.uploads.receive(stream, pb.TrainRequest(state_chunk=chunk).SerializeToString())
+        states.receive(stream, pb.TrainRequest(state_chunk=chunk).SerializeToString())
         if last:
             changed.set()
 
     async def audit() -> None:
         await asyncio.sleep(round_s)
-        worker.closed(MagicMock())
+        worker.round_closed(MagicMock(), round_s)
         for number in range(1, 101):
             asyncio.get_running_loop().call_later(5 * number, send, number == 100)
         await worker.after_close()

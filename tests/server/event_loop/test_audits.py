@@ -2,9 +2,11 @@
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from support.connection_parts import parts_of
 from support.disk import Disk
 from support.samples import small
 from support.withholding import withhold
@@ -13,13 +15,11 @@ from comlad.system.tls import PeerIdentity
 from comlad_deploy.keys._authority import make_keys
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.audit import Auditor
-from comlad_server.connections.connections import Connections
 from comlad_server.event_loop._audits import AuditEnforcement
 from comlad_server.records import Finding, standing_bans, to_json_values
 from comlad_server.security.admission import Call, Peers
 from comlad_server.security.key_files import read_audit_revocations
 from comlad_server.storage.audit_files import DeviceKey, read_findings, read_key
-from comlad_server.storage.checkpoints import ServerTotals
 
 SERIAL = 0xA10
 HONEST = "devices.byzantine=0"
@@ -43,8 +43,14 @@ class Server:
 
         session = self._simulation.session
         (self.auditor,) = (hook for hook in session.hooks if isinstance(hook, Auditor))
-        connections = Connections(session.coordinator, ServerTotals(), lambda _: None)
-        self.enforcement = AuditEnforcement(self.auditor, connections, directory, Peers(self._keys))
+        self.enforcement = AuditEnforcement(
+            self.auditor,
+            directory,
+            membership=parts_of(session).membership,
+            peers=Peers(self._keys),
+            notices=Mock(),
+            observe=lambda _: None,
+        )
 
     def join(self, *certified: int) -> None:
         """Let device 0 join with a certificate for these devices."""

@@ -17,6 +17,27 @@ from comlad_server.storage.result_files import Results
 PREPARED = small("rounds=100")
 
 
+def queue_of(
+    session: Session,
+    files: RunRecorder,
+    totals: ServerTotals,
+    events: list[Event],
+    announced: list[set[int]],
+) -> RecordQueue:
+    return RecordQueue(
+        session,
+        files,
+        worker=Mock(),
+        checkpoints=Mock(announce=announced.append),
+        claims=Mock(),
+        traffic=Mock(),
+        totals=totals,
+        wake=Mock(),
+        notices=Mock(),
+        observe=events.append,
+    )
+
+
 async def run_rounds(
     out: Path, rounds: int, every: int, events: list[Event], last_line_fails: bool = False
 ) -> list[set[int]]:
@@ -26,9 +47,8 @@ async def run_rounds(
     totals = ServerTotals()
     with Results(out, PREPARED.experiment) as results:
         checkpoints = Checkpoints(out, PREPARED, every)
-        connections = Mock(totals=totals, observe=events.append, send_checkpoints=announced.append)
         files = RunRecorder(PREPARED, results, checkpoints)
-        recorder = RecordQueue(session, files, connections, worker=Mock())
+        recorder = queue_of(session, files, totals, events, announced)
         for round in range(rounds):
             record = session.record(session.close_round(session.open_round()))
             if last_line_fails and round == rounds - 1:
@@ -89,10 +109,9 @@ def test_writes_no_checkpoint_of_a_round_whose_states_the_devices_have_dropped(
     events: list[Event] = []
 
     async def stop_during_an_evaluation(results: Results) -> None:
-        connections = Mock(totals=ServerTotals(), observe=events.append)
         checkpoints = Checkpoints(tmp_path, prepared, 50)
         files = RunRecorder(prepared, results, checkpoints)
-        recorder = RecordQueue(session, files, connections, worker=Mock())
+        recorder = queue_of(session, files, ServerTotals(), events, announced=[])
         results.add_round(session.record(session.close_round(session.open_round())))
         for _ in range(unrecorded):
             session.close_round(session.open_round())

@@ -18,7 +18,7 @@ from comlad.v1 import training_pb2 as pb
 from comlad_lab.engines.inprocess import Simulation
 from comlad_server.connections._stream import Stream
 from comlad_server.event_log import EventLog
-from comlad_server.event_loop.round_loop import TrainingRun
+from comlad_server.event_loop.training_run import TrainingRun
 from comlad_server.events import Event
 from comlad_server.events.training import RepliesLate, RoundRecorded
 from comlad_server.records import RoundRecord
@@ -53,7 +53,7 @@ class Run:
         checkpoints = checkpoints or Checkpoints(results.directory, prepared, 0)
         self.training = TrainingRun(prepared, results, checkpoints, self.observe, Peers())
         self._prepared = prepared
-        self._connections = self.training.connections
+        self._connections = self.training._parts
         self._prompt = prompt
         self._streams = [self._stream(device) for device in range(5)]
 
@@ -62,16 +62,16 @@ class Run:
             self.records.append(event.record)
 
     def reply(self, device: int) -> None:
-        opened = self._connections._open_round
+        opened = self._connections.dispatcher.opened
         assert opened is not None
         payload = payloads_for(self._prepared, opened.plan)[device]
-        self._connections.receive(self._streams[device], reply_to(opened.plan, [payload]))
+        self._connections.channel.receive(self._streams[device], reply_to(opened.plan, [payload]))
 
     def finish(self) -> None:
         async def run() -> None:
             for stream in self._streams:
-                self._connections.join(stream)
-                self._connections.set_ready(stream)
+                self._connections.membership.join(stream)
+                self._connections.membership.set_ready(stream)
             await self.training.run("", max_connections=5)
 
         asyncio.run(run())
@@ -132,7 +132,7 @@ def test_leaves_the_model_of_a_round_that_a_slow_device_is_still_to_get(tmp_path
             self._has_ended = asyncio.Event()
 
         async def write(self, device: int, message: bytes) -> None:
-            if device == 0 and (opened := self._connections._open_round) is not None:
+            if device == 0 and (opened := self._connections.dispatcher.opened) is not None:
                 self.models.append((opened.plan.model, opened.plan.model.copy()))
             if device == 4:
                 await self._has_ended.wait()

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, cast
 
+import grpc
 import grpc.aio
 import pytest
 from support.expected_errors import raises
@@ -50,12 +51,16 @@ def call_of(directory: Path, identity: PeerIdentity = DEVICE) -> Any:
     return cast(Any, Context())
 
 
-def follow(peers: Peers, test: Callable[[list[Any]], Awaitable[None]]) -> list[Any]:
+def follow(
+    peers: Peers,
+    test: Callable[[list[Any]], Awaitable[None]],
+    on_revoked: Callable[[int, str], object] = lambda *_: None,
+) -> list[Any]:
     """Run a test while the peers are followed; returns the events."""
     events: list[Any] = []
 
     async def run() -> None:
-        monitor = asyncio.create_task(peers.monitor(events.append))
+        monitor = asyncio.create_task(peers.monitor(events.append, on_revoked))
         await asyncio.wait_for(test(events), 60)
         monitor.cancel()
 
@@ -155,16 +160,15 @@ def test_an_audits_revocation_lasts_until_its_own_finding_is_lifted(own: Path) -
 def test_reports_the_revocation_of_a_device_that_has_left(own: Path) -> None:
     peers = Peers(own)
     revoked: list[int] = []
-    peers.on_revoked = lambda device, _: revoked.append(device)
 
     async def test(_: list[Any]) -> None:
         for device in (0, 1):
             with peers.admitted(call_of(own / f"device-{device}"), "device") as call:
-                peers.joined[device] = call
+                peers.add_stream([device], call, end=lambda _: None)
         revoke_keys(own, "1")
         await until(lambda: bool(revoked))
 
-    follow(peers, test)
+    follow(peers, test, on_revoked=lambda device, _: revoked.append(device))
 
     assert revoked == [1]
 
@@ -357,7 +361,7 @@ def test_a_second_revocation_ends_calls_too(own: Path, keeps_entry: bool) -> Non
         with peers.admitted(call_of(own / "device-1"), "device") as call:
             call.end = reasons.append
             (own / "server/crl.pem").write_bytes(to_pem(newer))
-            monitor = asyncio.create_task(peers.monitor(events.append))
+            monitor = asyncio.create_task(peers.monitor(events.append, lambda *_: None))
             await until(lambda: bool(events))
             monitor.cancel()
 

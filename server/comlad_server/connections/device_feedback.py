@@ -1,16 +1,19 @@
 """Talk to the devices about their part in the run.
 
 Devices report their script versions and failures. In return, the server tells a device when it did
-not use an update. None of these messages affects the model or counts as message bytes.
+not use an update, and which checkpoints it has. None of these messages affects the model or counts
+as message bytes.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 
 from comlad.rounds import Devices
 from comlad.rounds.stages import Failure
-from comlad.wire import encode_unused
+from comlad.wire import encode_checkpoints, encode_unused
 from comlad_server.connections._stream import Stream
+from comlad_server.connections.dispatch import Dispatcher
+from comlad_server.connections.stream_table import StreamTable
 from comlad_server.coordinator import ReplyStatus
 from comlad_server.events import Observer
 from comlad_server.events.devices import (
@@ -19,7 +22,7 @@ from comlad_server.events.devices import (
     ScriptVersionReported,
     ScriptVersionsDiffer,
 )
-from comlad_server.records import DeviceRecords, describe_versions, name_devices
+from comlad_server.records import describe_versions, name_devices
 from comlad_server.session import ClosedRound, DeviceNotes
 
 
@@ -27,12 +30,14 @@ class ScriptReports:
     """Passes the scripts' versions and failures on to the records, and announces them at once.
 
     Attributes:
-        notes: Receives the reports. A run replaces it with the notes of its session.
+        notes: The session's notes for the next round record, which receive the reports.
     """
 
-    def __init__(self, devices: Devices, observe: Observer, attackers: Set[int]) -> None:
+    def __init__(
+        self, notes: DeviceNotes, devices: Devices, observe: Observer, attackers: Set[int]
+    ) -> None:
         self._attackers = attackers  # they may run a different script on purpose
-        self.notes = DeviceNotes(DeviceRecords())
+        self.notes = notes
         self._devices = devices
         self._observe = observe
         # Only the versions that were reported to this server. After a restart, the recorded
@@ -78,6 +83,27 @@ class ScriptReports:
                 text=failure.text,
             )
         )
+
+
+class CheckpointList:
+    """Tells the devices which rounds have a checkpoint, so that they keep the matching states."""
+
+    def __init__(self, streams: StreamTable, dispatcher: Dispatcher) -> None:
+        self._streams = streams
+        self._dispatcher = dispatcher
+        self._message = b""  # empty if there are no checkpoints
+
+    def announce(self, rounds: Collection[int]) -> None:
+        """Send a new list: at once to participants, later to all other devices."""
+        self._message = encode_checkpoints(rounds) if rounds else b""
+        participating = self._streams.participating(self._dispatcher.opened)
+        for stream in self._streams.ready:
+            stream.send_checkpoints(self._message, now=stream in participating)
+
+    def send_to(self, stream: Stream) -> None:
+        """Send the current list to a stream that has become ready."""
+        if self._message:
+            stream.send_checkpoints(self._message)
 
 
 class UnusedUpdates:

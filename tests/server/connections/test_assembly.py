@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from support.connection_parts import parts_of
 from support.expected_errors import raises
 from support.reply_samples import reply_to
 from support.samples import small, sparse_payload
@@ -13,12 +14,13 @@ from support.samples import small, sparse_payload
 from comlad.errors import MessageError, Status
 from comlad.system.tls import PeerIdentity
 from comlad.wire import DECLINED, encode_report
+from comlad_server.connections._fetches import StateRecovery
+from comlad_server.connections._reports import ReportReceiver
 from comlad_server.connections._stream import Stream
-from comlad_server.connections.connections import Connections
+from comlad_server.connections.assembly import ConnectionParts
 from comlad_server.coordinator import events
 from comlad_server.ledger import MessagePart, OutgoingMessage
 from comlad_server.session import OpenRound, Session
-from comlad_server.storage.checkpoints import ServerTotals
 
 STATE = {"estimate": np.arange(6.0)}  # of device 3
 PEER = "ipv4:127.0.0.1:1234"
@@ -27,26 +29,33 @@ PEER = "ipv4:127.0.0.1:1234"
 async def write(_: bytes) -> None: ...
 
 
-def connections_of(session: Session) -> Connections:
-    return Connections(session.coordinator, ServerTotals(), lambda _: None)
+def recovery_of(parts: ConnectionParts) -> StateRecovery:
+    return StateRecovery(
+        streams=parts.streams,
+        dispatcher=parts.dispatcher,
+        final=parts.final,
+        observe=lambda _: None,
+    )
 
 
-def connect(*groups: tuple[int, ...]) -> tuple[Connections, OpenRound, list[Stream]]:
+def connect(*groups: tuple[int, ...]) -> tuple[ConnectionParts, OpenRound, list[Stream]]:
     """A round that is open to a stream for each of these groups, all on one connection."""
     session = Session(small(estimator={"kind": "ef21"}, compressor={"kind": "top-k", "keep": 2}))
-    connections = connections_of(session)
+    connections = parts_of(session)
     streams = [Stream(group, write, PEER) for group in groups]
     for stream in streams:
-        connections.join(stream)
+        connections.membership.join(stream)
     opened = session.open_round()
     opened.estimator_states = {3: STATE}
-    connections.open(opened)
+    connections.channel.open(opened)
     return connections, opened, streams
 
 
-def rejection(connections: Connections, stream: Stream, device: int, plan_id: int) -> MessageError:
+def rejection(
+    connections: ConnectionParts, stream: Stream, device: int, plan_id: int
+) -> MessageError:
     with pytest.raises(MessageError) as caught:
-        connections.recover_state(stream, device, plan_id)
+        recovery_of(connections).recover_state(stream, device, plan_id)
     return caught.value
 
 
@@ -54,8 +63,10 @@ def test_gives_the_state_of_a_device_of_the_stream() -> None:
     connections, opened, (_, stream) = connect((0,), (1, 3))
     plan_id = opened.plan.plan_id
 
-    assert connections.recover_state(stream, 3, plan_id) == STATE
-    assert connections.recover_state(stream, 1, plan_id) == {}  # without accepted reply
+    assert recovery_of(connections).recover_state(stream, 3, plan_id) == STATE
+    assert (
+        recovery_of(connections).recover_state(stream, 1, plan_id) == {}
+    )  # without accepted reply
     assert opened.cohort.recovered == {1, 3}
 
 
@@ -74,19 +85,22 @@ def test_a_token_needs_a_certificate_for_all_of_its_devices(certified: list[int]
     connections, _, (stream, _) = connect((1, 3), (0,))
 
     with pytest.raises(MessageError) as caught:
-        connections.stream_for_token(stream.token, PeerIdentity.of_devices(certified))
+        connections.streams.stream_for_token(stream.token, PeerIdentity.of_devices(certified))
 
     assert caught.value.status is Status.PERMISSION_DENIED
-    assert connections.stream_for_token(stream.token, PeerIdentity.of_devices([1, 3])) is stream
+    assert (
+        connections.streams.stream_for_token(stream.token, PeerIdentity.of_devices([1, 3]))
+        is stream
+    )
 
 
 def test_a_token_ends_with_its_stream() -> None:
     connections, _, (stream,) = connect((1, 3))
 
-    connections.leave(stream)
+    connections.membership.leave(stream)
 
     with raises("unknown-name", "token", error=MessageError):
-        connections.stream_for_token(stream.token, None)
+        connections.streams.stream_for_token(stream.token, None)
 
 
 def test_gives_the_state_for_the_open_plan_only() -> None:
@@ -95,35 +109,35 @@ def test_gives_the_state_for_the_open_plan_only() -> None:
 
     assert rejection(connections, stream, 3, other).key == "plan_id"
 
-    connections.close()
+    connections.channel.close()
 
     assert rejection(connections, stream, 3, other ^ 1).status is Status.FAILED_PRECONDITION
 
 
 def test_gives_the_state_once_to_each_stream() -> None:
     connections, opened, (stream,) = connect((1, 3))
-    connections.recover_state(stream, 3, opened.plan.plan_id)
+    recovery_of(connections).recover_state(stream, 3, opened.plan.plan_id)
     opened.replies.plan = replace(opened.plan, plan_id=7)  # the next round changes nothing
 
     assert rejection(connections, stream, 3, 7).status is Status.ALREADY_EXISTS
 
-    connections.leave(stream)
+    connections.membership.leave(stream)
     assert rejection(connections, stream, 3, 7).status is Status.PERMISSION_DENIED
-    connections.join(restarted := Stream((1, 3), write, PEER))
+    connections.membership.join(restarted := Stream((1, 3), write, PEER))
 
-    assert connections.recover_state(restarted, 3, 7) == STATE
+    assert recovery_of(connections).recover_state(restarted, 3, 7) == STATE
 
 
 def test_removing_a_replaced_stream_again_keeps_its_successor() -> None:
     connections, opened, (old,) = connect((1, 3))
-    connections.join(new := Stream((3,), write, PEER), replace=True)
+    connections.membership.join(new := Stream((3,), write, PEER), replace=True)
 
-    connections.revoke(old, MessageError("revoked"))
-    connections.cut_off(old, "too many stray messages")
-    connections.leave(old)
+    connections.membership.revoke(old, MessageError("revoked"))
+    connections.membership.cut_off(old, "too many stray messages")
+    connections.membership.leave(old)
 
-    assert [*connections.streams.values()] == [new]
-    assert connections.recover_state(new, 3, opened.plan.plan_id) == STATE
+    assert [*connections.streams.joined] == [new]
+    assert recovery_of(connections).recover_state(new, 3, opened.plan.plan_id) == STATE
 
 
 def test_charges_a_call_outside_the_stream_to_its_device() -> None:
@@ -145,13 +159,13 @@ def test_charges_a_call_outside_the_stream_to_its_device() -> None:
 def test_cuts_off_replies_between_rounds_unless_they_are_late(is_late: bool) -> None:
     """With [devices] per_round a run may wait for more devices while some are connected."""
     connections, _, (stream,) = connect((1,))
-    connections.ready.add(stream)
+    connections.streams.mark_ready(stream)
     if is_late:
         stream.rejections.round_sent()
-    connections.close()
+    connections.channel.close()
 
     with nullcontext() if is_late else raises("unexpected", error=MessageError):
-        connections.receive(stream, b"")
+        connections.channel.receive(stream, b"")
 
 
 def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -160,12 +174,12 @@ def test_measures_the_time_until_the_first_complete_reply(monkeypatch: pytest.Mo
     now = 0.0
     monkeypatch.setattr(connections.dispatcher, "_clock", lambda: now)
     monkeypatch.setattr(opened.inbox, "receive", lambda *_: [])
-    connections.open(opened)
+    connections.channel.open(opened)
     for stream in (one, both, one):  # a reply in two chunks, and one between them
         now += 1
-        connections.receive(stream, b"")
+        connections.channel.receive(stream, b"")
     connections.coordinator.handle(events.Rejected(1, "too long"))
-    connections.receive(one, b"")
+    connections.channel.receive(one, b"")
 
     assert opened.reply_seconds == {(1,): 3, (0, 2): 2}
 
@@ -174,7 +188,7 @@ def test_measures_no_time_in_other_rounds() -> None:
     connections, opened, (stream,) = connect((0,))
     opened.is_measured = False
 
-    connections.receive(
+    connections.channel.receive(
         stream, reply_to(opened.plan, [sparse_payload(6, np.arange(2), np.ones(2, np.float32))])
     )
 
@@ -194,29 +208,29 @@ def test_awaits_devices_that_have_left_only_in_an_outage(
     monkeypatch: pytest.MonkeyPatch, devices: dict[str, Any], is_cut_off: bool, awaited: set[int]
 ) -> None:
     session = Session(small(devices={"count": 5} | devices, attack=None))
-    connections = connections_of(session)
+    connections = parts_of(session)
     monkeypatch.setattr(connections.dispatcher, "_clock", lambda: 0.0)
     monkeypatch.setattr(Stream, "send_round", lambda *_: None)
     streams = [Stream((device,), write, PEER) for device in range(5)]
     for stream in streams:
-        connections.join(stream)
-        connections.set_ready(stream)
-    connections.open(session.open_round())
+        connections.membership.join(stream)
+        connections.membership.set_ready(stream)
+    connections.channel.open(session.open_round())
 
     for stream in streams[:2]:
         if is_cut_off:
-            connections.cut_off(stream, "for a test")
-        connections.leave(stream)
+            connections.membership.cut_off(stream, "for a test")
+        connections.membership.leave(stream)
         connections.dispatcher.handle(events.Tick())
 
     assert session.coordinator.awaited == awaited
 
 
 def join_status(
-    connections: Connections, stream: Stream, *, replace: bool = False
+    connections: ConnectionParts, stream: Stream, *, replace: bool = False
 ) -> Status | None:
     try:
-        connections.join(stream, replace=replace)
+        connections.membership.join(stream, replace=replace)
     except MessageError as error:
         return error.status
     return None
@@ -226,20 +240,20 @@ def test_a_process_is_refused_once_all_of_its_devices_are_banned() -> None:
     connections, _, (stream,) = connect((1, 3))
 
     connections.coordinator.handle(events.Banned(1, "caught", 0))
-    connections.drop_if_banned(1)
-    assert stream.token in connections.streams
+    connections.membership.drop_if_banned(1)
+    assert stream in connections.streams
 
     connections.coordinator.handle(events.Banned(3, "caught", 0))
-    connections.drop_if_banned(3)
-    assert not connections.streams
+    connections.membership.drop_if_banned(3)
+    assert not connections.streams.joined
     assert stream.end_reason is not None
     assert join_status(connections, Stream((3,), write), replace=True) is Status.PERMISSION_DENIED
 
 
 def test_without_a_certificate_a_process_replaces_only_its_own_streams() -> None:
     connections, _, _ = connect((2,))
-    connections.join(Stream((0,), write, process_key=b"own"))
-    connections.join(Stream((1,), write, process_key=b"different"))
+    connections.membership.join(Stream((0,), write, process_key=b"own"))
+    connections.membership.join(Stream((1,), write, process_key=b"different"))
 
     def status(devices: tuple[int, ...], key: bytes) -> Status | None:
         return join_status(connections, Stream(devices, write, process_key=key))
@@ -252,10 +266,10 @@ def test_without_a_certificate_a_process_replaces_only_its_own_streams() -> None
 def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("comlad_server.connections.connections._FIRST_BACKOFF_S", 3600.0)
+    monkeypatch.setattr("comlad_server.connections._join_gate._FIRST_BACKOFF_S", 3600.0)
     connections, _, (stream,) = connect((1, 3))
 
-    connections.cut_off(stream, "too many stray messages")
+    connections.membership.cut_off(stream, "too many stray messages")
 
     assert join_status(connections, Stream((3,), write)) is Status.UNAVAILABLE
     assert join_status(connections, Stream((2,), write)) is None
@@ -264,21 +278,30 @@ def test_a_stream_that_was_cut_off_locks_out_only_its_own_devices(
 def test_a_device_without_a_script_cannot_decline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Stream, "send_round", lambda *_: None)
     connections, _, (stream,) = connect((1,))
-    connections.set_ready(stream)
+    connections.membership.set_ready(stream)
 
     with pytest.raises(MessageError, match="only a training script"):
-        connections.receive(stream, DECLINED)
+        connections.channel.receive(stream, DECLINED)
 
 
 def test_a_device_reports_once_and_only_on_rounds_that_have_started() -> None:
     connections, _, (stream,) = connect((1,))
-    connections.receive_report(stream, encode_report(0, [{"loss": 1.0}]))
+    reports = ReportReceiver(
+        claims=connections.claims,
+        final=connections.final,
+        unnotified=connections.unnotified,
+        dispatcher=connections.dispatcher,
+        traffic=connections.traffic,
+        call_limit=connections.call_limit,
+        control=connections.control,
+    )
+    reports.receive(stream, encode_report(0, [{"loss": 1.0}]))
 
     for round in (0, 1):
         with raises("unexpected", "round", error=MessageError):
-            connections.receive_report(stream, encode_report(round, [{"loss": 2.0}]))
+            reports.receive(stream, encode_report(round, [{"loss": 2.0}]))
     newer = Stream((1,), write)
-    connections.join(newer, replace=True)
-    connections.receive_report(newer, encode_report(0, [{"loss": 3.0}]))
+    connections.membership.join(newer, replace=True)
+    reports.receive(newer, encode_report(0, [{"loss": 3.0}]))
 
     assert connections.claims.take_reports()[1].metrics == {"loss": 1.0}

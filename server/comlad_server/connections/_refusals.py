@@ -1,0 +1,54 @@
+"""Refuse calls, and count the callers and the bytes that the server did not ask for."""
+
+from contextlib import suppress
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from comlad.errors import MessageError, Status
+from comlad_server.events import Observer
+from comlad_server.events.defense import StrangerRejected
+from comlad_server.ledger import Direction, Purpose
+from comlad_server.ledger.traffic_counter import TrafficCounter
+from comlad_server.security.admission import abort
+from comlad_server.storage.checkpoints import ServerTotals
+
+Context = grpc.aio.ServicerContext[bytes, bytes]
+IGNORE_LOST_PEER = suppress(grpc.aio.BaseError)  # a write fails if the peer is gone
+
+
+class Refusals:
+    """Ends calls with an error, and adds them to the totals of the run."""
+
+    def __init__(self, traffic: TrafficCounter, totals: ServerTotals, observe: Observer) -> None:
+        self._traffic = traffic
+        self._totals = totals
+        self._observe = observe
+
+    async def refuse(self, request: Message, context: Context, error: MessageError) -> None:
+        """End a call with an error, and count it as unrequested."""
+        self.count_unrequested(request, context)
+        self._traffic.note(context.peer(), Direction.DOWN, Purpose.UNREQUESTED, len(str(error)))
+        await abort(context, error)
+
+    def count_unrequested(self, request: Message, context: Context) -> None:
+        peer = context.peer()
+        self._traffic.add_call(peer)
+        self._traffic.note(peer, Direction.UP, Purpose.UNREQUESTED, call_bytes(request, context))
+
+    def count_stranger(self, reason: str) -> None:
+        """Count a peer that was rejected before it joined."""
+        self._totals.add_stranger()
+        self._observe(StrangerRejected(reason=reason))
+
+
+def protocol_error(reason: str, status: Status, key: str = "") -> MessageError:
+    """The error for a well-formed message that the peer may not send."""
+    return MessageError(reason, status, key=key, code="unexpected")
+
+
+def call_bytes(request: Message, context: Context) -> int:
+    """The size of a request and its metadata, before HTTP/2 compresses the metadata."""
+    metadata = context.invocation_metadata() or ()
+    return request.ByteSize() + sum(len(key) + len(value) for key, value in metadata)

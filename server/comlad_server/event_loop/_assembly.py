@@ -1,0 +1,103 @@
+"""Create the round loop and its helpers, and give each its dependencies."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from comlad_server.connections.assembly import ConnectionParts
+from comlad_server.event_loop._ending import RunEnding
+from comlad_server.event_loop._record_queue import RecordQueue
+from comlad_server.event_loop._waiting import Waiter
+from comlad_server.event_loop._weight_log import WeightLog
+from comlad_server.event_loop._work import HookWorker
+from comlad_server.event_loop.emulated_speed import EmulatedSpeed
+from comlad_server.event_loop.round_loop import RoundLoop
+from comlad_server.events import Observer
+from comlad_server.records.notices import RunNotices
+from comlad_server.rounds import RoundHook
+from comlad_server.session import Session
+from comlad_server.storage.checkpoints import ServerTotals
+from comlad_server.storage.recorder import RunRecorder
+
+
+@dataclass(frozen=True, slots=True)
+class LoopParts:
+    """The result of `create_loop`. Only `TrainingRun` keeps it."""
+
+    rounds: RoundLoop
+    waiter: Waiter
+    worker: HookWorker
+    record_queue: RecordQueue
+    ending: RunEnding
+
+
+def create_loop(
+    session: Session,
+    parts: ConnectionParts,
+    *,
+    hooks: Sequence[RoundHook],
+    files: RunRecorder,
+    totals: ServerTotals,
+    weight_log: WeightLog,
+    speed: EmulatedSpeed,
+    notices: RunNotices,
+    observe: Observer,
+) -> LoopParts:
+    """Create the objects that drive a session. The `hooks` do their work in the given order."""
+    worker = HookWorker(
+        session,
+        hooks,
+        uploads=parts.uploads,
+        channel=parts.channel,
+        control=parts.control,
+        speed=speed,
+        observe=observe,
+    )
+    record_queue = RecordQueue(
+        session,
+        files,
+        worker=worker,
+        checkpoints=parts.checkpoints,
+        claims=parts.claims,
+        traffic=parts.traffic,
+        totals=totals,
+        wake=parts.control.wake,
+        notices=notices,
+        observe=observe,
+    )
+    waiter = Waiter(
+        coordinator=parts.coordinator,
+        dispatcher=parts.dispatcher,
+        streams=parts.streams,
+        control=parts.control,
+        record_queue=record_queue,
+        worker=worker,
+        slow=parts.slow,
+        notices=notices,
+        observe=observe,
+    )
+    rounds = RoundLoop(
+        session,
+        channel=parts.channel,
+        dispatcher=parts.dispatcher,
+        claims=parts.claims,
+        unused=parts.unused,
+        control=parts.control,
+        waiter=waiter,
+        worker=worker,
+        record_queue=record_queue,
+        weight_log=weight_log,
+        speed=speed,
+    )
+    ending = RunEnding(
+        session,
+        final=parts.final,
+        unnotified=parts.unnotified,
+        streams=parts.streams,
+        dispatcher=parts.dispatcher,
+        claims=parts.claims,
+        control=parts.control,
+        waiter=waiter,
+        notices=notices,
+        observe=observe,
+    )
+    return LoopParts(rounds, waiter, worker, record_queue, ending)

@@ -1,0 +1,104 @@
+"""Serve a run that had already finished when the server started with --resume."""
+
+from pathlib import Path
+
+import numpy as np
+
+from comlad.arrays.memory import load_mapped
+from comlad.problems import NO_BUFFERS
+from comlad.problems.model_files import BEST
+from comlad.rounds.stages import TrainedModel
+from comlad.system.tcp import CongestionControl
+from comlad.wire import encode_finished
+from comlad_server.connections.assembly import create_parts, create_service
+from comlad_server.coordinator import events
+from comlad_server.events import Observer
+from comlad_server.events.shutdown import RunFinished, StopRequested, VerdictReached
+from comlad_server.events.startup import RunAlreadyFinished
+from comlad_server.events.training import WarningIssued
+from comlad_server.ledger.traffic_counter import TrafficCounter
+from comlad_server.records import Summary, standing_bans
+from comlad_server.records.notices import RunNotices
+from comlad_server.security.admission import Peers
+from comlad_server.session import Session
+from comlad_server.setup import PreparedRun
+from comlad_server.storage.audit_files import read_findings
+from comlad_server.storage.checkpoint_files import last_accepted_in
+from comlad_server.storage.checkpoints import ServerTotals
+from comlad_server.storage.run_file import RunInfo
+
+
+class FinishedRunResponder:
+    """Sends only the final model and Finished to the devices, and changes no results.
+
+    It has the same attributes as a `TrainingRun`.
+    """
+
+    def __init__(
+        self, prepared: PreparedRun, out: Path, summary: Summary, observe: Observer, peers: Peers
+    ) -> None:
+        self._out = out
+        self._summary = summary
+        self._observe = observe
+        devices = prepared.experiment.devices
+        notices = RunNotices(lambda notice: observe(WarningIssued(notice)))
+        parts = create_parts(
+            Session(prepared),
+            traffic=TrafficCounter(devices.count),
+            join_log=None,
+            notices=notices,
+            observe=observe,
+        )
+        self._control = parts.control
+        self.membership = parts.membership
+        self.unnotified = parts.unnotified
+
+        for ban in standing_bans(read_findings(out)):
+            parts.coordinator.handle(events.Banned(ban.device, ban.description, ban.round))
+        rounds = summary.rounds
+        best_rounds = None if summary.best is None else summary.best.rounds
+        parts.unnotified.expect(devices.members, encode_finished(rounds, best_rounds))
+        parts.control.end_rounds()
+        parts.uploads.close()
+        parts.traffic.close()  # the summary is final
+
+        final = _saved_model(out, rounds) if summary.stopped is None else None
+        best = None if best_rounds is None else _saved_model(out / BEST, best_rounds)
+        if final is not None:  # otherwise, devices are only told that the run is over
+            parts.final.publish(prepared, final, best, last_accepted_in(out, rounds))
+
+        self.service = create_service(
+            prepared,
+            parts,
+            run_id=RunInfo.of_summary(summary).id,
+            peers=peers,
+            hooks=(),
+            congestion=CongestionControl(),
+            totals=ServerTotals(),
+            notices=notices,
+            observe=observe,
+        )
+
+    def announce(self) -> None:
+        """Report the outcome of the run again."""
+        self._observe(RunAlreadyFinished(directory=str(self._out)))
+        if self._summary.verdict is not None:
+            self._observe(VerdictReached.of(self._summary))
+        self._observe(RunFinished(directory=str(self._out)))
+
+    def stop(self, reason: str) -> None:
+        """Stop waiting for devices."""
+        self._control.stop(reason)
+        self.unnotified.stop()
+        self._observe(StopRequested(reason=reason))
+
+
+def _saved_model(directory: Path, rounds: int) -> TrainedModel | None:
+    """The model in a directory of results; None if it cannot be read."""
+    try:
+        model = load_mapped(directory / "model.npy")
+        path = directory / "buffers.npy"
+        buffers = np.load(path) if path.exists() else NO_BUFFERS
+    except (OSError, ValueError):
+        return None
+    return TrainedModel(rounds, model, buffers)

@@ -1,0 +1,17 @@
+"""The server's side of the connections, without sockets or a log."""
+
+from comlad_server.connections.assembly import ConnectionParts, create_parts
+from comlad_server.connections.join_log import JoinLog
+from comlad_server.ledger.traffic_counter import TrafficCounter
+from comlad_server.records.notices import RunNotices
+from comlad_server.session import Session
+
+
+def parts_of(session: Session, join_log: JoinLog | None = None) -> ConnectionParts:
+    return create_parts(
+        session,
+        traffic=TrafficCounter(session.coordinator.devices.count),
+        join_log=join_log,
+        notices=RunNotices(lambda _: None),
+        observe=lambda _: None,
+    )
