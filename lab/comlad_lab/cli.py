@@ -8,13 +8,13 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
-import comlad
 from comlad.config import OptionParser, parse_overrides, require_packages
 from comlad.errors import ComladError, ConfigError, describe_exception
 from comlad.system.allocator import keep_freed_memory, skip_collection_at_exit
 from comlad.system.grpc_settings import configure_grpc
 from comlad.system.portability import escape_unencodable_output
 from comlad.system.signals import exit_in_time
+from comlad.version import __version__
 from comlad_lab.subcommands import COMMAND_GROUPS, COMMANDS, Command
 
 logger = logging.getLogger(__name__)
@@ -99,7 +99,7 @@ def _parser() -> argparse.ArgumentParser:
         description=_overview(),
         formatter_class=_OverviewFormatter,
     )
-    parser.add_argument("--version", action="version", version=f"comlad {comlad.__version__}")
+    parser.add_argument("--version", action="version", version=f"comlad {__version__}")
     parser.add_argument(
         "--log-level",
         default="warning",

@@ -6,11 +6,11 @@ from functools import partial
 
 import numpy as np
 
-from comlad import __version__
 from comlad.errors import MessageError, Notice, Status, log_notice
 from comlad.rounds import Assignment, DeviceGroup, DeviceStates, LastAccepted, StateRequest
 from comlad.system.allocator import return_freed_memory
 from comlad.v1 import training_pb2 as pb
+from comlad.version import __version__
 from comlad.wire import ProgramClaim, Role, encode_join, encode_ready, parse_response, state_chunks
 from comlad_device.client._attempt import Attempt
 from comlad_device.client._joined_run import Admission

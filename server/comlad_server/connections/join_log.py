@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from comlad import __version__
 from comlad.errors import Notice
 from comlad.experiment import Experiment
+from comlad.version import __version__
 from comlad_server.connections._duplicates import Duplicate
 from comlad_server.connections._join_warnings import JoinReview
 from comlad_server.connections._stream import Stream
